@@ -14,8 +14,10 @@ from pathlib import Path
 
 import psycopg
 import pytest
+import structlog
 from holders import WAIT_SECONDS, next_line, own_folder, process_on, query, start
 from psycopg.pq import Ping
+from structlog.testing import capture_logs
 
 from made_home import put_made_home
 from postseal.database import embedded
@@ -135,6 +137,18 @@ def test_second_process_joins_and_the_last_one_stops(home: Path):
     stopping = Home(home).log_file.read_text()[before:]
     assert "received fast shutdown request" in stopping
     assert stopping.endswith("database system is shut down\n")
+
+
+def test_a_process_that_waits_for_the_change_lock_names_its_holder(home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Behind a suspended command, it waited for 16 minutes without a word."""
+    monkeypatch.setattr(embedded, "REPORT_WAIT_SECONDS", 0)
+    with capture_logs() as logged, ThreadPoolExecutor(1) as thread:
+        with embedded._change_lock(Home(home), 0, structlog.get_logger()):
+            joining = thread.submit(embedded.start_or_join, home, log=structlog.get_logger())
+            until(lambda: bool(logged))
+        joining.result().release()
+    [line] = [line for line in logged if line["event"] == "embedded_database_is_locked"]
+    assert (line["holder_pid"], line["log_level"]) == (str(os.getpid()), "error")
 
 
 def test_simultaneous_first_starts_create_one_server(folder: Path):

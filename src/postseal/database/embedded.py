@@ -2,7 +2,7 @@
 
 Three flock(2) locks in the data directory coordinate this. The kernel releases them even after `kill -9`.
 
-    lock/change    exclusive, while a process starts, joins or stops the server
+    lock/change    exclusive, while a process starts, joins or stops the server. Contains its process id.
     lock/holders   shared, by every process that uses the server
     lock/server    held by the server's processes. Unlike a process id, it cannot be stale or reused.
 """
@@ -54,6 +54,7 @@ UNRESPONSIVE_SECONDS = 45  # a running server that refuses connections for this 
 START_SECONDS = 60
 RECOVERY_SECONDS = 900  # replaying 2 GB of write-ahead log takes minutes on a slow disk
 STOP_SECONDS = 60
+REPORT_WAIT_SECONDS = 10  # longer than a normal first start
 MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
@@ -117,7 +118,7 @@ class Home:
     @contextmanager
     def lock_file(self, name: str) -> Generator[int]:
         """Open a lock file and yield its descriptor. Closing the last copy of the descriptor releases the lock."""
-        descriptor = os.open(self.root / "lock" / name, os.O_RDONLY | os.O_CREAT, 0o600)
+        descriptor = os.open(self.root / "lock" / name, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             yield descriptor
         finally:
@@ -493,7 +494,7 @@ class EmbeddedServer:
         if self._is_released:
             return False
         self._is_released = True
-        with self._files, _change_lock(Home(self.home), STOP_SECONDS):
+        with self._files, _change_lock(Home(self.home), STOP_SECONDS, self._log):
             return self.release_locked()
 
     def release_locked(self) -> bool:
@@ -519,7 +520,7 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
         os.environ.pop(name, None)
     try:
         home = open_home(folder)
-        with _change_lock(home, START_SECONDS + RECOVERY_SECONDS, is_interruptible=True), ExitStack() as undo:
+        with _change_lock(home, START_SECONDS + RECOVERY_SECONDS, log, is_interruptible=True), ExitStack() as undo:
             server = EmbeddedServer(home, log)
             undo.callback(server.release_locked)
             _ensure_running(home, log)
@@ -536,15 +537,27 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
 
 
 @contextmanager
-def _change_lock(home: Home, seconds: float, *, is_interruptible: bool = False) -> Generator[None]:
+def _change_lock(
+    home: Home, seconds: float, log: FilteringBoundLogger, *, is_interruptible: bool = False
+) -> Generator[None]:
     with home.lock_file("change") as lock:
-        deadline = time.monotonic() + seconds
+        began, is_reported = time.monotonic(), False
         while not try_lock(lock):
-            if time.monotonic() >= deadline:
+            if time.monotonic() - began >= seconds:
                 raise StartupError(f"Another process is still starting or stopping PostgreSQL. See {home.log_file}.")
+            if not is_reported and time.monotonic() - began >= REPORT_WAIT_SECONDS:
+                is_reported, holder = True, os.pread(lock, 10, 0).decode(errors="replace").strip()
+                advice = (
+                    "Waiting for another postseal process to start, join or stop PostgreSQL. If that process is "
+                    f"suspended, resume or kill it. Otherwise see {home.log_file}."
+                )
+                # Commands show only errors.
+                log.error("embedded_database_is_locked", holder_pid=holder, advice=advice)
             if is_interruptible:
                 exit_if_signalled()
             time.sleep(POLL_SECONDS)
+        with suppress(OSError):  # The disk may be full.
+            os.pwrite(lock, b"%10d" % os.getpid(), 0)
         yield
 
 
@@ -640,7 +653,7 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
             with (
                 logging_errors("task_failed", task="log rotation"),
                 suppress(OSError, StartupError),
-                _change_lock(home, 0),  # one process at a time
+                _change_lock(home, 0, log),  # one process at a time
             ):
                 rotate_log(home)
             try:
