@@ -18,7 +18,7 @@ from msgspec import structs
 
 from fleet import as_owner, enrol, local_operator
 from healthy import Healthy
-from outgoing import delivery_request, insert_intent, new_tenant
+from outgoing import delivery_request, insert_intent, new_tenant, register
 from own_server import own_server
 from postseal.console.sessions import NewLink, Sessions, create_link
 from postseal.database.access import Access
@@ -41,6 +41,7 @@ from postseal.registry.tenants import NewProject, create_project
 from postseal.service.compose import running_service
 from postseal.service.worker import composed_worker
 from postseal.settings import Settings
+from postseal.wire import ed25519
 
 pytestmark = pytest.mark.anyio
 
@@ -385,6 +386,11 @@ async def test_a_move_waits_for_a_transaction_in_flight(cells: Cells, monkeypatc
             await cells.move()
     await cells.move()
     assert execute(cells.target, "SELECT FROM projects WHERE project = 'late'")
+
+
+async def test_the_next_signing_key_may_stay_on_another_machine(cells: Cells) -> None:
+    register(cells.source, ed25519.generate(), state="next")
+    await cells.move()
 
 
 async def test_problems_are_found_before_the_pause(cells: Cells, tmp_path: Path) -> None:

@@ -205,7 +205,7 @@ WHERE action = 'tenant.move' AND detail->>'move' = %(move)s AND detail->>'state'
 """
 PRIVATE_KEYS: LiteralString = """
 SELECT keyid FROM signing_keys
-WHERE tenant = %(tenant)s AND (state IN ('next', 'active') OR accept_until > now())
+WHERE tenant = %(tenant)s AND (state = 'active' OR accept_until > now())
 """
 # A sum does not depend on the order of the rows.
 DIGEST: LiteralString = """
