@@ -205,3 +205,11 @@ def test_a_disk_that_fills_up(access: Access, tmp_path: Path):
         with pytest.raises(OSError, match="No space left on device"):
             back_up(access, disk / "archive")
         assert list(disk.iterdir()) == []
+
+
+def test_a_wrong_path_is_reported_with_a_remedy(access: Access, tmp_path: Path):
+    with pytest.raises(ArchiveError, match="Choose a path in an existing folder"):
+        back_up(access, tmp_path / "no" / "such")
+    (tmp_path / "file").touch()
+    with pytest.raises(ArchiveError, match="Name the folder"):
+        read_manifest(tmp_path / "file")

@@ -249,7 +249,11 @@ def _lock_tables(connection: psycopg.Connection, tables: list[str]) -> None:
 def unfinished_folder(archive: Path) -> Generator[Path]:
     """Create and lock `<archive>.unfinished`. Remove it if the block fails."""
     folder = archive.with_name(archive.name + UNFINISHED)
-    folder.mkdir(mode=0o700, exist_ok=True)
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+    except (FileNotFoundError, NotADirectoryError, PermissionError) as error:
+        advice = "Choose a path in an existing folder that this account can write to."
+        raise ArchiveError(f"Cannot create {archive}: {error.strerror}. {advice}") from None
     lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         if os.fstat(lock).st_uid != os.geteuid() or os.fstat(lock).st_mode & 0o022:
@@ -343,8 +347,9 @@ def read_manifest(archive: Path) -> Manifest:
                 "Restore it with the build of postseal that wrote it."
             )
         return msgspec.json.decode(contents.manifest, type=Manifest)
-    except FileNotFoundError:
-        raise ArchiveError(f"{archive} is not a complete archive: it has no {MANIFEST}.") from None
+    except (FileNotFoundError, NotADirectoryError):
+        advice = "Name the folder that postseal wrote."
+        raise ArchiveError(f"{archive} is not a complete archive: it has no {MANIFEST}. {advice}") from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise ArchiveError(f"{path} cannot be read: it is truncated, edited, or from another release.") from None
 
