@@ -16,7 +16,7 @@ import psycopg
 from psycopg import sql
 
 from postseal.database.pool import Part
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, NO_STANDBY, WAITS_FOR_STANDBY, Connection
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, replace_private
 from postseal.process import exit_if_signalled
@@ -327,13 +327,6 @@ WHERE current_setting(name) = 'off'
 """
 NOT_DURABLE = "PostgreSQL runs with {} off, so commits can be lost: turn it on"
 
-# A role sees the wait events of its own sessions. A session keeps waiting after its client has given up.
-WAITS_FOR_STANDBY: LiteralString = """
-SELECT EXISTS (
-    SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '1 second'
-)
-"""
-
 
 def check_durability(connection: psycopg.Connection) -> None:
     """Raise StartupError if this session's settings allow a power cut to undo a commit."""
@@ -346,7 +339,7 @@ async def find_durability_problem(connection: Connection) -> str | None:
     """Why commits are unsafe or do not finish, with the remedy; None if no cause is known."""
     [[off, waits]] = await (await connection.execute(f"SELECT ({SETTINGS_OFF}), ({WAITS_FOR_STANDBY})")).fetchall()
     if waits:
-        return "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names."
+        return NO_STANDBY
     return NOT_DURABLE.format(off) if off else None
 
 

@@ -105,6 +105,7 @@ BEGINNING: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS_AND_PLANS)())
 COMMIT: Final = Statement("COMMIT")()
 _ANY_BEGINNING: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS)())
 _ROLLBACK: Final = Statement("ROLLBACK")()
+_FIND_WRITES: Final = Statement("SELECT true WHERE pg_current_xact_id_if_assigned() IS NOT NULL")()
 # A fence needs no lock: after setting it, `postseal tenant move` waits for the transactions that began earlier.
 _READ_FENCE: Final = Statement("SELECT true FROM fences WHERE tenant = %(tenant)s::text")
 _REQUIRE_ACTIVE: Final = Statement("SELECT require_active(%(tenant)s::text)")
@@ -129,6 +130,31 @@ async def beginning(connection: Connection) -> AsyncGenerator[None]:
         raise
 
 
+# A role sees the wait events of its own sessions. A session keeps waiting after its client has given up.
+WAITS_FOR_STANDBY: LiteralString = """
+SELECT EXISTS (
+    SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '1 second'
+)
+"""
+NO_STANDBY = "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names."
+
+_admitted: WeakSet[Connection] = WeakSet()
+
+
+async def may_write(connection: Connection) -> bool:
+    """False for a new connection while earlier commits of its role wait for a synchronous standby.
+
+    Otherwise each commit that times out would leave one more waiting session, until the server has no connection left.
+    Ending those sessions is not safe: their commits would become visible, and be acknowledged as duplicates.
+    """
+    if connection not in _admitted:
+        async with beginning(connection):
+            if await (await connection.execute(WAITS_FOR_STANDBY, prepare=False)).fetchone() == (True,):
+                return False
+        _admitted.add(connection)
+    return True
+
+
 async def in_transaction(
     connection: Connection, work: Callable[[Connection], Awaitable[T]], tenant: str | None = None
 ) -> T:
@@ -140,11 +166,14 @@ async def in_transaction(
     fence = [_READ_FENCE(tenant=tenant.encode())] if tenant else []
     with CommitWitness(connection) as witness:
         try:
+            is_writable = await may_write(connection)
             async with beginning(connection):
                 *_, last = await exchange(connection, [*_ANY_BEGINNING, *fence])
             if fence and last.rows:
                 raise TenantFenced
             result = await work(connection)
+            if not is_writable and (await exchange(connection, [_FIND_WRITES]))[0].rows:
+                raise Unavailable(NO_STANDBY)
             if asyncio.current_task() in _abandoned:  # Nobody would receive the result, which may be a lease.
                 raise asyncio.CancelledError
             [committed] = await exchange(connection, [COMMIT])

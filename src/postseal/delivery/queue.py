@@ -31,7 +31,8 @@ from psycopg.rows import TupleRow
 from postseal import tracing
 from postseal.database import arrays
 from postseal.database.exchange import Statement
-from postseal.database.transaction import SET_PLANS, Connection, in_one_exchange
+from postseal.database.transaction import NO_STANDBY, SET_PLANS, Connection, in_one_exchange, may_write
+from postseal.errors import Unavailable
 from postseal.rules.delivery import Code, Verdict
 from postseal.wire.envelope import identity_of
 
@@ -636,6 +637,8 @@ async def _execute(
 ) -> list[TupleRow]:
     """Run a statement in one round trip. With `commit_for`, it is a whole transaction of that tenant."""
     if commit_for:
+        if not await may_write(connection):
+            raise Unavailable(NO_STANDBY)
         return (await in_one_exchange(connection, [_parse_statement(sql)(**parameters)], commit_for))[-1].rows
     async with connection.pipeline():
         await connection.execute(f"SELECT {SET_PLANS}")

@@ -20,6 +20,7 @@ from postseal import tracing
 from postseal.database.pool import PERSISTENT_ERRORS, Failures
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
+    NO_STANDBY,
     CommitWitness,
     Connection,
     NotBegun,
@@ -27,6 +28,7 @@ from postseal.database.transaction import (
     abort,
     beginning,
     has_ended,
+    may_write,
     within_deadline,
 )
 from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable, Verdict, unavailable
@@ -323,6 +325,8 @@ class CommitConnection:
     async def _lock_decide_write(
         self, connection: Connection, entries: Sequence[Entry]
     ) -> tuple[Group, list[Verdict | None]]:
+        if not await may_write(connection):
+            raise Unavailable(NO_STANDBY)
         with CommitWitness(connection) as witness:
             async with beginning(connection):
                 group = await open_group(
