@@ -39,6 +39,7 @@ def assert_startup_fails(cli: Cli, monkeypatch: pytest.MonkeyPatch, message: str
         ("DATABASE_URL", f"postgresql://localhost:1/{CANARY}@127.0.0.1/d", "in a password as %40"),
         ("DATABASE_URL", f"postgresql://127.0.0.1:{CANARY}/d", "check the port"),
         ("DATABASE_URL", f"postgresql://u:a#b?c:{CANARY}@127.0.0.1:1/d?application_name=a@b", "refused"),
+        ("DATABASE_URL", f"postgresql://u%3A{CANARY}@127.0.0.1:1/d", "user name contains a colon"),
         ("DATABASE_URL", "postgresql://db..example/d", "host name has an empty or invalid part"),
         ("DATABASE_URL", "postgresql://u:%ff@127.0.0.1:1/d", "the database URL cannot be read"),
         ("ROLES_FILE", "wrong.pgpass", "password authentication failed for user .postseal_admin."),

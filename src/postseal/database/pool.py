@@ -147,6 +147,8 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
         raise StartupError(
             "the database URL cannot be read; check the port, and write @ and / in a password as %40, %2F"
         )
+    if ":" in parameters.get("user", ""):  # The server's errors quote the user name.
+        raise StartupError("the database URL's user name contains a colon; write the colon before a password unescaped")
     try:
         for host in parameters.get("host", os.environ.get("PGHOST", "")).split(","):
             if not host.startswith(("/", "@")):
