@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import aclosing, closing
 from pathlib import Path
 from types import SimpleNamespace
+from typing import LiteralString
 
 import psycopg
 import pytest
@@ -16,7 +18,8 @@ from outgoing import signing_key
 from own_server import own_server
 from postseal.database import pool
 from postseal.database.access import Access
-from postseal.delivery import failover
+from postseal.database.transaction import Connection
+from postseal.delivery import failover, queue
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Receipt, Unavailable
 from postseal.ingest.commit import CommitConnection
@@ -25,7 +28,7 @@ from postseal.registry import counters
 from postseal.service import status
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from until import until
+from until import until, until_async
 
 
 @pytest.fixture
@@ -155,6 +158,81 @@ def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> Non
         until(lambda: bool(fault(site)) and "synchronous standby" in str(logged))
         owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
         owner.execute("SELECT pg_reload_conf()")
+
+
+@pytest.mark.anyio
+async def test_commits_do_not_pile_up_behind_a_missing_standby() -> None:
+    """Each commit that timed out left a waiting session, until the server had no connection left."""
+
+    async def write(connection: Connection) -> None:
+        await connection.execute(status.WRITE_AHEAD)
+
+    async def read(connection: Connection) -> int:
+        return (await connection.execute("SELECT 1")).rowcount
+
+    def count_waiting(for_s: float = 0) -> int:
+        query = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < now() - %s * interval '1s'"
+        return owner.execute(query, [for_s]).rowcount
+
+    def has_begun_waiting() -> bool:
+        if not first.pgconn.is_busy():  # The new setting takes a moment to reach the server's processes.
+            while first.pgconn.get_result():
+                pass
+            first.pgconn.send_query(status.WRITE_AHEAD.encode())
+        first.pgconn.consume_input()
+        return count_waiting(1.0) > 0
+
+    with own_server() as server, psycopg.connect(server.access.owner, autocommit=True) as owner:
+        conninfo = server.access.of(pool.Part.INGEST)
+        group = CommitConnection(
+            lambda: pool.connect(conninfo, prepare=False),
+            window=1,
+            default_retention_s=1,
+            metrics=Metrics(),
+            on_commit=lambda _: None,
+        )
+        owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
+        owner.execute("SELECT pg_reload_conf()")
+        with closing(psycopg.connect(conninfo)) as first:
+            await until_async(has_begun_waiting)
+        async with pool.Database(conninfo, prepare=True, size=1) as database, aclosing(group):
+            with pytest.raises(Unavailable, match="standby"):
+                await database.transact(write, tenant=None)
+            with pytest.raises(Unavailable, match="standby"):
+                await database.exchange(lambda c: queue._execute(c, "SELECT", {}, commit_for="acme"), tenant=None)
+            with capture_logs() as logged, pytest.raises(Unavailable):
+                await group.commit([])
+            assert "standby" in logged[0]["why"]
+            assert await database.transact(read, tenant=None) == 1
+            assert count_waiting() == 1
+            owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
+            owner.execute("SELECT pg_reload_conf()")
+            await until_async(lambda: not count_waiting())
+            await database.transact(write, tenant=None)
+
+
+@pytest.mark.parametrize(
+    "statement", ["ALTER INDEX audit_events_pkey SET TABLESPACE pg_default", "ALTER SEQUENCE stream_ids CACHE 1"]
+)
+def test_a_locked_index_or_sequence_fails_readiness(
+    site: Site, monkeypatch: pytest.MonkeyPatch, statement: LiteralString
+) -> None:
+    monkeypatch.setattr(status, "LOCK_TABLES", status.LOCK_TABLES.replace("pg_sleep(0.1)", "pg_sleep(0)"))
+    with as_owner(site.access) as owner, owner.transaction():
+        owner.execute(statement)
+        assert "locked" in fault(site)
+    assert not fault(site)
+
+
+@pytest.mark.anyio
+async def test_an_exhausted_sequence_fails_readiness(access: Access) -> None:
+    with as_owner(access) as owner:
+        owner.execute("ALTER SEQUENCE stream_ids MAXVALUE 100 RESTART 100; SELECT nextval('stream_ids')")
+    async with pool.Database(access.of(pool.Part.ADMIN), prepare=True) as database:
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            with pytest.raises(psycopg.DataError):
+                await database.transact(lambda c: c.execute("SELECT nextval('stream_ids')"), tenant=None)
+        assert database.failing()
 
 
 def test_a_locked_table_that_requests_only_read_fails_readiness(site: Site) -> None:

@@ -91,6 +91,7 @@ PERSISTENT_ERRORS = (
     psycopg.errors.DiskFull,
     psycopg.errors.IoError,
     psycopg.errors.UndefinedFile,
+    psycopg.errors.SequenceGeneratorLimitExceeded,
 )
 """Errors that count against readiness. Timeouts do not: one tenant's locks must not take every process offline."""
 

@@ -353,6 +353,15 @@ BEGIN
         EXCEPTION WHEN raise_exception THEN NULL;
         END;
     END LOOP;
+    -- LOCK refuses indexes and sequences. Wait for their holders as long as a request would.
+    FOR attempt IN 1..20 LOOP
+        PERFORM FROM pg_locks l JOIN pg_class c ON c.oid = l.relation JOIN pg_database d ON d.oid = l.database
+        WHERE d.datname = current_database() AND c.relnamespace = 'postseal'::regnamespace AND c.relkind IN ('i', 'S')
+          AND l.granted AND l.mode IN ('ShareRowExclusiveLock', 'AccessExclusiveLock');
+        IF NOT FOUND THEN RETURN; END IF;
+        PERFORM pg_sleep(0.1);
+    END LOOP;
+    RAISE lock_not_available;
 END $$
 """
 SOME_ACTIVE_KEYS: LiteralString = (
@@ -432,7 +441,7 @@ async def _probe_writes(connection: Connection) -> None:
     try:
         await connection.execute(LOCK_TABLES)
     except psycopg.errors.LockNotAvailable:
-        raise Unavailable("a table is locked: look for its holder in pg_locks") from None
+        raise Unavailable("a table, index or sequence is locked: look for its holder in pg_locks") from None
     [[off]] = await (await connection.execute(SETTINGS_OFF)).fetchall()
     if off:
         raise Unavailable(NOT_DURABLE.format(off))
