@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,7 +28,8 @@ from postseal.delivery.commands import CommandsQuery, list_commands
 from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
-from postseal.device import Command, Device, HomeUnusable, OutboxFull, Reject, results
+from postseal.device import Command, Device, DeviceError, HomeUnusable, OutboxFull, Reject, enrolment, results
+from postseal.device.home import Home
 from postseal.device.store import Store
 from postseal.errors import PostsealError
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
@@ -200,15 +202,21 @@ def full(_store: Store, _reserve_bytes: int) -> None:
     raise OutboxFull("the disk is full")
 
 
-def test_result_waits_in_memory_while_no_file_can_be_written(device: Device, commands: Commands):
-    command = send(commands, 7)
+def test_result_waits_in_memory_while_no_file_can_be_written(plane: Plane, device: Device, commands: Commands):
+    command, runs = send(commands, 7), list[Command]()
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)
         patched.setattr(results, "write_waiting", lambda *_: False)
-        assert device.receive(echo).handled == 1
+        for _ in range(2):
+            with pytest.raises(OutboxFull):
+                device.receive(lambda command: runs.append(command) or echo(command))
+            plane.make_due()
+    assert (len(runs), plane.states("sensor")) == (1, ["pending"])  # The result would not survive this process.
     assert not commands.status(command).done
     device.sync()
     assert commands.result(command) == {"number": 7}
+    assert device.receive(echo).duplicates == 1
+    assert plane.states("sensor") == ["delivered"]
 
 
 def test_result_outlives_its_process_on_a_disk_that_fills_in_the_handler(
@@ -307,6 +315,63 @@ def test_waiting_result_does_not_follow_the_device(plane: Plane, home: Path, dev
         plane.enrol(home, "sensor", project, adds_key=True)
     assert device.sync().settled == 0
     assert device.status().conditions == []
+
+
+@pytest.mark.parametrize("change", ["tenant", "name", "service"])
+def test_home_does_not_become_another_device_while_a_handler_runs(
+    plane: Plane, home: Path, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch, change: str
+):
+    target = plane.with_tenant() if change == "tenant" else plane
+    name = "second" if change == "name" else "sensor"
+    code, command = target.invite(name, adds_key=change == "service"), send(commands)
+    init = partial(enrolment.enrol, Home(home), url=plane.url, tenant=target.tenant, device=name, code=code)
+    if change == "service":
+        monkeypatch.setattr(enrolment, "_is_same_tenant", lambda *_: False)
+
+    def handle(_command: Command) -> None:
+        with suppress(DeviceError):
+            init()
+            raise Reject("replaced")
+
+    device.receive(handle)
+    assert commands.status(command).state == "succeeded"
+    init()
+
+
+def test_enrolling_under_the_same_name_does_not_disturb_a_handler(
+    plane: Plane, home: Path, device: Device, commands: Commands
+):
+    command, url = send(commands), plane.url.replace("127.0.0.1", "localhost")
+    device.receive(lambda _: plane.enrol(home, "sensor", adds_key=True, url=url))
+    assert commands.status(command).state == "succeeded"
+
+
+def test_results_and_settlements_in_memory_do_not_reach_another_tenant(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    other, receiver, settled = plane.with_tenant(), device._receiver, list[object]()
+    plane.deliver("sensor")
+    with monkeypatch.context() as patched, suppress(OutboxFull):
+        patched.setattr(Store, "growing", full)
+        patched.setattr(results, "write_waiting", lambda *_: False)
+        patched.setattr(receiver, "_settle", receiver._unconfirmed.extend)
+        device.receive(lambda _: None)
+    other.enrol(home, "sensor")
+    monkeypatch.setattr(receiver, "_settle", settled.append)
+    device.sync()
+    device.receive(echo)
+    assert (other.retained("sensor"), settled) == ({}, [])
+
+
+def test_waiting_result_is_sent_before_the_name_changes(plane: Plane, home: Path, device: Device, commands: Commands):
+    command = send(commands)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", full)
+        device.receive(echo)
+        with pytest.raises(DeviceError, match="wait outside the outbox"):
+            plane.enrol(home, "second")
+    plane.enrol(home, "third")
+    assert commands.result(command, wait_s=0) == {"number": 1}
 
 
 def test_device_cannot_answer_for_another(

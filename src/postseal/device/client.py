@@ -154,7 +154,7 @@ class Device:
         self._upkeep.has_found_work = False
         if self._results.waiting():
             with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
-                self._results.store()
+                self._results.resume(read_identity(self._store))
         failed_s = max(http.failed_s for http in (self._up, self._down, self._upkeep.http))
         steps = [
             partial(self._renewer.renew_if_due, stop),

@@ -5,7 +5,8 @@ import logging
 import sqlite3
 import threading
 import time
-from contextlib import closing, suppress
+from collections.abc import Generator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict
 from uuid import uuid4
 
@@ -26,7 +27,7 @@ from postseal.device.identity import (
 from postseal.device.outbox import Outbox, readdress
 from postseal.device.receive import Settlements, fetch_keyset
 from postseal.device.repair import can_repair
-from postseal.device.results import write_waiting
+from postseal.device.results import Results, write_waiting
 from postseal.device.store import Store, create, retry_repaired
 from postseal.device.sync import Syncer, SyncReport
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
@@ -55,6 +56,7 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
 
     Pending events of a previous device move to the new one. If they belong to another tenant, the enrolment fails.
     They are first sent under the old name, unless `skip_sync`: an event may then arrive under both names.
+    The name, the tenant and the service cannot change while a process receives commands.
 
     With a fleet code, an empty `device` gets a random name, and a home that is already enrolled stays as it is.
     """
@@ -66,7 +68,7 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
         if not can_repair(home.database):
             create(home.database)
     # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
-    with closing(Store(home.database)) as store, home.lock("syncing"):
+    with closing(Store(home.database)) as store, home.lock("syncing"), ExitStack() as held:
         with suppress(NotEnrolled):
             previous = read_identity(store)
         if code.startswith(FLEET_CODE_PREFIX):
@@ -74,7 +76,9 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
                 return  # An installer or a boot script runs again.
             # The key stays the same after a lost response, so the name does too.
             device = device or f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
-        if previous and (previous.tenant, previous.device) != (tenant, device):
+        is_renamed = previous is not None and (previous.tenant, previous.device) != (tenant, device)
+        if previous and is_renamed:
+            held.enter_context(_excluding_receivers(home, store, keys))
             if not skip_sync:
                 _flush_outbox(home, store, keys)
             if previous.tenant != tenant:  # Fail before the code is used up.
@@ -83,18 +87,40 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
         with home.lock("renewing"):
             identity, next_sequences = _redeem(url, _key_for_code(home, keys, code), tenant, device, code)
             is_same_tenant = previous is None or _is_same_tenant(store, keys, identity)
-            is_replacement = previous is not None and (previous.device != device or not is_same_tenant)
+            is_replacement = is_renamed or not is_same_tenant
+            if is_replacement and not is_renamed:  # The new URL leads to another service.
+                held.enter_context(_excluding_receivers(home, store, keys))
             with store.transaction() as database:
                 if not is_same_tenant:
                     _require_empty_outbox(database)
                 _save(database, identity, next_sequences, reset=is_replacement)
                 if is_replacement:
                     readdress(database, keys)
-                if previous is None or is_replacement:
-                    write_waiting(home, [])  # The previous device's results must not reach another tenant.
+                if previous is None:
+                    write_waiting(home, [])  # Results that outlived their database may belong to another tenant.
             home.enrolling.unlink(missing_ok=True)
             for condition in home.conditions.current():
                 home.conditions.clear(condition.subject)
+
+
+@contextmanager
+def _excluding_receivers(home: Home, store: Store, keys: KeyStore) -> Generator[None]:
+    """Put all results into the outbox, and let no command run. The next device would sign a later result."""
+    is_locked, again = False, "Then run this command again: the code is still valid."
+    try:
+        # Waiting is useless, because a connected application takes the lock again immediately.
+        with home.lock("receiving", waits=False) as is_locked:
+            results = Results(home, Outbox(store, keys), lambda: None)
+            results.resume(read_identity(store))
+            if results.waiting():
+                advice = f"Fix the cause that `postseal device status` shows. {again}"
+                raise DeviceError("results of the previous device's commands wait outside the outbox", advice)
+            yield
+    except Unreachable:
+        if is_locked:
+            raise
+        problem = "this home cannot become another device while a process receives its commands"
+        raise DeviceError(problem, f"Stop the application. {again}") from None
 
 
 def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:

@@ -145,6 +145,11 @@ class Identity:
         """Whether the credential was due for renewal at the last contact."""
         return (self.contact_ms or 0) >= self.credential_renews_ms
 
+    def is_same_device(self, other: Self) -> bool:
+        """Whether both have the same name and service. A service keeps its signing keys when its URL changes."""
+        is_same_service = self.url == other.url or not self.trusted.keys().isdisjoint(other.trusted)
+        return is_same_service and (self.tenant, self.device) == (other.tenant, other.device)
+
     def since_contact_ms(self) -> int | None:
         """Estimate the time since the last contact, for display only. None if the local clock was set back."""
         # The clock may or may not have been corrected since then. Use the shorter of the two results.

@@ -26,7 +26,7 @@ from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.home import Home
 from postseal.device.http import NEW_CODE, Backoff, HttpClient, Response, start_timer, upkeep_pause_s
-from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
+from postseal.device.identity import KEY_PROBLEMS, Identity, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, Outbox, decode_payload
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
@@ -151,6 +151,7 @@ class Receiver:
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._unconfirmed: _Settlements = []
+        self._identity: Identity | None = None  # As of the last claim.
         self._handlers = _RunningHandlers()
 
     @property
@@ -201,7 +202,7 @@ class Receiver:
         self, handler: Handlers | None, wait_s: int, report: ReceiveReport, stop: threading.Event
     ) -> None:
         """Claim again for as long as a settlement may have freed the next command."""
-        self._store_results()
+        self._resume()
         for _ in range(MAX_CLAIMS):
             if stop.is_set():
                 return
@@ -233,9 +234,22 @@ class Receiver:
             if is_stuck or self._handlers.has_threads or not any(item.ordered for item in claim.items):
                 return
 
-    def _store_results(self, *new: Result) -> None:
+    def _resume(self) -> None:
+        """Store the waiting results, and discard the state that belongs to an earlier enrolment."""
+        previous, self._identity = self._identity, (identity := read_identity(self._store))
+        if previous and not previous.is_same_device(identity):
+            self._unconfirmed, self._skipped_until_s = [], {}
+        if previous and previous.keyid != identity.keyid:  # Each enrolment has a new key.
+            self._keyset_fetched_s, self._keys_replaced = -math.inf, False
         with self._handlers.lock:
-            self._results.store(*new)
+            self._results.resume(identity)
+
+    def _record(self, result: Result) -> str:
+        """Store a result and return its verdict. The service must keep a command whose result is only in memory."""
+        with self._handlers.lock:
+            if not self._results.store(result):
+                return "retry"
+        return "reject" if result.is_rejected else "delivered"
 
     def _has_room(self) -> bool:
         with self._handlers.lock:
@@ -458,10 +472,9 @@ class Receiver:
             return self._refuse(delivery, refused, report)
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
         if (earlier := self._find_result(command, digest)) is not None:
-            result = Result(command.sequence, identity, digest, result_event(command, earlier))
-            self._store_results(result)  # A restored service may lack the result. Otherwise the first one stands.
             report.duplicates += 1
-            return "reject" if result.is_rejected else "delivered"
+            # A restored service may lack the result. Otherwise the first one stands.
+            return self._record(Result(command.sequence, identity, digest, result_event(command, earlier)))
         if command.kind == OUTBOX_RETRY:
             handler = self._retry_rejected
         elif handler is None:
@@ -476,11 +489,11 @@ class Receiver:
             self._report_failure(delivery, "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"
-        self._store_results(result)
+        verdict = self._record(result)
         self._conditions.clear(f"commands of {delivery.project}")
         report.rejected += result.is_rejected
         report.handled += not result.is_rejected
-        return "reject" if result.is_rejected else "delivered"
+        return verdict
 
     def _refuse(self, delivery: _Delivery, refused: Refused, report: ReceiveReport) -> str:
         """Return the verdict for a delivery that failed verification."""

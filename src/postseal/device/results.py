@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from postseal.device.home import Home
+from postseal.device.identity import Identity
 from postseal.device.outbox import Event, Outbox
 from postseal.device.store import retry_repaired
 from postseal.errors import DeviceError, EventInvalid
@@ -21,6 +22,8 @@ from postseal.private_files import open_private
 from postseal.wire.payload import MAX_VALUE_BYTES
 
 FILE_BYTES: Final = 256 << 10  # About 14 of the largest results, or 500 small ones.
+
+_log = logging.getLogger("postseal.device")
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -53,6 +56,7 @@ class Results:
     def __init__(self, home: Home, outbox: Outbox, on_stored: Callable[[], None]) -> None:
         self._home, self._outbox, self._on_stored = home, outbox, on_stored
         self._in_memory: list[Result] = []
+        self._owner: Identity | None = None  # The device that handled the commands of `_in_memory`.
 
     def waiting(self) -> list[Result]:
         """Return the results that are not in the outbox yet, oldest first."""
@@ -65,6 +69,8 @@ class Results:
 
     def has_room(self, count: int) -> bool:
         """Whether the file is unused, or can take `count` more results of any size."""
+        if self._in_memory:
+            return False
         waiting = self.waiting()
         return not waiting or len(msgspec.json.encode(waiting)) + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
 
@@ -79,8 +85,16 @@ class Results:
             return len(content) >= FILE_BYTES and not self._in_memory
         return False
 
-    def store(self, *new: Result) -> None:
-        """Put the waiting and the new results into the outbox if possible. The caller holds the `receiving` lock."""
+    def resume(self, identity: Identity) -> None:
+        """Store the waiting results. Call this first after taking the `receiving` lock: the device may have changed."""
+        if self._in_memory and not (self._owner and self._owner.is_same_device(identity)):
+            _log.warning("%d results are dropped, because this home is now another device", len(self._in_memory))
+            self._in_memory = []
+        self._owner = identity
+        self.store()
+
+    def store(self, *new: Result) -> bool:
+        """Put the waiting and the new results into the outbox if possible. Return whether all of them are on disk."""
         waiting, left = self.waiting(), list[Result]()
         results = [*waiting, *(result for result in new if result not in waiting)]
         for index, result in enumerate(results):
@@ -88,7 +102,7 @@ class Results:
                 self._insert(result)
                 self._on_stored()
             except EventInvalid as error:  # The device has left the project.
-                logging.getLogger("postseal.device").warning("the result of a command is dropped: %s", error)
+                _log.warning("the result of a command is dropped: %s", error)
             except DeviceError as error:
                 left = results[index:]
                 text = f"results of commands wait outside the outbox: {error.problem}"
@@ -98,6 +112,7 @@ class Results:
             self._in_memory = [] if write_waiting(self._home, left) else left
         if not left:
             self._home.conditions.clear("results")
+        return not self._in_memory
 
     @retry_repaired
     def _insert(self, result: Result) -> None:
