@@ -7,7 +7,7 @@ from hostile import answer, listening, problem, recording
 from plane import Opened, Plane, beat, require_once, send
 
 from fleet import as_owner
-from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment
+from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment, identity
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
@@ -236,6 +236,19 @@ def test_pending_events_prevent_a_change_of_tenant(
     device.sync()
     assert other.numbers("third") == [3]
     assert plane.retained("sensor") == {}
+
+
+def test_credential_recovery_in_flight_does_not_follow_a_change_of_tenant(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    other = plane.with_tenant()
+    plane.query("UPDATE credentials SET expires_at = now() WHERE tenant = %s")
+    monkeypatch.setattr(identity, "earlier_keyids", lambda _: other.enrol(home, "sensor") or [])
+    identity.StoredSession(device._store, device._keys).recover_credential(device._up)
+    monkeypatch.undo()
+    send(device, 1)
+    device.sync()
+    assert other.numbers("sensor") == [1]
 
 
 def test_file_in_place_of_the_home_is_reported_before_the_code_is_used(plane: Plane, tmp_path: Path):

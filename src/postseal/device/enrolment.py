@@ -64,9 +64,7 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
         raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
     home.create()
     keys, previous = KeyStore(home), None
-    with home.lock("renewing"):
-        if not can_repair(home.database):
-            create(home.database)
+    _create_database(home)
     # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
     with closing(Store(home.database)) as store, home.lock("syncing"), ExitStack() as held:
         with suppress(NotEnrolled):
@@ -101,6 +99,12 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
             home.enrolling.unlink(missing_ok=True)
             for condition in home.conditions.current():
                 home.conditions.clear(condition.subject)
+
+
+def _create_database(home: Home) -> None:
+    with home.lock("renewing"):
+        if not can_repair(home.database):
+            create(home.database)
 
 
 @contextmanager

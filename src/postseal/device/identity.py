@@ -230,6 +230,8 @@ class StoredSession(Session):
     def _recover(self, http: HttpClient, identity: Identity, key: SigningKey) -> bool:
         for _ in range(2):
             token = _next_credential(self._store)
+            if not read_identity(self._store).is_same_device(identity):
+                return True  # The new device must not adopt a credential of the previous one.
             code = recovery_code(token.credential_id, token.secret_hash)
             document = {"tenant": identity.tenant, "device": identity.device, **_describe_credential(token)}
             document |= key.registration(identity.tenant, identity.device, code)
