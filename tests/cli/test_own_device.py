@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, nullcontext, redirect_stderr, redirect_stdout
+from contextlib import closing, nullcontext, redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass, replace
 from io import StringIO
 from pathlib import Path
@@ -22,6 +22,7 @@ import pytest
 from ran import Cli, Ran
 from running import DEADLINE_S, POSTSEAL, on, started
 
+from fleet import as_owner
 from outgoing import decision, new_tenant
 from postseal.cli import ON_DEVICE, own_device
 from postseal.database.access import Access
@@ -234,6 +235,54 @@ def test_receive_follow_sends_and_receives_until_sigterm(device: Machine, decide
         running.send_signal(signal.SIGTERM)
         assert running.wait(DEADLINE_S) == 0
         assert (out.rest(), err.rest()) == ([], [])
+
+
+def test_commands_wait_for_a_program_that_outlives_its_receiver_but_not_for_its_daemon(
+    device: Machine, decide: Decide, shared_access: Access, tenant: str
+):
+    decide()
+    program = "sh -c 'exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-; sleep 60 & echo $$ $!; wait'"
+    with started("device", "receive", "--exec", program, "--home", str(device.home)) as (running, out, _):
+        orphan, daemon = map(int, out.next().split())
+        try:
+            running.kill()
+            running.wait()
+            with as_owner(shared_access) as owner:
+                owner.execute("UPDATE queue SET due_at = now() WHERE tenant = %s", [tenant])
+            waiting = device("receive")
+            assert waiting.out == ""
+            for text in (waiting.err, device("status").text):
+                assert re.search(f"commands of apollo wait until the program .* end process {orphan}", text)
+            os.kill(orphan, signal.SIGKILL)
+            until(lambda: device("receive").out)
+            assert "!" not in device("status").text
+        finally:
+            for pid in (orphan, daemon):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    ("number", "options"), [(signal.SIGTERM, ["--follow"]), (signal.SIGTERM, []), (signal.SIGINT, [])], ids=str
+)
+def test_signals_end_the_receiver_and_a_program_that_hangs(
+    device: Machine, decide: Decide, number: int, options: list[str]
+):
+    decide()
+    words = ["--exec", "sh -c 'sleep 60 & echo $!; wait'", "--home", str(device.home), *options]
+    with started("device", "receive", *words) as (running, out, _):
+        stat = Path(f"/proc/{int(out.next())}/stat")
+
+        def has_ended() -> bool:
+            with suppress(OSError):
+                return ") Z " in stat.read_text()
+            return True
+
+        running.send_signal(number)
+        if options:
+            until(lambda: running.send_signal(number) or running.poll() is not None)
+        assert running.wait(DEADLINE_S) == 128 + number
+        until(has_ended)
 
 
 def test_delivery_is_not_acknowledged_if_printing_fails(device: Machine, operator: Cli, decide: Decide, tenant: str):

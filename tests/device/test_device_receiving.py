@@ -169,7 +169,13 @@ def test_slow_handler_loses_no_deliveries(plane: Plane, device: Device, monkeypa
     assert plane.states("sensor") == ["delivered"] * 10
 
 
-def test_signing_key_endorsed_by_the_old_key_is_trusted(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("is_full", [False, True], ids=["stored", "on a full disk"])
+def test_signing_key_endorsed_by_the_old_key_is_trusted(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, *, is_full: bool
+):
+    def refuse(*_values: object, **_options: object) -> None:
+        raise OutboxFull("the disk is full")
+
     plane.deliver("sensor")
     kept: list[Command] = []
     device.receive(kept.append)
@@ -180,8 +186,10 @@ def test_signing_key_endorsed_by_the_old_key_is_trusted(plane: Plane, device: De
     )
     plane.deliver("sensor")
     monkeypatch.setattr(receive, "KEYSET_RETRY_S", 0.0)
+    if is_full:
+        monkeypatch.setattr(device._store, "write", refuse)
     assert device.receive(kept.append).handled == 1
-    assert len(device.status().identity.trusted) == 2
+    assert len(device.status().identity.trusted) == (1 if is_full else 2)
 
 
 def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(

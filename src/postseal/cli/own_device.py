@@ -22,12 +22,12 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NoReturn
 
 from postseal import tracing
 from postseal.cli import ON_DEVICE
 from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
-from postseal.device import Command, Device, Event, Reject, Sent, Status
+from postseal.device import Command, Device, Event, Reject, Sent, Status, system
 from postseal.device.commands import Handler
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home, condition_log
@@ -44,6 +44,8 @@ from postseal.wire.identity import FLEET_CODE_PREFIX
 CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
+
+_programs: set[int] = set()  # The process ids of the running `--exec` programs.
 
 
 def run(words: Sequence[str]) -> None:
@@ -215,13 +217,15 @@ def _receive(args: Namespace) -> None:
         if args.follow:
             _stay_connected(device, handler)
             return
+        signal.signal(signal.SIGTERM, _exit_now)
         report = device.receive(handler, wait_s=args.wait)
         deferred = report.deferred
         while report.claimed:
             report = device.receive(handler)
             deferred += report.deferred
-    if condition := Home(args.home).conditions.get("signing keys"):
-        say(str(condition))
+    for condition in Home(args.home).conditions.current():
+        if condition.subject == "signing keys" or condition.code == "program_running":
+            say(str(condition))
     if deferred:
         fail(f"commands to be retried later: {deferred}")
 
@@ -253,16 +257,17 @@ def _program_handler(line: str, home: Home) -> Handler:
         with temporary as folder:
             file = Path(folder, "result")
             env = os.environ | {"RESULT_FILE": str(file)}
-            done = subprocess.run(program, input=json.dumps(record(command)), text=True, check=False, env=env)
+            exit_code = _run_program(program, json.dumps(record(command)), env, home.program_lock(command.project))
             try:
                 answer = file.read_text("utf-8-sig", errors="replace").strip()
             except FileNotFoundError:
                 answer = ""
             except OSError as error:  # The program has run, so this must not cause a retry.
                 answer = f"RESULT_FILE cannot be read ({error.strerror})"
-        if done.returncode == REJECT_EXIT_CODE:
+        if exit_code == REJECT_EXIT_CODE:
             raise Reject(*(answer or f"the program exited with code {REJECT_EXIT_CODE}").split(": ", 1))
-        done.check_returncode()
+        if exit_code:
+            raise subprocess.CalledProcessError(exit_code, program)
         if answer.startswith("{"):
             with suppress(ValueError, RecursionError):
                 return json.loads(answer)
@@ -271,14 +276,40 @@ def _program_handler(line: str, home: Home) -> Handler:
     return handle
 
 
+def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path) -> int:
+    """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
+    with (
+        system.child_options(lock_file) as options,
+        subprocess.Popen(program, stdin=subprocess.PIPE, env=env, **options) as child,
+    ):
+        try:
+            _programs.add(child.pid)
+            child.communicate(stdin.encode())
+        finally:
+            _programs.discard(child.pid)
+            if child.returncode is None:
+                system.kill_child(child.pid)
+    return child.returncode
+
+
+def _exit_now(number: int, _frame: object) -> NoReturn:
+    """Kill the programs and exit without waiting for any thread. The service sends their commands again."""
+    for pid in list(_programs):
+        system.kill_child(pid)
+    os._exit(128 + number)
+
+
 def _stay_connected(device: Device, handler: Handler | None) -> None:
-    stop = threading.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
+    """The first signal waits for the running handlers, and the second does not."""
+    stop, signals = threading.Event(), (signal.SIGINT, signal.SIGTERM)
+    for number in signals:
         signal.signal(number, lambda _number, _frame: stop.set())
     with device.connected(handler):
         # A signal that the kernel delivers to another thread does not end a wait, and only this thread runs handlers.
         while not stop.is_set():
             time.sleep(0.2)
+        for number in signals:
+            signal.signal(number, _exit_now)
 
 
 def _status(args: Namespace) -> None:

@@ -111,6 +111,10 @@ class Home:
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.conditions = Conditions(self.root)
 
+    def program_lock(self, project: str) -> Path:
+        """Return the file that an `--exec` program locks while it handles a command of the project."""
+        return self.root / f"program.{project}"
+
     def is_new(self) -> bool:
         """Whether the directory has neither a database nor keys. Raises HomeUnusable."""
         try:

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 from uuid import UUID, uuid4
@@ -24,7 +24,7 @@ import msgspec
 
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
-from postseal.device.home import Home
+from postseal.device.home import FileLock, Home
 from postseal.device.http import NEW_CODE, Backoff, HttpClient, Response, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, Identity, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, Outbox, decode_payload
@@ -150,6 +150,7 @@ class Receiver:
         self._claim_number, self._claim_token = 0, ""
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
+        self._keyset: keyset.Keyset | None = None  # The latest key set. A full disk may have refused it.
         self._unconfirmed: _Settlements = []
         self._identity: Identity | None = None  # As of the last claim.
         self._handlers = _RunningHandlers()
@@ -240,7 +241,7 @@ class Receiver:
         if previous and not previous.is_same_device(identity):
             self._unconfirmed, self._skipped_until_s = [], {}
         if previous and previous.keyid != identity.keyid:  # Each enrolment has a new key.
-            self._keyset_fetched_s, self._keys_replaced = -math.inf, False
+            self._keyset, self._keyset_fetched_s = None, -math.inf
         with self._handlers.lock:
             self._results.resume(identity)
 
@@ -263,10 +264,17 @@ class Receiver:
             if condition.subject.startswith("commands of "):
                 self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
 
+    def _read_identity(self) -> Identity:
+        """Return the stored identity with the latest signing keys."""
+        stored, latest = read_identity(self._store), self._keyset
+        if latest and latest.version > stored.keyset_version:
+            return replace(stored, trusted=latest.trusted(), keyset_version=latest.version)
+        return stored
+
     def _refresh_keyset(self, max_age_s: float) -> None:
         if time.monotonic() - self._keyset_fetched_s < max_age_s:
             return
-        identity = read_identity(self._store)
+        identity = self._read_identity()
         try:
             latest = fetch_keyset(self._http, identity.tenant, identity.trusted, identity.keyset_version)
         except RequestLost as error:  # The device would miss the revocation of a key.
@@ -287,9 +295,10 @@ class Receiver:
             if latest is None:
                 return
             update = "UPDATE device SET trusted = ?1, keyset_version = ?2 WHERE keyset_version <= ?2"
-            self._store.write(update, msgspec.json.encode(latest.trusted()).decode(), latest.version)
+            with suppress(OutboxFull, HomeUnusable):  # The next refresh writes it again.
+                self._store.write(update, msgspec.json.encode(latest.trusted()).decode(), latest.version)
             self._conditions.clear("signing keys")
-            self._keys_replaced = False
+            self._keyset, self._keys_replaced = latest, False
         self._keyset_fetched_s = time.monotonic()
 
     def _claim(self, wait_s: int) -> tuple[_Claim, float]:
@@ -321,7 +330,9 @@ class Receiver:
         self._claim_number = max(self._claim_number % MAX_INTEGER + 1, time.time_ns() // 1_000_000)
         self._claim_token = str(uuid4())
         skipped = {project for project, until_s in self._skipped_until_s.items() if time.monotonic() < until_s}
-        document = self._describe_claim(self._handlers.projects | skipped) | {"wait": wait_s}
+        if orphaned := self._find_orphans():
+            wait_s = min(wait_s, math.ceil(BUSY_POLL_S))
+        document = self._describe_claim(self._handlers.projects | skipped | orphaned) | {"wait": wait_s}
         response = self._post("/v1/deliveries/claim", document, wait_s)
         if response.problem and response.reason == Reason.CLAIM_REPEATED:
             if response.problem.highest == MAX_INTEGER:
@@ -330,6 +341,25 @@ class Receiver:
             self._claim_number = document["number"] = response.problem.highest + 1
             response = self._post("/v1/deliveries/claim", document, wait_s)
         return response
+
+    def _find_orphans(self) -> set[str]:
+        """Report and return the projects whose `--exec` program has outlived an earlier receiver."""
+        orphaned: set[str] = set()
+        for project in {stream.project for stream in self._outbox.streams()} - self._handlers.projects:
+            file, subject = self._home.program_lock(project), f"program in {project}"
+            lock = FileLock(file)
+            try:
+                file.stat()  # Most devices have no such file.
+                with lock.hold(timeout_s=0, poll_s=0):
+                    self._conditions.clear(subject)
+            except TimeoutError:
+                orphaned.add(project)
+                problem = f"commands of {project} wait until the program of an earlier receiver has ended"
+                advice = f"If it hangs, end process {lock.holder_pid or f'that has {file} open'}."
+                self._conditions.report(subject, "program_running", problem, advice)
+            except OSError:
+                self._conditions.clear(subject)
+        return orphaned
 
     def _describe_claim(self, skip: set[str]) -> dict[str, Any]:
         return {
@@ -537,9 +567,9 @@ class Receiver:
 
     def _verify(self, delivery: _Delivery) -> Command:
         envelope = unwrap(bytes(delivery.envelope))
-        if self._keys_replaced or envelope.keyid not in read_identity(self._store).trusted:
+        if self._keys_replaced or envelope.keyid not in self._read_identity().trusted:
             self._refresh_keyset(KEYSET_RETRY_S)
-        own = read_identity(self._store)
+        own = self._read_identity()
         if self._keys_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
             raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
         if not ed25519.verify(public_key, envelope.signed_bytes, envelope.signature):

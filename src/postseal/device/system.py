@@ -3,10 +3,14 @@
 import os
 import shutil
 import struct
+import signal
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
+
+from postseal.private_files import open_private
 
 if sys.platform == "win32":
     import _winapi
@@ -24,6 +28,7 @@ else:
 
 LOCKED_BYTE = 1024  # Windows refuses to read a locked range, so the lock lies beyond the file's content.
 LINUX_FLOCK = "hhqqi0q"  # The C structure: type, whence, start, length and process id.
+FIRST_FREE_DESCRIPTOR = 100  # Shell scripts use low numbers for their own redirections.
 
 
 def state_folder(environment: Mapping[str, str]) -> Path:
@@ -64,6 +69,38 @@ def unlock(descriptor: int) -> None:
     """Call this before closing a locked file, because Windows may otherwise release the lock only later."""
     if sys.platform == "win32":
         _set_lock(descriptor, msvcrt.LK_UNLCK)
+
+
+@contextmanager
+def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
+    """Yield `Popen` options for a child that leads a process group and locks a file. Windows supports neither.
+
+    A record lock survives exec but not fork. So the child holds it until it exits, and its daemons do not inherit it.
+    """
+    if sys.platform == "win32":
+        yield {}
+        return
+    with os.fdopen(open_private(lock_file, os.O_TRUNC)) as file:
+        descriptor = fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, FIRST_FREE_DESCRIPTOR)
+
+    def lock() -> None:
+        if try_lock(descriptor):
+            with suppress(OSError):  # The lock also works on a full disk.
+                os.write(descriptor, b"%d 0" % os.getpid())  # The format of `FileLock`.
+
+    try:
+        yield {"process_group": 0, "pass_fds": [descriptor], "preexec_fn": lock}
+    finally:
+        os.close(descriptor)
+
+
+def kill_child(pid: int) -> None:
+    """Kill a child that was started with `child_options`, and its process group."""
+    with suppress(OSError):
+        if sys.platform == "win32":
+            os.kill(pid, signal.SIGTERM)
+        else:
+            os.killpg(pid, signal.SIGKILL)
 
 
 def is_running(pid: int) -> bool:
