@@ -280,16 +280,16 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
     """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
     with (
         system.child_options(lock_file) as options,
-        subprocess.Popen(program, stdin=subprocess.PIPE, env=env, **options) as child,
+        subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options) as child,
     ):
         try:
             _programs.add(child.pid)
-            child.communicate(stdin.encode())
+            child.communicate(stdin)
         finally:
             _programs.discard(child.pid)
             if child.returncode is None:
                 system.kill_child(child.pid)
-    return child.returncode
+    return child.wait()
 
 
 def _exit_now(number: int, _frame: object) -> NoReturn:
