@@ -2,8 +2,8 @@
 
 import os
 import shutil
-import struct
 import signal
+import struct
 import sys
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
