@@ -48,8 +48,8 @@ def test_permitted_schemas_refuse_hostile_data_quickly():
         (matching("[ab]*a[ab]{90}[cd]", maxLength=20_000), noise[:20_000]),
         (matching("^(a+)+$"), "a" * 250_000 + "b"),
         (array(matching("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), 1000), [noise]),
-        (array(WIDE, 270), [899] * 60_000),
-        (array(WIDE, 270), [899] * 269 + [-1]),
+        (array(WIDE, 25), [899] * 60_000),
+        (array(WIDE, 25), [899] * 24 + [-1]),
         (WIDE, [0] * 130_000),
         ({"anyOf": [array({"type": "boolean"}, 4000)] * 60}, [0] * 4000),
         ({"anyOf": [{"enum": [1, "a", True]}] * 900}, [0] * 130_000),
@@ -69,3 +69,37 @@ def test_the_check_of_a_patterns_syntax_does_not_backtrack(part: str):
     """`[^a]` could be read in two ways, so each class doubled the time. Forty classes stopped the process."""
     with pytest.raises(SchemaError, match="dialects"):
         check_tenant_schema(json.dumps(schema_with(matching(part * 2000 + r"\b"))).encode())
+
+
+NUMBER: Schema = {"type": "number"}
+
+
+@pytest.mark.parametrize(
+    ("member", "advice"),
+    [
+        (array(array(NUMBER, 600), 15) | {"uniqueItems": True}, "uniqueItems"),
+        (array({"anyOf": [{"enum": list(range(6000))}, NUMBER]}, 300), "maxItems"),
+        (array(NUMBER | {"minimum": -273.15}, 30_000), "maxItems"),
+        (array({"anyOf": [NUMBER | {"maximum": 0}] * 5 + [NUMBER]}, 30_000), "maxItems"),
+        (matching(r"\S" * 1000, maxLength=1), "classes"),
+    ],
+)
+def test_a_schema_that_is_slow_in_the_validator_is_refused(member: Schema, advice: str):
+    """Comparing a float with another number, and translating a class, each stalled the process for seconds."""
+    with pytest.raises(SchemaError, match=advice):
+        check_tenant_schema(json.dumps(schema_with(member)).encode())
+
+
+@pytest.mark.parametrize(
+    ("member", "value"),
+    [
+        (array({"type": "boolean"}, 15) | {"uniqueItems": True}, [[1e-300] * 2000 + [n] for n in range(15)]),
+        (array({"anyOf": [{"enum": list(range(1000))}, NUMBER]}, 24), [1e-300] * 23 + [""]),
+    ],
+)
+def test_extreme_floats_are_not_compared_where_they_cannot_match(member: Schema, value: object):
+    schema = schema_with(member)
+    kind = compile_kind(check_tenant_schema(json.dumps(schema).encode()), schema)
+    data, started_s = json.loads(json.dumps({"kind": kind.name, "x": value})), time.thread_time()
+    assert (kind.fault(data) or "").startswith("$.data.x.")
+    assert time.thread_time() - started_s < 0.1

@@ -9,7 +9,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from functools import cache
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -30,7 +30,12 @@ MAX_DEPTH: Final = 32
 MAX_STEPS: Final = 2_000_000
 STEPS_PER_VALUE: Final = 8
 """The cost of applying one subschema to one value. A step takes about 25 ns."""
+WHOLE_NUMBER_STEPS: Final = 80
+FRACTION_STEPS: Final = 1_000
+"""The cost of comparing a float with a whole number, or with a fraction. The validator computes both exactly."""
 MAX_PATTERNS: Final = 50
+MAX_CLASSES: Final = 80
+"""For all patterns together. The validator translates `\\S` and its relatives in quadratic time."""
 MAX_PATTERN_SIZE: Final = 4_000
 """For all patterns of a schema together, with repetitions written out."""
 REGEX_CACHE_BYTES: Final = 65_536
@@ -187,8 +192,7 @@ def _check_subschema(schema: Any, path: _Pointer) -> None:
         raise SchemaError((*path, "required"), "names a member that properties does not define")
     if not _PORTABLE_PATTERN.match(schema.get("pattern", "")):
         raise SchemaError((*path, "pattern"), "the pattern uses syntax that differs between regex dialects")
-    values = [schema["const"]] if form == "const" else schema.get("enum", [])
-    if "type" in schema and any(type(value) is not _SCALARS[schema["type"]] for value in values):
+    if "type" in schema and any(type(value) is not _SCALARS[schema["type"]] for value in _list_allowed(schema)):
         raise SchemaError((*path, form), f"every value must have type {schema['type']}")
 
 
@@ -211,13 +215,18 @@ def _check_cost(root: dict[str, Any]) -> None:
     """Limit the work to compile a valid schema, and to apply it to the worst possible data."""
     steps = 0
     pattern_sizes: dict[_Pointer, int] = {}
+    classes: dict[_Pointer, int] = {}
 
-    def visit(schema: dict[str, Any], path: _Pointer, values: int) -> None:
+    def visit(schema: dict[str, Any], path: _Pointer, values: int, keywords: set[str]) -> None:
+        """`keywords` are those of the enclosing schemas."""
         nonlocal steps
-        steps += values * (STEPS_PER_VALUE + len(schema.get("enum", ())))
-        if schema.get("uniqueItems"):
-            steps += values * schema["maxItems"] ** 2
+        steps += values * _count_steps(schema, is_branch=not keywords.isdisjoint(("anyOf", "oneOf")))
+        if "uniqueItems" in keywords and schema.get("type") == "number":
+            raise SchemaError(path, "comparing floats could take too long: remove uniqueItems, or use integers")
         if "pattern" in schema:
+            classes[path] = sum(token[1] in "dDwWsS" for token in re.findall(r"\\.", schema["pattern"]))
+            if sum(classes.values()) > MAX_CLASSES:
+                raise SchemaError((*path, "pattern"), r"too many classes such as \d: use {n} or [0-9] instead")
             size, reach = _measure_pattern(schema["pattern"])
             pattern_sizes[path] = size
             steps += size * min(values * (1 + min(schema.get("maxLength", reach), reach)), MAX_PAYLOAD_BYTES)
@@ -226,9 +235,23 @@ def _check_cost(root: dict[str, Any]) -> None:
         if steps > MAX_STEPS:
             raise SchemaError(path, "validation could take too long: set a lower maxLength or maxItems")
         for child, child_path in _children(schema, path, root.get("$defs", {})):
-            visit(child, child_path, min(values * max(schema.get("maxItems", 1), 1), MAX_PAYLOAD_BYTES // 2))
+            count = min(values * max(schema.get("maxItems", 1), 1), MAX_PAYLOAD_BYTES // 2)
+            visit(child, child_path, count, keywords | {keyword for keyword in schema if schema[keyword]})
 
-    visit(root, (), 1)
+    visit(root, (), 1, set())
+
+
+def _count_steps(schema: dict[str, Any], *, is_branch: bool) -> int:
+    """Return the cost of applying one subschema, without its children and its pattern, to one value."""
+    steps = STEPS_PER_VALUE + sum(WHOLE_NUMBER_STEPS if type(each) is int else 1 for each in _list_allowed(schema))
+    for bound in (schema[keyword] for keyword in ("minimum", "maximum") if keyword in schema):
+        # Outside a branch, each value is compared once, so the payload's size limits the cost of whole bounds.
+        steps += FRACTION_STEPS if bound != int(bound) else WHOLE_NUMBER_STEPS * is_branch
+    return steps + (schema["maxItems"] ** 2 if schema.get("uniqueItems") else 0)
+
+
+def _list_allowed(schema: dict[str, Any]) -> list[Any]:
+    return [schema["const"]] if "const" in schema else schema.get("enum", [])
 
 
 def _measure_pattern(pattern: str) -> tuple[int, int]:
@@ -283,7 +306,8 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
     try:
         validator = Draft202012Validator(_fail_early(anonymous), pattern_options=options, offline=True)
     except ValidationError as error:
-        path = tuple(part for part in error.instance_path if part not in ("if", "then"))
+        steps = pairwise(("", *error.instance_path))  # Leave out the parts that `_fail_early` has added.
+        path = tuple(part for parent, part in steps if part not in ("if", "then", "allOf") and parent != "allOf")
         raise SchemaError(path, "the pattern is invalid or too large") from None
 
     def fault(data: object) -> str | None:
@@ -314,7 +338,7 @@ def _describe_violation(error: ValidationError) -> str:
 
 
 def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
-    """Return an equivalent schema that checks lengths before contents, and collects no errors from branches."""
+    """Return an equivalent schema that runs its cheap checks first, and collects no errors from branches."""
     schema = schema.copy()
     for keyword in schema.keys() & {"properties", "$defs"}:
         schema[keyword] = {name: _fail_early(member) for name, member in schema[keyword].items()}
@@ -322,10 +346,13 @@ def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
         return {"if": {keyword: [_fail_early(branch) for branch in schema[keyword]]}, "else": False}
     if "items" in schema:
         schema["items"] = _fail_early(schema["items"])
-    for keyword in schema.keys() & {"maxItems", "maxLength"}:
-        limit = {keyword: schema.pop(keyword)}
-        return {"if": limit, "then": schema, "else": limit}
-    return schema
+    if any(type(each) is int for each in _list_allowed(schema)):  # A fraction fails faster against a string.
+        unmatched = {"enum": [""]} if "enum" in schema else {"const": ""}
+        return {"if": {"type": ["integer", "string", "boolean"]}, "then": schema, "else": unmatched}
+    limits = {keyword: schema.pop(keyword) for keyword in ("maxItems", "maxLength") if keyword in schema}
+    if schema.pop("uniqueItems", False):  # Only valid items are compared.
+        schema = {"allOf": [schema, {"uniqueItems": True}]}
+    return {"if": limits, "then": schema, "else": limits} if limits else schema
 
 
 def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
