@@ -13,6 +13,7 @@ from wire import ANSWER_S, ENVELOPE, NDJSON, Answer, Client, post, post_batch, r
 
 from fleet import enrol
 from postseal.database.access import Access
+from postseal.http import server
 from postseal.http.request import BodyBudget
 from postseal.settings import Settings
 from until import until
@@ -188,6 +189,31 @@ def test_refused_body_is_freed_without_garbage_collection(site: Site) -> None:
     finally:
         tracemalloc.stop()
         gc.enable()
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+def test_body_is_read_only_a_little_ahead_of_its_reservation(
+    site: Site, monkeypatch: pytest.MonkeyPatch, is_chunked: bool
+) -> None:
+    """Each connection buffered hundreds of kilobytes outside the budget, so one credential could take gigabytes."""
+    sizes, reserve = list[int](), BodyBudget.reserve
+
+    def note_size(self: BodyBudget, limits: dict[str, int], size_bytes: int) -> bool:
+        sizes.append(size_bytes)
+        return reserve(self, limits, size_bytes)
+
+    monkeypatch.setattr(BodyBudget, "reserve", note_size)
+    monkeypatch.setattr(server, "READ_AHEAD_BYTES", 0)
+    token, body = site.device.token.reveal(), bytes(400_000)
+    raw = post_batch(token, body)
+    if is_chunked:
+        head = request(
+            "POST", "/v1/envelopes/batch", credential=token, content_type=NDJSON, transfer_encoding="chunked"
+        )
+        raw = head + chunked(*[bytes(200)] * 2000, b"")
+    assert site.ask(raw).status == 200
+    assert sum(sizes) == len(body)
+    assert all(size <= max(server.MIN_READ_AHEAD_BYTES, sum(sizes[:index])) for index, size in enumerate(sizes))
 
 
 def test_exhausted_budget_gets_503_without_audit_event(site: Site) -> None:

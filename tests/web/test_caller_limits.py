@@ -156,8 +156,9 @@ def test_an_operator_revoked_while_the_body_arrives_is_refused(publisher: Publis
 
 
 @pytest.mark.parametrize("role", ["operator", "consumer", "sender"])
+@pytest.mark.parametrize(("declared", "sent"), [(0, 0), (100_000, 100_000), (900_000, 400_000), (0, 100_000)])
 def test_a_read_is_cancelled_when_its_caller_leaves(
-    site: Site, publisher: Publisher, monkeypatch: pytest.MonkeyPatch, role: str
+    site: Site, publisher: Publisher, monkeypatch: pytest.MonkeyPatch, role: str, declared: int, sent: int
 ) -> None:
     credential, exchange, reads = publisher.credential(role), Database.exchange, list[asyncio.Future[None]]()
 
@@ -169,6 +170,7 @@ def test_a_read_is_cancelled_when_its_caller_leaves(
 
     monkeypatch.setattr(Database, "exchange", hang)
     with site.client() as leaving:
-        leaving.send(get(CALLS[role], credential))
+        leaving.send(get(CALLS[role], credential, content_length=str(declared)))
         until(lambda: bool(reads))
+        leaving.send(bytes(sent))  # Unread input must not hide the disconnect.
     until(lambda: any(read.cancelled() for read in reads))

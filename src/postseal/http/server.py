@@ -23,7 +23,7 @@ from typing import Any, cast
 import httptools
 import structlog
 import uvicorn
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
 from postseal.correlation import new_correlation_id
@@ -55,6 +55,9 @@ MAX_CHUNKS = 2048
 STEPS_PER_ROUND = 32  # A read, a chunk's size and its data are one step each. Even a small step costs time.
 HEAD_BYTES_PER_STEP = 64  # Decoding a path, cookies or proxy hops takes long for their size.
 MAX_PIPELINED_BYTES = 64 * 1024
+READ_BYTES = 256 * 1024
+READ_AHEAD_BYTES = 16 * 1024 * 1024  # Divided among the connections, for bodies that are not in the budget yet.
+MIN_READ_AHEAD_BYTES = 16 * 1024  # Must exceed the line ends of MAX_CHUNKS chunks, which are never reserved.
 MAX_UNREAD = 128  # Connections per process with an unread response, which may be large.
 MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
 SHARES = 16  # A peer, a tenant or all anonymous clients may keep 1/SHARES of the connections of a full process.
@@ -67,7 +70,7 @@ LINGER_S = 2.0
 DISCARD_PAUSE_S = 0.05
 
 _CONNECTION = "postseal.connection"
-_REQUEST_LINE = re.compile(rb"(?:\r\n)?[a-z_-]+ [!-~]+ http/1\.([01])\r\n")
+_REQUEST_LINE = re.compile(rb"(?:\r\n)?([a-z_-]+) [!-~]+ http/1\.([01])\r\n")
 _CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*([0-9]+)")
 _log = structlog.get_logger()
 
@@ -103,7 +106,7 @@ class _FairAcceptor:
     Otherwise the first process to wake takes a whole burst, and keep-alive makes the imbalance permanent.
     """
 
-    def __init__(self, listener: socket.socket, make_protocol: Callable[[], asyncio.Protocol]) -> None:
+    def __init__(self, listener: socket.socket, make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
         self._listener = listener
         self._make_protocol = make_protocol
         self._loop = asyncio.get_running_loop()
@@ -263,6 +266,7 @@ class Guard:
         self.receive_deadline_s = receive_deadline_s
         self.max_connections = max_connections
         self.connections: set[Connection] = set()
+        self.read_buffer = memoryview(bytearray(READ_BYTES))  # Shared, because each read is copied immediately.
         self.by_peer, self.by_tenant, self.anonymous = (_Owners(max_connections) for _ in range(3))
         # Both are ordered oldest first.
         self.idle_since: OrderedDict[Connection, float] = OrderedDict()
@@ -317,8 +321,8 @@ class _Framing:
         self.reset()
 
     def reset(self) -> None:
-        self.has_head = self.is_complete = self._is_last_part = False
-        self._data_bytes = self._overhead_bytes = self._chunks = self._lines = self.steps = 0
+        self.has_head = self.is_complete = self.is_body_ignored = self._is_last_part = False
+        self._data_bytes = self._overhead_bytes = self._chunks = self._lines = self.steps = self.body_bytes = 0
         self.error: InvalidRequest | None = None
         self._pending = b""  # An incomplete head or chunk size line.
 
@@ -344,6 +348,7 @@ class _Framing:
         part = data[offset : offset + self._data_bytes]
         self._parser.feed_data(part)
         self._data_bytes -= len(part)
+        self.body_bytes += len(part)
         if self._is_last_part and not self._data_bytes and not self.is_complete:
             raise InvalidRequest("Trailers are not supported.")  # uvicorn would treat them as headers.
         return len(part)
@@ -371,12 +376,13 @@ class _Framing:
         if line is None:
             raise InvalidRequest("The request line is not valid HTTP/1.0 or HTTP/1.1.")
         # A proxy could interpret these requests differently (RFC 9112).
-        is_http_1_0, hosts = line[1] == b"0", head.count(b"\nhost:")
+        is_http_1_0, hosts = line[2] == b"0", head.count(b"\nhost:")
         if hosts > 1 or not (hosts or is_http_1_0):
             raise InvalidRequest("Send exactly one Host header.")
         if b"\ntransfer-encoding:" in head and (length or is_http_1_0 or self.is_complete):
             raise InvalidRequest("The length of the body is ambiguous.")
         self.has_head, self._overhead_bytes = True, len(head)
+        self.is_body_ignored = line[1] in {b"get", b"head"}
         if length:
             self._data_bytes, self._is_last_part = int(length[1]), True
 
@@ -389,7 +395,7 @@ class _Framing:
         self._data_bytes, self._is_last_part = size + len(b"\r\n"), size == 0
 
 
-class Connection(asyncio.Protocol):
+class Connection(asyncio.BufferedProtocol):
     """A protocol to the socket, and a transport to uvicorn. `options` are uvicorn's protocol arguments."""
 
     def __init__(self, guard: Guard, **options: Any) -> None:
@@ -403,7 +409,7 @@ class Connection(asyncio.Protocol):
         self._handler: tuple[asyncio.Task[Any], Request] | None = None
         self._output: list[bytes] | None = None  # Set while a response is being sent.
         self._next_round: asyncio.Task[None] | None = None  # Set while input waits for its next round.
-        self._is_discarding = self._is_closed = self._is_paused = False
+        self._is_discarding = self._is_closed = False
         self.tenant: str | None = None  # None until a request is authenticated, and after an anonymous request.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -435,14 +441,18 @@ class Connection(asyncio.Protocol):
         self._detach()
         self.resume_writing()
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - asyncio's signature
+        """Limit the size of the next read."""
+        return self._guard.read_buffer[: max(1, self._readable_bytes())]
+
+    def buffer_updated(self, nbytes: int) -> None:
         """Pass on the current request, and buffer pipelined ones. Reading continues so that a disconnect is seen."""
         if self._is_discarding or self._is_closed:
             # Discard slowly, so that a large rejected request takes no time from other clients.
-            self.pause_reading()
-            self._loop.call_later(DISCARD_PAUSE_S, self.resume_reading)
+            self.transport.pause_reading()
+            self._loop.call_later(DISCARD_PAUSE_S, self._update_reading)
             return
-        self._buffer += data
+        self._buffer += self._guard.read_buffer[:nbytes]
         self._framing.steps += 1
         self._parse()
 
@@ -461,19 +471,41 @@ class Connection(asyncio.Protocol):
         """Parse one round of input. A request's first round starts immediately, and is enough for most requests."""
         if self._buffer and not self._framing.is_complete:
             self._forward()
-        if self._framing.is_complete and len(self._buffer) > MAX_PIPELINED_BYTES:
+        # A pause for input that no handler reads would hide a disconnect for the duration of a long poll.
+        if (self._framing.is_complete and len(self._buffer) > MAX_PIPELINED_BYTES) or (
+            self._framing.is_body_ignored and self._readable_bytes() <= 0
+        ):
             self._buffer, self._is_discarding = b"", True
         if self._framing.steps >= STEPS_PER_ROUND and not (
             self._next_round or self._is_discarding or self.is_closing()
         ):
-            self.transport.pause_reading()
             self._next_round = self._loop.create_task(self._parse_next_round())
+        self._update_reading()
+
+    def _readable_bytes(self) -> int:
+        """Return how much may be read now. The read-ahead grows with the part of the body that is in the budget."""
+        if self._framing.is_complete or self._is_discarding or self._is_closed:
+            return READ_BYTES
+        reserved = self._handler[1].reserved_bytes if self._handler else 0
+        ahead = max(MIN_READ_AHEAD_BYTES, READ_AHEAD_BYTES // (len(self._guard.connections) or 1), reserved)
+        return reserved + min(ahead, READ_BYTES) - self._framing.body_bytes
+
+    def _update_reading(self) -> None:
+        """Read from the socket, unless earlier input still waits to be parsed or reserved."""
+        if self.transport.is_closing():
+            return
+        if self._is_closed or (not self._next_round and self._readable_bytes() > 0):
+            self.transport.resume_reading()
+        else:
+            self.transport.pause_reading()
+
+    async def _receive(self, receive: Receive) -> Message:
+        self._update_reading()  # The handler has reserved the previous part.
+        return await receive()
 
     async def _parse_next_round(self) -> None:
         await wait_in_line(f"input of {self.tenant or self.network}", "all input")
         self._next_round, self._framing.steps = None, 0
-        if not self._is_paused:
-            self.resume_reading()
         if not self.is_closing():
             self._parse()
 
@@ -505,6 +537,8 @@ class Connection(asyncio.Protocol):
             self._detach()
             return
         app, error = self._guard.app, self._framing.error
+        if not self._framing.is_complete:
+            receive = partial(self._receive, receive)
         request = Request(scope, receive, app.proxies, app.budget, self._deadline)
         request.on_tenant = self._set_tenant
         self._handler = cast("asyncio.Task[Any]", asyncio.current_task(self._loop)), request
@@ -604,7 +638,7 @@ class Connection(asyncio.Protocol):
         if self._is_discarding or self._buffer or self._deadline is not None:
             # Closing a socket with unread input sends a reset, which can destroy the response.
             self.transport.write_eof()
-            self.resume_reading()
+            self._update_reading()
             self._loop.call_later(LINGER_S, self.transport.close)
         else:
             self.transport.close()
@@ -614,16 +648,10 @@ class Connection(asyncio.Protocol):
         return self._is_closed or self.transport.is_closing()
 
     def pause_reading(self) -> None:
-        """Stop reading from the socket."""
-        self._is_paused = True
-        if not self.transport.is_closing():
-            self.transport.pause_reading()
+        """Do nothing. uvicorn would also pause after a complete request, which hides a disconnect."""
 
     def resume_reading(self) -> None:
-        """Continue reading from the socket, unless earlier input still waits to be parsed."""
-        self._is_paused = False
-        if (self._is_closed or not self._next_round) and not self.transport.is_closing():
-            self.transport.resume_reading()
+        """Do nothing, because `_update_reading` decides."""
 
 
 def _headers(response: responses.Response, *, is_last: bool) -> list[responses.Header]:
