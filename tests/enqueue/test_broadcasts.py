@@ -317,13 +317,13 @@ async def test_a_signed_broadcast_does_not_count_while_others_wait(outbox: Outbo
 
 
 @pytest.mark.usefixtures("devices")
-async def test_a_cancellation_that_times_out_says_to_repeat_it(
+async def test_a_cancellation_that_times_out_says_to_retry_it(
     outbox: Outbox, access: Access, monkeypatch: pytest.MonkeyPatch
 ):
     mistake = await send(outbox, "mistake")
     with monkeypatch.context() as patch, as_owner(access) as owner, owner.transaction():
         patch.setattr("postseal.delivery.broadcast_queue.SET_PLANS", "set_config('lock_timeout', '1ms', true)")
         owner.execute("SELECT FROM destinations FOR UPDATE")
-        with pytest.raises(Unavailable, match=r"timed out.*repeat it"):
+        with pytest.raises(Unavailable, match=r"timed out.*retry it"):
             await cancel(access, outbox, mistake.broadcast)
     assert await cancel(access, outbox, mistake.broadcast) == (3, {"refused": 3})
