@@ -140,7 +140,7 @@ def test_second_process_joins_and_the_last_one_stops(home: Path):
 
 
 def test_a_process_that_waits_for_the_change_lock_names_its_holder(home: Path, monkeypatch: pytest.MonkeyPatch):
-    """Behind a suspended command, it waited for 16 minutes without a word."""
+    """A process waited up to 16 minutes for a suspended command, and logged nothing."""
     monkeypatch.setattr(embedded, "REPORT_WAIT_SECONDS", 0)
     with capture_logs() as logged, ThreadPoolExecutor(1) as thread:
         with embedded._change_lock(Home(home), 0, structlog.get_logger()):

@@ -352,7 +352,7 @@ def test_an_application_cannot_exhaust_an_embedded_database(empty: Access):
 
 
 def test_limiting_applications_leaves_the_databases_owner_its_advisory_locks(empty: Access):
-    """Without them, an owner that is no superuser could not migrate, archive or move a tenant."""
+    """An owner that is not a superuser needs advisory locks to migrate, archive or move a tenant."""
     with psycopg.connect(empty.owner) as owner, owner.transaction(force_rollback=True):
         owner.execute(module.LIMIT_APPLICATIONS)
         owner.execute(f'CREATE ROLE deploy; ALTER DATABASE "{owner.info.dbname}" OWNER TO deploy'.encode())
@@ -360,7 +360,7 @@ def test_limiting_applications_leaves_the_databases_owner_its_advisory_locks(emp
 
 
 def test_an_application_cannot_log_in_as_its_group_or_change_its_neighbours(empty: Access):
-    """As the group, it escaped its own connection limit and NOLOGIN."""
+    """An application that logged in as the group role bypassed its own connection limit and NOLOGIN."""
     empty.migrate()
     group = f"{empty.prefix}_enqueue"
     with new_application(empty) as hostile, new_application(empty) as neighbour, as_owner(empty) as owner:

@@ -135,7 +135,7 @@ def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, de
 def test_faults_that_do_not_depend_on_the_event_reject_nothing(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, pattern: str
 ):
-    """The first event is lost until the window is full. Then a gateway loses uploads, whatever they contain."""
+    """A proxy drops the first event until the window is full. A gateway then drops uploads of any content."""
     monkeypatch.setattr(http, "SHORT_PAUSE_S", 0.002)
     send(device, 1, idempotency_key=LONG_KEY)
     device._store.write("UPDATE streams SET next = 2000")  # The next event is beyond the window.

@@ -1,4 +1,4 @@
-"""Neither a stuck project nor optional work holds up the rest, and the status names every cause."""
+"""A stuck project or an optional request delays no other work, and the status names every cause."""
 
 import base64
 import resource

@@ -647,7 +647,7 @@ send(device, 2)"""
 
 
 def test_an_interrupt_at_any_point_leaves_no_lock_and_no_transaction(home: Path):
-    """Python raises it when a function starts or a call returns. The application still holds the traceback."""
+    """Python raises an interrupt when a function starts or a call returns. The application keeps the traceback."""
     code = """
 import inspect, itertools
 from concurrent.futures import ThreadPoolExecutor

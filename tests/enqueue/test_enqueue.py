@@ -278,7 +278,7 @@ async def test_retry_continues_after_the_signing_budget(
 
 @pytest.mark.usefixtures("public_key")
 async def test_refusals_use_the_budget(outbox: Outbox, database: Database):
-    """They sign nothing, but a group of large ones kept its locks until the transaction timed out."""
+    """A group of large refused requests signed nothing, but kept its locks until the transaction timed out."""
     items = [(PROJECT, "owner-1", delivery_request(data={"kind": "nobodys"}))] * 3
     results = await database.transact(lambda each: outbox.enqueue_in(each, TENANT, items, budget_s=0), tenant=None)
     assert [isinstance(result, NotEnqueued) and result.tried for result in results] == [True, False, False]

@@ -311,7 +311,7 @@ async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(project:
 async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_tenant(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ):
-    """They took all pushes of the tenant, and its quick webhook waited for them at every event."""
+    """Slow webhooks used the tenant's whole concurrency limit, and delayed its quick webhook at every event."""
     operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
     monkeypatch.setattr(pusher, "QUICK_S", 0.0, raising=False)  # every push is slow
     async with receiving(NO_CONTENT) as slow, receiving(NO_CONTENT) as healthy:
@@ -326,7 +326,7 @@ async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_ten
         assert positions(healthy) == [[1, 2, 3], [4]]
         await project.drain()
         await project.send(5)
-        assert await project.pusher.once() == pusher.MAX_TENANT_PUSHES  # They are quick again.
+        assert await project.pusher.once() == pusher.MAX_TENANT_PUSHES  # The webhooks are quick again.
 
 
 def test_hanging_retries_leave_room_for_other_retries_and_for_healthy_webhooks():

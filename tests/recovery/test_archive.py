@@ -207,7 +207,7 @@ async def test_sessions_that_open_a_tenant_at_once_take_turns(access: Access, mo
 
 @pytest.mark.parametrize("statement", ["BEGIN; LOCK streams", "SELECT 1"])
 async def test_a_frozen_command_loses_its_locks(access: Access, statement: str) -> None:
-    """Outside a transaction it still holds the tenant's lock, which the abort of a move needs."""
+    """Outside a transaction, the session still holds the tenant's lock, which aborting a move needs."""
     async with open_cell(access, "acme") as cell:
         shorten = "SELECT set_config(name, (setting::int / 100)::text, false) FROM pg_settings WHERE name ^@ 'idle_'"
         pid = cell.connection.info.backend_pid

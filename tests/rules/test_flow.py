@@ -105,7 +105,7 @@ def test_an_isolated_timeout_causes_no_pause():
 
 
 def test_deliveries_that_hang_a_quick_receiver_slow_nothing():
-    """Each probe took the next of them, so the other deliveries waited for many minutes."""
+    """Each probe sent another hanging delivery, so the other deliveries waited for many minutes."""
     flow = Flow(16, 0.0)
     flow.record(AttemptResult(), began_s=0.0, now_s=0.1)
     for now_s in range(16, 100, 15):

@@ -227,7 +227,7 @@ def test_exhausted_budget_gets_503_without_audit_event(site: Site) -> None:
 def test_unfinished_bodies_give_way_to_prompt_and_slow_ones(
     site: Site, monkeypatch: pytest.MonkeyPatch, stolen: str
 ) -> None:
-    """A credential without its key kept out the requests of its device, and two kept out the whole tenant."""
+    """Unfinished uploads with one stolen credential blocked its device. Two credentials blocked the tenant."""
     totals, reserve = list[int](), BodyBudget.reserve
 
     def note_total(self: BodyBudget, limits: dict[str, int], size_bytes: int) -> bool:

@@ -86,7 +86,7 @@ def test_one_peer_cannot_keep_all_connections(site: Site, monkeypatch: pytest.Mo
 
 
 def test_one_tenant_cannot_keep_all_connections(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """New connections replace the tenant's only while it has more than twice as many."""
+    """The server evicts a tenant's connections only while the tenant has over twice as many as the new clients."""
     monkeypatch.setattr(server, "SHARES", 2)
     monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
     with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
@@ -98,7 +98,7 @@ def test_one_tenant_cannot_keep_all_connections(site: Site, monkeypatch: pytest.
 
 
 def test_full_process_evicts_the_oldest_anonymous_connection(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A stranger's busy connections kept out every other client at the same address."""
+    """An anonymous client's busy connections blocked every other client at the same address."""
     monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
     keys = get("/v1/keys", site.device.token.reveal())
     with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
@@ -214,7 +214,7 @@ def test_chunk_extensions_count_towards_head_limit(site: Site) -> None:
 
 
 def test_chunks_that_no_handler_reads_are_not_parsed(site: Site) -> None:
-    """A thousand such requests stopped the event loop for 15 seconds."""
+    """A thousand requests with one-byte chunks blocked the event loop for 15 seconds."""
     raw = get("/healthz", transfer_encoding="chunked") + b"1\r\nx\r\n" * 2000 + b"0\r\n\r\n"
     assert site.ask(raw).headers.get("connection") == "close"
 

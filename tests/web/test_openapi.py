@@ -423,7 +423,7 @@ def test_success_responses_match_the_document(world: World, monkeypatch: pytest.
         return await respond(app, request)
 
     async def note_tenant(database: Database, work: Any, *, tenant: str | None, kind: str = "") -> Any:
-        is_lookup = kind in ("find_credentials", "find_codes", "find_keys")  # They share one connection.
+        is_lookup = kind in ("find_credentials", "find_codes", "find_keys")  # Lookups share one connection.
         if tenant is None and not is_lookup and (current := served.get()) and current.scope["path"].startswith("/v1/"):
             without_tenant.add(f"{current.scope['path']} {kind}")
         return await exchange(database, work, tenant=tenant, kind=kind)
