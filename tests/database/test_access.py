@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 
 import psycopg
@@ -14,7 +15,7 @@ from fleet import as_owner
 from made_home import put_made_home
 from postseal.database.access import Access, connect_at_startup, open_access
 from postseal.database.embedded import home_of
-from postseal.database.pool import Part, connect
+from postseal.database.pool import Part, connect, conninfo_for
 from postseal.delivery.destination_secrets import deployment_key_file
 from postseal.errors import StartupError
 from postseal.recovery.verify import verify
@@ -130,3 +131,36 @@ async def test_unusual_defaults_do_not_reach_a_session(access: Access, monkeypat
     async with await connect(access.of(Part.INGEST), prepare=False) as connection:
         assert await (await connection.execute(query, values)).fetchall() == []
     assert (await verify(access.owner)).violations == []
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "postgresql://u:{}@host/name",
+        "postgresql://u:{}@host?sslmode=require",
+        "postgresql://host?password={}",
+        "postgresql://host:5432?user=u&password={}",
+        "postgresql://host/name?password={}",
+        "postgresql://host/name&password={}",
+        "postgresql://host/name?user=u?password={}",
+        "postgresql:///u:{}@host",
+        "dbname=postgresql://u:{}@host",
+        "host=u:{}@host",
+        "host=host user= password={}",
+        "host=host;Password={}",
+    ],
+)
+def test_no_part_of_a_password_becomes_a_parameter_that_errors_quote(template: str):
+    pieces = ["", "1", "@", "/", "?", ":", "&", ",", "%", "#", "[", "?sslmode=x"]
+    for first, second, last in product(pieces, repeat=3):
+        url = template.format(f"{first}{second}SECRET{last}")
+        try:
+            shown = str(conninfo_to_dict(conninfo_for(url)) | {"password": ""})
+        except StartupError as error:
+            shown = str(error)
+        assert "SECRET" not in shown, url
+
+
+def test_an_escaped_password_may_contain_anything():
+    for url in ("postgresql://u%40x:%2F%3F:%40password=@h/d", "user=u@x password='/?:@password=' host=h"):
+        assert conninfo_to_dict(conninfo_for(url)).items() >= {"user": "u@x", "password": "/?:@password="}.items()

@@ -142,11 +142,13 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
     except (psycopg.Error, UnicodeError):
         # libpq's message repeats the string, and with it the password.
         raise StartupError("the database URL cannot be read; write postgresql://user@host/name") from None
-    # After an unescaped @ or /, libpq takes parts of the password for the host, port or name, which errors quote.
-    is_split = re.match(r"postgres(ql)?://[^@/]*[@/][^?]*@", base)
-    if is_split or not re.fullmatch(r"[\d, ]*", parameters.get("port", "")):
+    # Errors quote every parameter but the passwords. A missing escape or separator can move a password into another.
+    is_split = re.match(r"postgres(ql)?://[^@/?]*[@/?][^@]*@", base)
+    is_moved = any(re.search(r"(?is)password\s*=|:.*@", parameters[n]) for n in parameters if "password" not in n)
+    if is_split or is_moved or not re.fullmatch(r"[\d, ]*", parameters.get("port", "")):
         raise StartupError(
-            "the database URL cannot be read; check the port, and write @ and / in a password as %40, %2F"
+            "the database URL cannot be read; check the port and the separators, "
+            "and write @, / and ? in a password as %40, %2F and %3F, also @ in any other value"
         )
     if ":" in parameters.get("user", ""):  # The server's errors quote the user name.
         raise StartupError("the database URL's user name contains a colon; write the colon before a password unescaped")
