@@ -2,7 +2,9 @@
 
 import asyncio
 import shutil
+import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from functools import partial
 
@@ -146,6 +148,14 @@ async def test_a_process_never_returns_to_a_superseded_primary(pair: Pair):
         await connect_once()
     standby.start()
     assert await connect_once() == hosts[1]
+
+    # A new process took the first host that accepted writes. A silent host must not hold up the comparison.
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        ports = f"5432,{silent.getsockname()[1]},5432"
+        conninfo = make_conninfo(conninfo, host=",127.0.0.1,".join(hosts), port=ports, connect_timeout=600)
+        program = "import sys; from postseal.database.access import connect_at_startup as connect\n"
+        program += "with connect(sys.argv[1]) as connection: print(connection.info.host)"
+        assert subprocess.check_output([sys.executable, "-c", program, conninfo], text=True).strip() == hosts[1]
 
 
 async def went_back(server: OwnServer, conninfo: str) -> bool:

@@ -308,6 +308,8 @@ SET_UP_TIMEOUT_S = 5.0
 NEXT_HOST_S = 0.3
 """How long one host may take before the next one is tried as well."""
 RETRY_HOST_S = 0.5
+COMPARE_HOSTS_S = 1.0
+"""How long a new process waits for a silent host, which may be a newer primary than the hosts that answered."""
 
 # Lets PostgreSQL detect a vanished client and release its locks. tcp_user_timeout applies while the server sends, and
 # the keepalives while it waits. A client that freezes while the server sends is detected within 13 s, because the
@@ -339,6 +341,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     _last_endpoint: ClassVar[Endpoint] = ("", "", "")
     _by_loop: ClassVar = WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet["Session"]]()
     _newest_timelines: ClassVar = dict[tuple[frozenset[Endpoint], int], int]()  # By hosts and system identifier.
+    _compared: ClassVar = set[frozenset[Endpoint]]()
     _hosts: frozenset[Endpoint]
     _timeline: int
     last_failure: ClassVar[str | None] = None
@@ -348,12 +351,17 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     async def connect(cls, conninfo: str = "", **options: Any) -> Self:
         """Race the hosts, starting with the one that last worked. Raises psycopg.OperationalError."""
         hosts = sorted(_hosts(conninfo), key=lambda endpoint: endpoint[:2] != cls._last_endpoint[:2])
+        attempts = [partial(cls._connect_host, host, conninfo, options) for host in hosts]
+        if len(hosts) > 1 and frozenset(hosts) not in cls._compared:
+            # Each host reports its timeline first, so that an old primary cannot win the race.
+            await asyncio.gather(*map(_probe, attempts))
         try:
-            connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
+            connection = await _race(attempts)
         except psycopg.OperationalError as error:
             Session.last_failure = first_line(error)
             raise
         Session.last_failure = None
+        cls._compared.add(frozenset(hosts))
         return connection
 
     async def _set_up(self, hosts: frozenset[Endpoint]) -> None:
@@ -446,6 +454,12 @@ def has_ended(connection: Connection) -> bool:
     poll = select.poll()
     poll.register(connection.fileno(), select.POLLIN)
     return bool(poll.poll(0))
+
+
+async def _probe(attempt: Callable[[], Awaitable[Session]]) -> None:
+    with suppress(psycopg.Error, OSError):  # The race reports failures. A timeout is an OSError.
+        async with asyncio.timeout(COMPARE_HOSTS_S):
+            await (await attempt()).close()
 
 
 async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
