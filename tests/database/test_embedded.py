@@ -151,6 +151,17 @@ def test_a_process_that_waits_for_the_change_lock_names_its_holder(home: Path, m
     assert (line["holder_pid"], line["log_level"]) == (str(os.getpid()), "error")
 
 
+def test_a_stopping_process_leaves_the_server_to_the_holder_of_the_change_lock(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """A suspended command delayed the exit by a minute, and then made it fail."""
+    monkeypatch.setattr(embedded, "RELEASE_SECONDS", 0.05)
+    leaving, suspended = start(home), start(home)
+    with embedded._change_lock(Home(home), 0, structlog.get_logger()):
+        assert not leaving.release()
+    assert suspended.release()
+
+
 def test_simultaneous_first_starts_create_one_server(folder: Path):
     home = folder / "at-once"
     with ExitStack() as started:

@@ -53,7 +53,7 @@ PING_SECONDS = 2.0
 UNRESPONSIVE_SECONDS = 45  # a running server that refuses connections for this long has failed
 START_SECONDS = 60
 RECOVERY_SECONDS = 900  # replaying 2 GB of write-ahead log takes minutes on a slow disk
-STOP_SECONDS = 60
+RELEASE_SECONDS = 2  # a process that keeps the change lock longer is using or stopping the server
 REPORT_WAIT_SECONDS = 10  # longer than a normal first start
 MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 
@@ -494,8 +494,9 @@ class EmbeddedServer:
         if self._is_released:
             return False
         self._is_released = True
-        with self._files, _change_lock(Home(self.home), STOP_SECONDS, self._log):
+        with self._files, suppress(StartupError), _change_lock(Home(self.home), RELEASE_SECONDS, self._log):
             return self.release_locked()
+        return False
 
     def release_locked(self) -> bool:
         """Like `release`, for a caller that has the change lock."""
