@@ -138,6 +138,13 @@ def test_oversized_head_gets_431(site: Site, raw: bytes) -> None:
         require_refused(client, raw[100:], 431)
 
 
+def test_path_with_many_escapes_is_refused_before_it_is_decoded(site: Site) -> None:
+    """A burst of these requests stopped the event loop, because uvicorn decodes each path at once."""
+    with site.client() as client:
+        require_refused(client, get("/" + "%" * (server.MAX_PATH_ESCAPES + 1)), 400)
+    assert site.ask(get("/healthz?" + "%41" * 500)).status == 200
+
+
 def test_head_within_limits_is_accepted(site: Site) -> None:
     fields = {f"x{number}": "" for number in range(MAX_HEADERS - 2)}
     assert site.ask(get("/healthz", **fields, y="a" * (MAX_HEAD_BYTES - 1024))).status == 200

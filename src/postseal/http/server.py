@@ -51,6 +51,7 @@ ACCEPT_PAUSE_S = 0.002
 
 MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
 MAX_HEADERS = 64
+MAX_PATH_ESCAPES = 16  # No route has any, and uvicorn takes long to decode them.
 MAX_CHUNKS = 2048
 STEPS_PER_ROUND = 32  # A read, a chunk's size and its data are one step each. Even a small step costs time.
 HEAD_BYTES_PER_STEP = 64  # Decoding a path, cookies or proxy hops takes long for their size.
@@ -375,6 +376,8 @@ class _Framing:
         line, length = _REQUEST_LINE.match(head), _CONTENT_LENGTH.search(head)
         if line is None:
             raise InvalidRequest("The request line is not valid HTTP/1.0 or HTTP/1.1.")
+        if line[0].partition(b"?")[0].count(b"%") > MAX_PATH_ESCAPES:
+            raise InvalidRequest("The path has percent signs. Send it without escapes.")
         # A proxy could interpret these requests differently (RFC 9112).
         is_http_1_0, hosts = line[2] == b"0", head.count(b"\nhost:")
         if hosts > 1 or not (hosts or is_http_1_0):
