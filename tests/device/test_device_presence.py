@@ -180,6 +180,14 @@ def test_an_idle_clone_is_found_until_the_key_changes(plane: Plane, home: Path, 
     assert shown(plane).statuses == ["online"]
 
 
+def test_a_key_that_changed_in_the_future_hides_no_clone(plane: Plane, home: Path, opened: Opened):
+    plane.query("UPDATE keys SET changed_at = now() + interval '1 year' WHERE tenant = %s")
+    copy, original = opened(shutil.copytree(home, home.with_name("copy"))), opened(home)
+    for device in (original, copy, original):
+        device.sync()
+    assert shown(plane).status == "cloned"
+
+
 def test_requests_are_written_later_even_without_reports(
     plane: Plane, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

@@ -46,7 +46,8 @@ RETIRED: LiteralString = "SELECT device, NULL FROM devices WHERE tenant = %(tena
 CLONED: LiteralString = """
 SELECT device, project FROM presence p
 WHERE tenant = %(tenant)s AND cloned_at > now() - interval '1 day'
-  AND cloned_at > (SELECT max(k.changed_at) FROM keys k WHERE k.tenant = p.tenant AND k.device = p.device)
+  AND cloned_at > ALL (SELECT k.changed_at FROM keys k
+                       WHERE k.tenant = p.tenant AND k.device = p.device AND k.changed_at <= clock_timestamp())
 """
 REPORTS_BLOCKED: LiteralString = (
     "SELECT device, project FROM presence WHERE tenant = %(tenant)s AND blocked IS NOT NULL"

@@ -61,7 +61,7 @@ WHERE p.tenant = a.tenant AND p.device = a.device AND (SELECT true FROM fences W
 """
 
 # `instances` has the newest first. A reboot adds an instance, but only a second copy brings an earlier one back.
-# Changing a key is the remedy for a clone, so it discards the history.
+# Changing a key is the remedy for a clone, so it discards the history. A change dated in the future does not count.
 # A device no longer reports a project that it has left. The last figures would keep its alerts firing.
 WRITE_REPORT: LiteralString = """
 WITH unreported AS (
@@ -81,7 +81,8 @@ SET reported_at = now(), client_version = %(version)s, disk_free_bytes = %(disk)
                      THEN now() ELSE p.cloned_at END
 FROM jsonb_to_recordset(%(outboxes)s::jsonb)
      AS o (project text, waiting integer, oldest_age_s integer, rejected integer, blocked text, events jsonb),
-     (SELECT max(changed_at) AS changed_at FROM keys WHERE tenant = %(tenant)s AND device = %(device)s) AS k
+     (SELECT coalesce(max(changed_at), '-infinity') AS changed_at FROM keys
+      WHERE tenant = %(tenant)s AND device = %(device)s AND changed_at <= clock_timestamp()) AS k
 WHERE p.tenant = %(tenant)s AND p.device = %(device)s AND p.project = o.project
 """
 
