@@ -32,6 +32,7 @@ async def enrol_in(admin: Database, seed: bytes, *projects: str, adds_key: bool 
     for _ in range(2):  # an answer was lost
         await enrol(
             admin,
+            tenant="acme",
             code=invitation.code,
             public_key=public_key,
             proof=sign_proof(seed, code=invitation.code, device="device-01", keyid=keyid, tenant="acme"),

@@ -13,7 +13,7 @@ from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.errors import Reason, Refused
 from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
-from postseal.registry.enrolment import Enrolled, enrol
+from postseal.registry.enrolment import Enrolled, enrol, find_tenant
 from postseal.registry.operation import Operator
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant
 from postseal.rules.keys import MAX_KEYS
@@ -58,12 +58,12 @@ class Applicant:
 
     async def send(self, code: str, **changes: Any) -> Enrolled:
         """Enrol, with `changes` as overrides."""
-        request = {"public_key": self.public_key, **changes}
+        request: dict[str, Any] = {"public_key": self.public_key, **changes}
         if "proof" not in request:
             request["proof"] = self.proof(code)
-        return await enrol(
-            self.operator.database, code=code, credential_lifetime_s=LIFETIME_S, max_pending=MAX_PENDING, **request
-        )
+        database = self.operator.database
+        request["tenant"] = await find_tenant(database, code, request["public_key"], request["proof"], None)
+        return await enrol(database, code=code, credential_lifetime_s=LIFETIME_S, max_pending=MAX_PENDING, **request)
 
     async def assert_refused(self, code: str, **changes: Any) -> None:
         """Every cause gets the same refusal and writes nothing."""

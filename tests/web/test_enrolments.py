@@ -6,6 +6,8 @@ import json
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
+from uuid import uuid4
 
 import pytest
 from served import Site, running_site
@@ -15,6 +17,7 @@ import fleet
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.device.identity import SigningKey
+from postseal.registry import enrolment
 from postseal.registry.devices import new_code
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -78,6 +81,18 @@ def test_enrolment_returns_a_working_credential(site: Site) -> None:
     days = (document["expiresAtMs"] / 1000 - time.time()) / 86_400
     assert 89.9 < days < 90.1
     assert site.ask(get("/v1/projects/apollo/streams/fresh", document["credential"])).status == 200
+
+
+def test_a_proof_is_verified_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    verify = Mock(wraps=enrolment.verify_proof)
+    monkeypatch.setattr(enrolment, "verify_proof", verify)
+    seed, new_id = ed25519.generate(), uuid4()
+    assert enrol(site, wanted(invite(site, "once"), "once", seed), peer="192.0.2.250").status == 200
+    recovery = wanted(recovery_code(new_id, bytes(32)), "once", seed)
+    del recovery["code"]
+    recovery |= {"tenant": "acme", "device": "once", "credentialId": str(new_id), "secretHash": "A" * 43}
+    site.ask(request("POST", "/v1/device/recovery", json.dumps(recovery).encode(), content_type="application/json"))
+    assert verify.call_count == 2
 
 
 GOOD = {"code": new_code(), "publicKey": "A" * 43, "proof": "A" * 86}

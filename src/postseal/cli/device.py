@@ -50,6 +50,7 @@ def enroll(
             proof = sign_proof(seed, code=invitation.code, device=device, keyid=keyid, tenant=tenant)
             return await enrol(
                 database,
+                tenant=tenant,
                 code=invitation.code,
                 public_key=public_key,
                 proof=proof,

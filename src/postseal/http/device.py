@@ -25,9 +25,9 @@ from postseal.http.routing import (
     json_response,
 )
 from postseal.limits import Rate, RateLimiter
+from postseal.registry import enrolment
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
 from postseal.registry.devices import code_hash
-from postseal.registry.enrolment import add_key, enrol, find_tenant, is_key_proven, recover_credential, renew_credential
 from postseal.registry.kinds import read_kind_names
 from postseal.registry.operation import Id, milliseconds
 from postseal.registry.signing_keys import Keysets, list_verifying
@@ -211,13 +211,14 @@ class DeviceEndpoints:
         body = await self._read_anonymous(request, Enrolment)
         public_key, proof = decode_base64url(body.public_key, "publicKey"), decode_base64url(body.proof, "proof")
         digest, name = code_hash(body.code), body.device or None
-        is_proven = await find_tenant(self._service.admin, body.code, public_key, proof, name)
+        tenant = await enrolment.find_tenant(self._service.admin, body.code, public_key, proof, name)
         # A valid proof costs a transaction, and a reused code also writes rows. So every attempt is charged first, and
         # refunded only after an outage or the first use of a code.
-        charged = await authenticator.charge(request.peer, proven=digest.hex() if digest and is_proven else "")
+        charged = await authenticator.charge(request.peer, proven=digest.hex() if digest and tenant else "")
         try:
-            enrolled = await enrol(
+            enrolled = await enrolment.enrol(
                 self._service.admin,
+                tenant=tenant,
                 code=body.code,
                 public_key=public_key,
                 proof=proof,
@@ -239,7 +240,7 @@ class DeviceEndpoints:
     async def rotate_key(self, request: ApiRequest[Nothing, NextDeviceKey]) -> DeviceKeys:
         """Rotate the device's key. The request is idempotent."""
         self._take_permit(request.caller)
-        added = await add_key(
+        added = await enrolment.add_key(
             self._service.admin,
             request.caller,
             signer=request.signer,
@@ -253,7 +254,7 @@ class DeviceEndpoints:
     async def renew_credential(self, request: ApiRequest[Nothing, NextCredential]) -> RenewedCredential:
         """Register the device's next credential. The current one stays valid. The request is idempotent."""
         self._take_permit(request.caller)
-        expires_at = await renew_credential(
+        expires_at = await enrolment.renew_credential(
             self._service.admin,
             request.caller,
             new_id=request.body.credential_id,
@@ -268,17 +269,15 @@ class DeviceEndpoints:
         public_key, proof = decode_base64url(body.public_key, "publicKey"), decode_base64url(body.proof, "proof")
         secret_hash = decode_base64url(body.secret_hash, "secretHash")
         code = recovery_code(body.credential_id, secret_hash)
-        is_proven = await is_key_proven(
+        keyid = await enrolment.find_proven_key(
             self._service.admin, tenant=body.tenant, device=body.device, public_key=public_key, proof=proof, code=code
         )
-        proven = f"{body.tenant}/{public_key.hex()}" if is_proven else ""
-        await self._service.authenticator.charge(request.peer, proven=proven)
-        expires_at = await recover_credential(
+        await self._service.authenticator.charge(request.peer, proven=f"{body.tenant}/{keyid}" if keyid else "")
+        expires_at = await enrolment.recover_credential(
             self._service.admin,
             tenant=body.tenant,
             device=body.device,
-            public_key=public_key,
-            proof=proof,
+            keyid=keyid,
             new_id=body.credential_id,
             secret_hash=secret_hash,
             lifetime_s=self._service.settings.credential_lifetime_s,

@@ -17,7 +17,7 @@ from postseal.registry.devices import code_hash
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.wire import ed25519
-from postseal.wire.identity import FLEET_CODE_PREFIX, generate_credential, recovery_code, verify_proof
+from postseal.wire.identity import FLEET_CODE_PREFIX, generate_credential, verify_proof
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +110,7 @@ async def find_tenant(database: Database, code: str, public_key: bytes, proof: b
 async def enrol(
     database: Database,
     *,
+    tenant: str | None,
     code: str,
     public_key: bytes,
     proof: bytes,
@@ -119,13 +120,13 @@ async def enrol(
 ) -> Enrolled:
     """Exchange a code, an Ed25519 public key and a proof of possession for a device's credential.
 
-    A fleet code needs the device's `name`.
+    `tenant` is the result of `find_tenant`, which verifies the proof. A fleet code needs the device's `name`.
 
     `max_pending` limits each of the device's pull destinations. Raises Unavailable, and Refused `enrolment_refused`
     with the same message for every cause, so that a caller learns nothing from it.
     """
     hash_of_code = code_hash(code) or _refuse()
-    tenant = await find_tenant(database, code, public_key, proof, name) or _refuse()
+    tenant = tenant or _refuse()
     keyid, proof_hash = ed25519.thumbprint(public_key), hashlib.sha256(proof).digest()
 
     async def work(connection: Connection) -> Enrolled:
@@ -291,15 +292,16 @@ FROM unnest(%s::text[]) AS wanted (name)
 """
 
 
-async def is_key_proven(
+async def find_proven_key(
     database: Database, *, tenant: str, device: str, public_key: bytes, proof: bytes, code: str
-) -> bool:
-    """Return whether a device has this key, in any state, and the proof is valid. Raises Unavailable, TenantFenced."""
+) -> str | None:
+    """Return the key's id if the device has it, in any state, and the proof is valid. Raises Unavailable."""
     keyid = ed25519.thumbprint(public_key)
     owner, is_fenced = await database.look_up(FIND_KEYS, f"{tenant}/{keyid}", kind="find_keys") or (None, False)
     if is_fenced:
         raise TenantFenced
-    return owner == device and verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant)
+    is_valid = owner == device and verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant)
+    return keyid if is_valid else None
 
 
 async def recover_credential(
@@ -307,21 +309,18 @@ async def recover_credential(
     *,
     tenant: str,
     device: str,
-    public_key: bytes,
-    proof: bytes,
+    keyid: str | None,
     new_id: UUID,
     secret_hash: bytes,
     lifetime_s: int,
 ) -> datetime:
-    """Replace a device's expired or lost credential if it proves possession of its key, and return the new expiry.
+    """Replace a device's expired or lost credential, and return the new expiry. `keyid` is from `find_proven_key`.
 
     A replay gains nothing, because the secret stays on the device and `new_id` can be stored only once. Raises Refused
     `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
     """
-    keyid, code = ed25519.thumbprint(public_key), recovery_code(new_id, secret_hash)
     # This check comes first, so that an attacker can neither lock the device nor use the tenant's connections.
-    if not await is_key_proven(database, tenant=tenant, device=device, public_key=public_key, proof=proof, code=code):
-        _refuse()
+    keyid = keyid or _refuse()
 
     async def work(connection: Connection) -> datetime:
         if not await _lock_if_active(connection, tenant, device):
