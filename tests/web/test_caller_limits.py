@@ -11,15 +11,16 @@ from typing import Any
 
 import pytest
 from posting import DELIVERIES, Publisher, delivery, new_publisher, signing_site
-from served import Site
-from wire import get, request
+from served import Site, running_site
+from wire import get, post, request
 
-from fleet import as_owner
+from fleet import as_owner, enrol
 from outgoing import decision
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.limits import Rate
 from postseal.registry import authentication
+from postseal.settings import Settings
 from until import until
 
 
@@ -66,6 +67,27 @@ def test_device_reads_are_limited_separately_from_envelopes(site: Site) -> None:
     token = site.device.token.reveal()
     statuses = [site.ask(get(CALLS["device"], token)).status for _ in range(11)]
     assert statuses == [200] * 10 + [429]
+
+
+@pytest.mark.parametrize("first", ["envelope", "claim"])
+def test_a_credential_without_its_key_cannot_use_up_the_permits_of_the_device(site: Site, first: str) -> None:
+    """The thief has one set of limits, however many addresses it uses."""
+    device, path, numbers = enrol(site.access, f"robbed-{first}"), "/v1/deliveries/claim", itertools.count(1)
+    token, events = device.token.reveal(), itertools.count(1)
+    settings = Settings(trusted_proxies=("127.0.0.1/32",), sync_burst=100, sync_permits_per_s=0.001)
+    with running_site(site.access, settings, device=device) as own:
+
+        def send(what: str) -> int:
+            if what == "envelope":
+                return own.ask(post(token, device.envelope(next(events)))).status
+            body = b'{"number":%d}' % next(numbers)
+            headers = {"content_type": "application/json", **device.sign(path, body)}
+            return own.ask(request("POST", path, body, credential=token, **headers)).status
+
+        assert send(first) < 300
+        for forge in (partial(post, token, b"{}"), partial(request, "POST", path, b"{}", credential=token)):
+            assert any(own.ask(forge(x_forwarded_for=f"192.0.2.{host}")).status == 429 for host in range(102))
+        assert (send("envelope"), send("claim")) == (201, 200)
 
 
 def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from postseal.errors import REASONS_OF_ENVELOPES, Reason, Refusal, Refused, Verdict
+from postseal.errors import REASONS_OF_ENVELOPES, Outcome, Reason, Refusal, Refused, Verdict
 from postseal.http import responses
 from postseal.http.request import BodyRefused, Request
 from postseal.http.responses import Refusals, Response
@@ -58,9 +58,7 @@ class EnvelopeEndpoints:
             return self._respond(request, verdicts)
         # One commit can complete many batches at once. Yield, so that other tenants are not delayed.
         await pause_if_busy(inbound.caller.tenant)
-        for verdict in verdicts:
-            if isinstance(verdict, Refusal):
-                self._refusals.note(verdict, request.caller, request.peer)
+        self._note(request, verdicts)
         return responses.from_batch(verdicts)
 
     async def _read(self, request: Request, media_type: str, max_bytes: int) -> Inbound | Refusal:
@@ -81,6 +79,15 @@ class EnvelopeEndpoints:
         return Inbound(caller, body)
 
     def _respond(self, request: Request, verdict: Verdict) -> Response:
-        if isinstance(verdict, Refusal):
-            self._refusals.note(verdict, request.caller, request.peer)
+        self._note(request, [verdict])
         return responses.from_verdict(verdict)
+
+    def _note(self, request: Request, verdicts: list[Verdict]) -> None:
+        is_key_proven = False
+        for verdict in verdicts:
+            if isinstance(verdict, Refusal):
+                self._refusals.note(verdict, request.caller, request.peer)
+            elif not is_key_proven:  # Anyone can send a duplicate.
+                is_key_proven = verdict.outcome is not Outcome.DUPLICATE
+        if is_key_proven and request.caller:
+            self._authenticator.on_key_proven(request.caller, request.peer)

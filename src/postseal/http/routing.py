@@ -219,7 +219,9 @@ class Router:
             _require_scope(current, path, headers)
             if signed_path is None:
                 return ""
-            return await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
+            signer = await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
+            self.authenticator.on_key_proven(caller, request.peer)
+            return signer
 
         if body is None:
             _require_scope(caller, path, headers)

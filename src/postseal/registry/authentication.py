@@ -8,14 +8,18 @@ only if too many of its requests wait. A credential takes one of the peer's perm
 * Otherwise: after verification, and only if it is invalid.
 
 Envelopes and claims have their own limits per caller. All other calls share CALLS, weighted by cost.
+
+These limits apply before a signature is verified. So that a stolen credential cannot use up a device's limits, all
+peers from which the device has not signed share a second set.
 """
 
 import asyncio
 import hashlib
 import hmac
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import LiteralString, Protocol
 
@@ -32,6 +36,8 @@ CACHE_TTL_S = 5.0
 ONCE_VALID_SIZE = 100_000
 ONCE_VALID_TTL_S = 86_400.0
 """How long a credential that was valid is exempt from the peer limit."""
+PROVEN_PEERS = 4
+"""How many peers are remembered for each device."""
 PEER_WAIT_S = 3.0
 """How long a request waits for a permit of its peer."""
 REFUSED_WAIT_S = 0.5
@@ -64,6 +70,8 @@ class VerifiedIdentity:
     role: Role
     credential_id: str
     projects: frozenset[str]
+    is_peer_unproven: bool = False
+    """Whether the device has proven its key only from other peers. `Authenticator` sets this."""
 
 
 class CredentialVerifier(Protocol):
@@ -140,6 +148,7 @@ class Authenticator:
         self._once_valid: Cache[bytes, str] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
         """The tenants of the credentials that are exempt from the peer limit."""
         self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
+        self._proven: Cache[str, tuple[str, ...]] = Cache(entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
 
     async def charge(self, peer: str, *, was_refused: bool = False, proven: str = "") -> str:
@@ -178,6 +187,12 @@ class Authenticator:
         if charged is not None:
             self.limiter.refund(charged)
 
+    def on_key_proven(self, caller: VerifiedIdentity, peer: str) -> None:
+        """Remember that a device's valid signature came from `peer`."""
+        device = f"{caller.tenant}/{caller.device}"
+        if peer not in (peers := self._proven.peek(device) or ()):
+            self._proven.put(device, (peer, *peers)[:PROVEN_PEERS])
+
     def peek(self, credential: str | None) -> VerifiedIdentity | None:
         """Return a cached identity, without verifying or charging."""
         return self._verified.peek(_digest(credential))
@@ -199,9 +214,11 @@ class Authenticator:
     async def identify(self, peer: str, credential: str | None) -> VerifiedIdentity:
         """Return the caller's identity. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
         digest = _digest(credential)
-        identity = self._verified.get(digest)
-        if identity is not None:
-            return identity
+        identity = self._verified.get(digest) or await self._identify_anew(peer, credential, digest)
+        peers = identity.device and self._proven.peek(f"{identity.tenant}/{identity.device}")
+        return replace(identity, is_peer_unproven=True) if peers and peer not in peers else identity
+
+    async def _identify_anew(self, peer: str, credential: str | None, digest: bytes) -> VerifiedIdentity:
         was_refused = bool(self._refused.peek(digest))
         is_exempt = bool(self._once_valid.peek(digest))
         is_charged_first = not is_exempt and (was_refused or not self._is_verifier_cheap)
@@ -255,7 +272,8 @@ def _digest(credential: str | None) -> bytes:
 
 def caller_key(caller: VerifiedIdentity) -> str:
     """Return the caller's rate-limit key. A device keeps its key when it renews its credential."""
-    return "/".join((caller.tenant, caller.account, caller.device or caller.credential_id))
+    key = "/".join((caller.tenant, caller.account, caller.device or caller.credential_id))
+    return f"{key}/unproven" if caller.is_peer_unproven else key
 
 
 def require_role(identity: VerifiedIdentity, *roles: Role) -> None:
