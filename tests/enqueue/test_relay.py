@@ -203,6 +203,13 @@ async def test_round_takes_at_most_100_intents_per_tenant(relay: Relay, applicat
     assert await relay.once() == 2
 
 
+async def test_round_reaches_the_tenants_of_later_pages(
+    relay: Relay, destination: Destination, other: Destination, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.relay.TENANTS_PER_PAGE", 1)
+    assert (await relay.once(), destination.highest(), other.highest()) == (2, 1, 1)
+
+
 async def test_backoff_doubles_from_5_seconds_to_5_minutes(relay: Relay, access: Access, destination: Destination):
     insert_intent(access, data=json.dumps(decision()))
     with as_owner(access) as owner:

@@ -47,6 +47,7 @@ CONCURRENCY: Final = 2
 """Tenants served at once, so that one slow signing key blocks no other tenant. Less than a worker's smallest pool."""
 SIGNING_BUDGET_S: Final = 1.0
 """Per transaction. A concurrent enqueue waits at most 2 seconds for a destination's lock."""
+TENANTS_PER_PAGE: Final = 1000
 SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
 BROADCAST_RETRY_S: Final = 5.0
@@ -141,7 +142,7 @@ class Relay:
         count, after = 0, ""
 
         async def next_page(connection: Connection) -> list[str]:
-            return [tenant for (tenant,) in await (await connection.execute(ACTIVE_TENANTS, [after])).fetchall()]
+            return [tenant async for (tenant,) in await connection.execute(ACTIVE_TENANTS, [after, TENANTS_PER_PAGE])]
 
         async def serve(shared: Iterator[str]) -> int:
             return sum([await self._serve(tenant) for tenant in shared if not stop.is_set()])
@@ -149,6 +150,8 @@ class Relay:
         while not stop.is_set() and (page := await self._database.transact(next_page, tenant=None)):
             due = iter(await self._search([tenant for tenant in page if tenant not in self._slow_tenants]))
             count += sum(await asyncio.gather(*(serve(due) for _ in range(CONCURRENCY))))
+            if len(page) < TENANTS_PER_PAGE:
+                break
             after = page[-1]
         return count
 
@@ -255,7 +258,7 @@ class Relay:
 
 
 ACTIVE_TENANTS: LiteralString = """
-SELECT tenant FROM tenants WHERE tenant > %s AND tenant NOT IN (SELECT tenant FROM fences) ORDER BY tenant LIMIT 1000
+SELECT tenant FROM tenants WHERE tenant > %s AND tenant NOT IN (SELECT tenant FROM fences) ORDER BY tenant LIMIT %s
 """
 
 # Uncommitted rows, and deleted rows that an old snapshot can still see, keep their index entries. The search for a
