@@ -326,9 +326,17 @@ async def show_broadcast(operator: Operator, request: OneBroadcast) -> Broadcast
     return await describe(operator.connection, operator.tenant, request.project, request.broadcast)
 
 
-LIST_RESULTS: LiteralString = """
-SELECT stream, sequence FROM broadcast_results WHERE tenant = %(tenant)s AND number = %(number)s AND stream > %(after)s
-ORDER BY stream LIMIT %(limit)s
+# A redrive also locks the destination, so it cannot move a dead letter to the queue between the statements that follow.
+LOCK_RESULTS: LiteralString = """
+SELECT r.stream, r.sequence
+FROM (
+    SELECT * FROM broadcast_results WHERE tenant = %(tenant)s AND number = %(number)s AND stream > %(after)s
+    ORDER BY stream LIMIT %(limit)s
+) AS r
+CROSS JOIN LATERAL (
+    SELECT FROM destinations d WHERE d.tenant = r.tenant AND d.stream BETWEEN r.stream AND r.stream
+    ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE
+) AS d
 """
 
 
@@ -360,20 +368,17 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
         await record(connection, count)
         return last
 
-    async def cancel_signed(statement: LiteralString, connection: Connection, after: int) -> int | None:
+    async def cancel_signed(connection: Connection, after: int) -> int | None:
         values = {"tenant": tenant, "number": number, "after": after, "limit": broadcast_queue.MAX_TARGETS}
-        keys = await (await pending.execute_indexed(connection, LIST_RESULTS, values)).fetchall()
-        step = await pending.end_listed(connection, statement, tenant, keys)
-        await record(connection, step.changed)
-        result.in_flight += step.in_flight
+        keys = await (await pending.execute_indexed(connection, LOCK_RESULTS, values)).fetchall()
+        queued = await pending.end_listed(connection, pending.CANCEL_LISTED, tenant, keys)
+        dead = await pending.end_listed(connection, DISMISS_LISTED, tenant, keys)
+        await record(connection, queued.changed + dead.changed)
+        result.in_flight += queued.in_flight
         return keys[-1][0] if keys else None
 
-    # The passes follow a command's lifecycle, so a later pass finds a command that changes its state meanwhile.
-    for database, cancel in (
-        (operator_outbox(operator).database, cancel_unsigned),
-        (operator.database, partial(cancel_signed, pending.CANCEL_LISTED)),
-        (operator.database, partial(cancel_signed, DISMISS_LISTED)),
-    ):
+    # The steps follow a command's lifecycle, so a later step finds a command that changes its state meanwhile.
+    for database, cancel in ((operator_outbox(operator).database, cancel_unsigned), (operator.database, cancel_signed)):
         after = 0
         while after is not None:
             after = await database.transact(partial(cancel, after=after), tenant=tenant)

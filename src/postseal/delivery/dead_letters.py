@@ -264,6 +264,7 @@ CROSS JOIN LATERAL (
     ORDER BY d.stream LIMIT 1 FOR SHARE
 ) AS d
 """
+# The state is checked again under the row lock, because the dead letter may have been dismissed since this snapshot.
 # The payload's expiry is cleared even if this snapshot shows none, because a sweep may have set it since.
 # A delivery that has been replaced expires at once. Otherwise it would undo the effect of its successor.
 _REDRIVE: LiteralString = """
@@ -282,6 +283,7 @@ WITH found AS MATERIALIZED (
 ), removed AS (
     DELETE FROM settlements s USING ordered o
     WHERE (s.tenant, s.stream, s.sequence) BETWEEN (o.tenant, o.stream, o.sequence) AND (o.tenant, o.stream, o.sequence)
+      AND coalesce(s.state = 'dead', false)
     RETURNING s.tenant, s.stream, s.sequence, s.attempt, s.code, o.mode
 ), retained AS (
     UPDATE payloads p SET expires_at = NULL
