@@ -113,7 +113,7 @@ def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, com
     pending = send(commands, 3)
     plane.retire("sensor")
     assert commands.result(answered) == {"number": 1}
-    for command, state in ((delivered, "delivered"), (pending, "pending")):
+    for command, state in ((delivered, "delivered"), (pending, "cancelled")):
         with pytest.raises(CommandFailed, match=f"is {state}: device_retired"):
             commands.result(command, wait_s=0)
     plane.operate(delete_destination, delete_destination.request_type(PROJECT, "sensor"))

@@ -4,7 +4,9 @@ import asyncio
 import json
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -25,6 +27,7 @@ from outgoing import (
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery import broadcasts, destinations, pending
+from postseal.delivery.dead_letters import DISMISS_LISTED, DeadFilter, dismiss_some, redrive_some
 from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.enqueue import NotEnqueued, Outbox
 from postseal.delivery.relay import Relay
@@ -34,7 +37,7 @@ from postseal.service.status import read_outbound_backlog
 from postseal.service.worker import composed_worker
 from postseal.settings import Settings
 from postseal.wire.payload import Kind
-from until import until
+from until import until, until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -304,6 +307,55 @@ async def test_cancelling_dismisses_the_dead_letters_of_one_broadcast(
     assert await cancel(access, outbox, mistake.broadcast) == (3, {"cancelled": 3})
     with as_owner(access) as owner:
         assert owner.execute("SELECT sequence FROM settlements WHERE state = 'dead'").fetchall() == [(1,)]
+
+
+async def test_a_redrive_during_the_cancellation_does_not_escape_it(
+    outbox: Outbox, devices: list[Destination], access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    mistake = await send(outbox, "mistake")
+    await drain(outbox)
+    devices[0].end(1, "dead", "attempts_exhausted")
+    end_listed, redrives = pending.end_listed, list[asyncio.Task[int]]()
+    redrive = partial(redrive_some, tenant=TENANT, project=PROJECT, filters=DeadFilter(), budget=1)
+
+    async def redrive_before_dismissing(connection: Connection, statement: Any, *others: Any) -> pending.Step:
+        if statement is DISMISS_LISTED and not redrives:
+            redrives.append(asyncio.create_task(admin.transact(redrive, tenant=TENANT)))
+            await until_async(lambda: redrives[0].done() or waits_for_lock(access))
+        return await end_listed(connection, statement, *others)
+
+    monkeypatch.setattr(pending, "end_listed", redrive_before_dismissing)
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        assert await cancel(access, outbox, mistake.broadcast) == (3, {"cancelled": 3})
+        assert await redrives[0] == 0
+
+
+async def test_a_redrive_does_not_undo_a_dismissal_that_it_waited_for(
+    outbox: Outbox, devices: list[Destination], access: Access
+):
+    await enqueued(outbox, delivery_request("a"))
+    devices[0].end(1, "dead", "attempts_exhausted")
+    redrive = partial(redrive_some, tenant=TENANT, project=PROJECT, filters=DeadFilter(), budget=1)
+
+    async def dismiss(connection: Connection) -> asyncio.Task[int]:
+        assert await dismiss_some(connection, TENANT, PROJECT, DeadFilter()) == 1
+        redriving = asyncio.create_task(admin.transact(redrive, tenant=TENANT))
+        await until_async(lambda: waits_for_lock(access))
+        return redriving
+
+    async with Database(access.of(Part.ADMIN), prepare=True, size=4) as admin:
+        assert await (await admin.transact(dismiss, tenant=TENANT)) == 0
+
+
+async def test_the_open_command_of_a_retired_device_counts_as_cancelled(outbox: Outbox, devices: list[Destination]):
+    sent = await send(outbox, "command-1")
+    await drain(outbox)
+    devices[0].end(1, "delivered")
+    for device in devices[:2]:
+        device.disable("retired")
+    describe = partial(broadcasts.describe, tenant=TENANT, project=PROJECT, broadcast=sent.broadcast)
+    shown = await outbox.database.transact(describe, tenant=TENANT)
+    assert +Counter(shown.states) == {"delivered": 1, "cancelled": 1, "pending": 1}
 
 
 @pytest.mark.usefixtures("devices")

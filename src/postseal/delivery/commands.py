@@ -139,6 +139,7 @@ def _describe(row: _Row) -> Command:
         command.state = "rejected"
     if row.is_retired and not (command.done or is_rejected):  # The service refuses a retired device's results.
         command.done, command.code = True, "device_retired"
+        command.state = "delivered" if row.state == "delivered" else "cancelled"
     if row.result is not None:
         with suppress(ValueError):  # A device can use the key for an event of another kind.
             result = msgspec.json.decode(row.result, type=_ResultEvent).data
