@@ -325,9 +325,9 @@ def test_streams_with_something_due_are_found(access: Access):
     recipients["disabled"].disable()
     assert due(access) == [
         Due("acme", recipients["fresh"].stream, fresh_due=True, retries_due=False),
-        Due("acme", recipients["retried"].stream, fresh_due=False, retries_due=True),
+        Due("acme", recipients["retried"].stream, fresh_due=False, retries_due=True, is_failing=True),
         Due("acme", recipients["ended"].stream, fresh_due=False, retries_due=True),
-        Due("acme", recipients["both"].stream, fresh_due=True, retries_due=True),
+        Due("acme", recipients["both"].stream, fresh_due=True, retries_due=True, is_failing=True),
     ]
 
 

@@ -78,6 +78,13 @@ async def test_a_quick_destination_does_not_wait_behind_blocked_ones(database: D
     assert await scheduler.next_batch(lambda each: each.stream == 999, {"acme": {998, 999, 1000}}) == [due(999)]
 
 
+async def test_a_healthy_destination_does_not_wait_behind_failing_ones(database: Database, clock: StillClock):
+    scheduler = RoundRobin(database, clock)
+    await scheduler.next_batch(always)
+    scheduler.done(Due("acme", n, fresh_due=True, retries_due=False, is_failing=n < 999) for n in range(1000))
+    assert await scheduler.next_batch(lambda each: not each.is_failing) == [due(999)]
+
+
 async def test_new_deliveries_are_found_by_idle_and_periodic_scans(
     access: Access, database: Database, clock: StillClock
 ):

@@ -57,6 +57,21 @@ async def test_hanging_receivers_do_not_block_a_healthy_receiver(
         await until_async(lambda: one.totals.delivered == 20)
 
 
+@pytest.mark.parametrize("is_due_at_start", [True, False])
+async def test_a_new_worker_serves_a_healthy_destination_beside_failing_ones(
+    access: Access, database: Database, is_due_at_start: bool
+):
+    """Destinations that were known to hang took all permits of their tenant."""
+    for n in range(14):
+        make_destination(access, f"hanging-{n}", queued=2, stage="retry")
+    sql(access, "UPDATE destination_health SET failing_since = now()")
+    healthy, sender = make_destination(access, "healthy", queued=int(is_due_at_start)), blocked()
+    async with make_worker(database, sender, max_pushes=32, stop_grace_s=0.0) as one:
+        await until_async(lambda: sender.now.total() >= 10)
+        fill(access, healthy, 1)
+        await until_async(lambda: one.totals.delivered == 1 + is_due_at_start)
+
+
 async def test_a_quick_receiver_keeps_its_concurrency_beside_hanging_receivers(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):

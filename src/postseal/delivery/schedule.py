@@ -4,7 +4,7 @@ The scheduler decides which tenant the worker serves next. `Concurrency` decides
 """
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import partial
 from itertools import islice
@@ -13,6 +13,7 @@ from random import sample
 from typing import LiteralString, Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from postseal.database.pool import Connection, Database
 from postseal.delivery.pending import execute_indexed
@@ -53,7 +54,9 @@ class Due(Struct, frozen=True, gc=False):
     While an old snapshot is open, the index keeps an entry for every finished delivery. The position skips them.
     """
     resumes: int = 0
-    """How often operators have ended a pause of the destination. Only a scan sets this."""
+    """How often operators have ended a pause of the destination."""
+    is_failing: bool = False
+    """Whether the database records the destination as failing. A new worker knows nothing else about it."""
 
 
 DUE_PUSHES: LiteralString = """
@@ -88,10 +91,11 @@ WITH RECURSIVE streams AS (
     ) AS n
 )
 SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
-       coalesce(floor(date_part('epoch', due.fresh) * 1000)::bigint, 0), coalesce(h.resumes, 0)
+       coalesce(floor(date_part('epoch', due.fresh) * 1000)::bigint, 0), coalesce(h.resumes, 0),
+       h.failing_since IS NOT NULL
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s
 LEFT JOIN LATERAL (
-    SELECT h.paused_until, h.resumes FROM destination_health h
+    SELECT h.paused_until, h.resumes, h.failing_since FROM destination_health h
     WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
 ) AS h ON true
 LEFT JOIN LATERAL (
@@ -171,22 +175,18 @@ class RoundRobin:
             # Keep what a scan found during the claim. Otherwise a backlog of first attempts hides due retries.
             seen = self._waiting[due.tenant].get(due.stream, due) if due.tenant in self._waiting else due
             fresh_due, retries_due = due.fresh_due or seen.fresh_due, due.retries_due or seen.retries_due
-            self._add([Due(due.tenant, due.stream, fresh_due, retries_due, seen.fresh_from_ms)])
+            self._add([replace(seen, fresh_due=fresh_due, retries_due=retries_due)])
             self._backlog_seen_s = self._clock()
 
     def _pop_batch(self, has_room: HasRoom, quick: QuickStreams) -> Sequence[Due]:
         for _ in range(len(self._waiting)):
             tenant, streams = self._waiting.popitem(last=False)
-            ready: list[Due] = []
-            # Bounded, because checking thousands of blocked destinations would delay the other tenants.
-            for due in list(islice(streams.values(), STREAMS_PER_BATCH)):
-                if has_room(due):
-                    ready.append(streams.pop(due.stream))
-                else:
-                    streams.move_to_end(due.stream)
-            if not ready:  # Quick destinations have their own permits, so they need not wait behind blocked ones.
-                others = islice(streams.keys() & quick.get(tenant, ()), STREAMS_PER_BATCH)
-                ready = [streams.pop(stream) for stream in others if has_room(streams[stream])]
+            ready = _pop_ready(streams, streams, has_room)
+            if not ready and len(streams) > STREAMS_PER_BATCH:
+                # Quick and healthy destinations have permits of their own, so they need not wait behind blocked ones.
+                healthy = (due.stream for due in streams.values() if not due.is_failing)
+                ready = _pop_ready(streams, streams.keys() & quick.get(tenant, ()), has_room)
+                ready = ready or _pop_ready(streams, healthy, has_room)
             self._waiting_count -= len(ready)
             if streams:
                 self._waiting[tenant] = streams
@@ -240,12 +240,27 @@ class RoundRobin:
         return await self._database.transact(partial(find_due, after=after, limit=STREAMS_PER_PAGE), tenant=None)
 
 
+def _pop_ready(streams: OrderedDict[int, Due], candidates: Iterable[int], has_room: HasRoom) -> list[Due]:
+    """Remove and return the candidates that have room, and move the others to the end.
+
+    The number is bounded, because checking thousands of blocked destinations would delay the other tenants.
+    """
+    ready: list[Due] = []
+    for stream in list(islice(candidates, STREAMS_PER_BATCH)):
+        if has_room(streams[stream]):
+            ready.append(streams.pop(stream))
+        else:
+            streams.move_to_end(stream)
+    return ready
+
+
 class Concurrency:
     """Limits one worker's pushes in flight. Each push needs a permit, which the worker acquires before it claims.
 
     Quick and slow destinations have separate pools of `total` permits, so slow receivers do not delay quick ones.
     A tenant gets at most as many permits of a pool as it leaves free, so other tenants always find some.
     An idle destination may take one permit beyond the share, because only a push can show that it is quick.
+    Failing destinations get only half of that reserve, so they cannot keep a healthy destination from its first push.
     """
 
     def __init__(self, *, total: int, per_destination: int, clock: Callable[[], float]) -> None:
@@ -268,19 +283,20 @@ class Concurrency:
         destination = due.tenant, due.stream
         if due.resumes and due.resumes > self.get_flow(*destination).resumes:  # Pushes in flight keep the old flow.
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
-        if self._available(*destination) <= 0:
+        if self._available(*destination, due.is_failing) <= 0:
             return False
         room = self._room(destination, self._by_destination[destination])
         return room > 0 and room >= self._room(destination, 0) * MIN_FREE_SHARE
 
-    def acquire(self, tenant: str, streams: Sequence[int], limit: int) -> dict[int, int]:
+    def acquire(self, tenant: str, streams: Sequence[int], limit: int, failing: Collection[int] = ()) -> dict[int, int]:
         """Divide up to `limit` permits equally between `streams`. The least busy come first if permits are scarce."""
         streams = sorted(streams, key=lambda stream: self._by_destination[tenant, stream])[:limit]
-        available = {stream: min(limit, self._available(tenant, stream)) for stream in streams}
+        available = {stream: min(limit, self._available(tenant, stream, stream in failing)) for stream in streams}
         permits: dict[int, int] = {}
         for stream in streams:
             room = self._room((tenant, stream), self._by_destination[tenant, stream])
-            count = min(room, self._available(tenant, stream), max(1, available[stream] // len(streams)))
+            equal_share = max(1, available[stream] // len(streams))
+            count = min(room, self._available(tenant, stream, stream in failing), equal_share)
             if count > 0:
                 permits[stream] = count
                 self._count(tenant, stream, count)
@@ -321,12 +337,13 @@ class Concurrency:
         flow = self._flows.get(destination)
         return self._per_destination - in_flight if flow is None else flow.room(self._clock(), in_flight)
 
-    def _available(self, tenant: str, stream: int) -> int:
+    def _available(self, tenant: str, stream: int, is_failing: bool) -> int:
         is_quick = stream in self.quick[tenant]
         used, own = self._by_speed[is_quick], self._by_tenant[tenant, is_quick]
         share = _share(self._total - used, own)
         if share <= 0 and not self._by_destination[tenant, stream]:
-            share = min(1, _share(self._total * 3 // 2 - used, own))
+            reserve = self._total // (4 if is_failing else 2)
+            share = min(1, _share(self._total + reserve - used, own))
         # A pool can exceed `total`, through idle destinations and through permits that change pools.
         return min(share, _share(2 * self._total - self.in_flight, own + self._by_tenant[tenant, not is_quick]))
 

@@ -323,7 +323,8 @@ class Worker:
             self._limited_until_s[tenant] = self._clock() + quota.retry_after_s
             return dues
         self._limited_until_s.pop(tenant, None)
-        permits = Counter(self._concurrency.acquire(tenant, [due.stream for due in dues], queue.MAX_CLAIMED))
+        streams, failing = [due.stream for due in dues], {due.stream for due in dues if due.is_failing}
+        permits = Counter(self._concurrency.acquire(tenant, streams, queue.MAX_CLAIMED, failing))
         if not permits:
             return dues
         limits = [_split_permits(due, permits[due.stream], self._chance) for due in dues if due.stream in permits]
@@ -544,7 +545,7 @@ def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: 
         retries_due = due.retries_due and (is_full or retries[due.stream] >= limit.retries)
         if fresh_due or retries_due:
             position = claimed.positions.get(due.stream, due.fresh_from_ms)
-            served.append(Due(due.tenant, due.stream, fresh_due, retries_due, position))
+            served.append(Due(due.tenant, due.stream, fresh_due, retries_due, position, is_failing=due.is_failing))
     return [*unserved.values(), *served]
 
 
