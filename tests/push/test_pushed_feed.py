@@ -278,12 +278,12 @@ async def test_a_hanging_receiver_does_not_delay_another_tenant(project: Project
     assert (positions(stuck), positions(healthy)) == ([[1, 2, 3]], [[1]])
 
 
-def test_busy_and_failing_tenants_leave_room_for_others():
-    busy = [DueWebhook(f"tenant-{n // 10}", n, is_degraded=False) for n in range(200)]
-    failing = [each._replace(is_degraded=True) for each in busy]
-    quiet = DueWebhook("quiet", 999, is_degraded=False)
-    assert [len(choose(due, [])) for due in (busy, busy[:10], failing, failing[:10])] == [64, 4, 32, 2]
-    assert choose([*busy, quiet], choose(busy, [])[:-1]) == [quiet]
+@pytest.mark.parametrize(("state", "counts"), [("healthy", [64, 4]), ("failing", [32, 2]), ("slow", [64, 10])])
+def test_each_state_has_its_own_limits(state: Any, counts: list[int]):
+    busy = [DueWebhook(f"tenant-{n // 10}", n, state) for n in range(200)]
+    assert [len(choose(due, [])) for due in (busy, busy[:10])] == counts
+    other = DueWebhook("tenant-0", 999, "failing" if state == "healthy" else "healthy")
+    assert choose([other], choose(busy, [])) == [other]
 
 
 async def test_repeated_timeouts_shrink_the_batch(project: Project):
@@ -308,6 +308,46 @@ async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(project:
             await until_async(lambda: bool(healthy.requests))
 
 
+async def test_a_new_pusher_retries_a_webhook_beside_those_that_hang(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """All failing webhooks shared one limit, which the hanging ones used up."""
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    monkeypatch.setattr("postseal.service.worker.MAX_IN_FLIGHT", 8)
+    monkeypatch.setattr(pusher, "QUICK_S", 0.0)  # every push is slow
+    async with receiving(*[response(504)] * 3, hang) as stuck, receiving(response(503), NO_CONTENT) as recovered:
+        for n in range(3):
+            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"stuck-{n}", stuck.url))
+        assert await project.pusher.once() == 3
+        monkeypatch.setattr(pusher, "QUICK_S", 3600.0)
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET retry_at = now() + interval '1 hour'")
+        await project.create(recovered)
+        await project.pusher.once()
+        project.pass_time(3600)
+        async with running_worker(project.service.settings, project.access):
+            await until_async(lambda: len(recovered.requests) == 2 and len(stuck.requests) == 5)
+
+
+async def test_tenants_alternate_within_each_state(project: Project):
+    receiver = Receiver(url="http://127.0.0.1:1/")
+    await project.create(receiver)
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", "busy", receiver.url))
+    project.device = enrol(project.access, tenant="beta")
+    await project.create(receiver)
+    await project.send(1)
+    with as_owner(project.access) as owner:
+        owner.execute("UPDATE webhooks SET is_slow = true WHERE subscription = 'billing'")
+        owner.execute("UPDATE webhooks SET claimed_at = now() WHERE tenant = 'beta'")
+        owner.execute("UPDATE webhooks SET claimed_at = now() WHERE subscription = 'busy'")
+    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    assert [each.tenant for each in due if each.state == "slow"] == ["acme", "beta"]
+    with as_owner(project.access) as owner:
+        owner.execute("UPDATE webhooks SET is_slow = false, claimed_at = '-infinity' WHERE tenant = 'acme'")
+        owner.execute("UPDATE webhooks SET is_slow = false")
+    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    assert [each.tenant for each in due] == ["acme", "beta", "acme"]
+
+
 async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_tenant(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ):
@@ -326,25 +366,26 @@ async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_ten
         assert positions(healthy) == [[1, 2, 3], [4]]
         await project.drain()
         await project.send(5)
-        assert await project.pusher.once() == pusher.MAX_TENANT_PUSHES  # The webhooks are quick again.
+    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    assert {each.state for each in due} == {"healthy"}  # The webhooks are quick again.
 
 
 def test_hanging_retries_leave_room_for_other_retries_and_for_healthy_webhooks():
     """Two hanging receivers stopped all retries of their tenant."""
     slow = range(1000)
-    failing = [DueWebhook("one", n, is_degraded=True) for n in range(100)]
-    assert [len(choose(failing[count:], failing[:count], slow)) for count in (20, 31, 32)] == [2, 1, 0]
-    healthy = DueWebhook("one", 999, is_degraded=False)
+    failing = [DueWebhook("one", n, "slow") for n in range(100)]
+    assert [len(choose(failing[count:], failing[:count], slow)) for count in (20, 31, 32)] == [12, 1, 0]
+    healthy = DueWebhook("one", 999, "healthy")
     assert choose([*failing, healthy], failing[:32], slow) == [healthy]
 
 
 def test_slow_receivers_are_bounded_and_leave_the_last_push_to_another_tenant():
     slow = range(1000)
-    one = [DueWebhook("one", n, is_degraded=False) for n in range(100)]
+    one = [DueWebhook("one", n, "healthy") for n in range(100)]
     assert [len(choose(one[count:], one[:count], slow)) for count in (10, 63, 64)] == [4, 1, 0]
-    *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, is_degraded=False) for n in range(pusher.MAX_IN_FLIGHT - 1))
+    *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, "healthy") for n in range(pusher.MAX_IN_FLIGHT - 1))
     assert choose([one[1], quiet], [one[0], *many], slow) == [quiet]
-    assert choose(one, [*many, quiet, DueWebhook("last", 999, is_degraded=False)], slow) == []
+    assert choose(one, [*many, quiet, DueWebhook("last", 999, "healthy")], slow) == []
 
 
 async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatch: pytest.MonkeyPatch):

@@ -7,11 +7,11 @@ operator's seek both fence the pusher. The cursor passes an item only after a 2x
 import asyncio
 import random
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection
 from functools import partial
 from http import HTTPStatus
-from typing import Final, LiteralString, NamedTuple
+from typing import Final, Literal, LiteralString, NamedTuple
 from uuid import UUID, uuid5
 
 import msgspec
@@ -26,24 +26,21 @@ from postseal.delivery.worker import Reports, Targets
 from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.feed import FeedKey
-from postseal.rules.delivery import AttemptResult, Backoff, Code
+from postseal.rules.delivery import MAX_RETRY_AFTER_S, AttemptResult, Backoff, Code
 from postseal.settings import Settings
 from postseal.tasks import wait_until_set, watching
 
 MAX_PUSHES: Final = 64
 MAX_TENANT_PUSHES: Final = 4
-"""Concurrent pushes per process, not counting slow ones."""
-SLOW_S: Final = 0.25
-"""A push is slow once it has waited this long for its receiver."""
+"""Concurrent pushes of healthy webhooks. These limits protect the database, so they ignore waiting pushes."""
+WAITING_S: Final = 0.25
+"""A push counts as waiting once its receiver has not responded for this time."""
 MAX_IN_FLIGHT: Final = 128
-"""Also counts slow pushes, because each keeps its batch in memory. A tenant gets at most as many as it leaves free."""
-MAX_REMEMBERED: Final = 10_000
-"""How many webhooks a pusher remembers as having taken long."""
+"""Includes waiting pushes, which keep their batches in memory. A tenant gets at most as many as it leaves free."""
 RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
-MAX_RETRY_AFTER_S: Final = 3600.0
 TIMEOUT_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT)
 
 _log = structlog.get_logger("postseal.pusher")
@@ -54,8 +51,8 @@ class DueWebhook(NamedTuple):
 
     tenant: str
     stream: int
-    is_degraded: bool
-    """The webhook is failing, or its latest request took QUICK_S or longer."""
+    state: Literal["healthy", "failing", "slow"]
+    """`slow` if its latest request took QUICK_S or longer, whatever the result. Each state has its own limits."""
 
 
 class WebhookLease(Struct, frozen=True):
@@ -77,6 +74,7 @@ class WebhookLease(Struct, frozen=True):
     device: str | None
     kind: str | None
     was_failing: bool
+    is_slow: bool
 
     def __repr__(self) -> str:
         return f"WebhookLease({self.stream})"  # keeps the URL out of logs
@@ -93,7 +91,6 @@ class Pusher:
         self._limit = limit
         self._lease_s = max(settings.lease_s, 2 * settings.send_timeout_s)
         self._sent_at_s: dict[int, float] = {}  # by stream, for the requests in flight
-        self._took_long: set[int] = set()  # the streams whose latest request took QUICK_S or longer
         self._reports = Reports()
         self.totals = Counter[str]()
         """Requests by result: `delivered` or `failed`."""
@@ -116,9 +113,9 @@ class Pusher:
     async def _schedule(self, running: dict[asyncio.Task[None], DueWebhook], stop: asyncio.Event) -> None:
         while not stop.is_set():
             with logging_errors("webhooks_not_read"):
-                due = await self._database.transact(partial(find_due, took_long=self._took_long), tenant=None)
-                slow = {stream for stream, at_s in self._sent_at_s.items() if time.monotonic() - at_s > SLOW_S}
-                for webhook in choose(due, running.values(), slow, self._limit):
+                due = await self._database.transact(find_due, tenant=None)
+                waiting = {stream for stream, at_s in self._sent_at_s.items() if time.monotonic() - at_s > WAITING_S}
+                for webhook in choose(due, running.values(), waiting, self._limit):
                     task = asyncio.create_task(self._drain(webhook, stop))
                     running[task] = webhook
                     task.add_done_callback(running.pop)
@@ -138,7 +135,7 @@ class Pusher:
 
     async def once(self) -> int:
         """Push one batch for each webhook that `choose` selects, and return their number. Raises Unavailable."""
-        due = await self._database.transact(partial(find_due, took_long=self._took_long), tenant=None)
+        due = await self._database.transact(find_due, tenant=None)
         try:
             return sum(await asyncio.gather(*map(self._push, choose(due, [], limit=self._limit))))
         finally:
@@ -158,7 +155,10 @@ class Pusher:
                 # A `trimmed` item stands for the positions before its own, so it can end after the batch.
                 items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
                 reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
-                result = await self._send(lease, items, reader.traceparents) if items else AttemptResult()
+                result, began_s = AttemptResult(), time.monotonic()
+                if items:
+                    result = await self._send(lease, items, reader.traceparents)
+                    lease = structs.replace(lease, is_slow=time.monotonic() - began_s >= QUICK_S)
         except asyncio.CancelledError:  # The process stops. Another one should not have to wait for the lease.
             with logging_errors("webhook_not_pushed", tenant=tenant):
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):
@@ -189,51 +189,36 @@ class Pusher:
         request = PushRequest(webhook_id, *feed, name, lease.url, body, target.secrets, lease.failures + 1, media_type)
         with tracing.span("webhook", "CLIENT", [commits.get(item.position) for item in items]):
             tracing.describe(**feed._asdict(), subscription=name, events=len(items), attempt=request.attempt)
-            self._sent_at_s[lease.stream] = sent_at_s = time.monotonic()
+            self._sent_at_s[lease.stream] = time.monotonic()
             try:
                 result = await self._sender.send(request)
             finally:
                 self._sent_at_s.pop(lease.stream, None)
             tracing.describe({"http.response.status_code": result.status}, error=result.code)
-        if time.monotonic() - sent_at_s < QUICK_S:
-            self._took_long.discard(lease.stream)
-        else:
-            if len(self._took_long) >= MAX_REMEMBERED:  # Nothing else removes deleted webhooks.
-                self._took_long.clear()
-            self._took_long.add(lease.stream)
         self.totals["delivered" if result.delivered else "failed"] += 1
         return result
 
 
 def choose(
-    due: list[DueWebhook], running: Collection[DueWebhook], slow: Collection[int] = (), limit: int = MAX_IN_FLIGHT
+    due: list[DueWebhook], running: Collection[DueWebhook], waiting: Collection[int] = (), limit: int = MAX_IN_FLIGHT
 ) -> list[DueWebhook]:
-    """Return the webhooks to start. Every tenant gets its first push before any tenant gets a second.
-
-    `slow` has the streams of the slow pushes among `running`. Degraded webhooks get half of each limit.
-    """
+    """Return the webhooks to start, in the order of `due`. `waiting` has the streams of the waiting pushes."""
     active = {each.stream: each for each in running}
     in_flight = Counter(each.tenant for each in running)
-    pushes = Counter(each.tenant for each in running if each.stream not in slow)
-    degraded = Counter(each.tenant for each in running if each.is_degraded)
-    degraded_pushes = Counter(each.tenant for each in running if each.is_degraded and each.stream not in slow)
-    for share in range(MAX_TENANT_PUSHES):
-        for each in due:
-            if each.stream in active or in_flight[each.tenant] >= limit - len(active):
-                continue
-            if pushes[each.tenant] > share or pushes.total() >= MAX_PUSHES:
-                continue
-            if each.is_degraded and (
-                degraded[each.tenant] >= limit // 2 - degraded.total()
-                or 2 * degraded_pushes[each.tenant] >= MAX_TENANT_PUSHES
-                or 2 * degraded_pushes.total() >= MAX_PUSHES
-            ):
-                continue
+    pushes = defaultdict[str, Counter[str]](Counter)  # by state and tenant
+    for each in running:
+        pushes[each.state][each.tenant] += each.state == "slow" or each.stream not in waiting
+    for each in due:
+        own, total = pushes[each.state][each.tenant], pushes[each.state].total()
+        has_room = {
+            "healthy": own < MAX_TENANT_PUSHES and total < MAX_PUSHES,
+            "failing": own < MAX_TENANT_PUSHES // 2 and total < MAX_PUSHES // 2,
+            "slow": own < limit // 2 - total,
+        }[each.state]
+        if has_room and each.stream not in active and in_flight[each.tenant] < limit - len(active):
             active[each.stream] = each
             in_flight[each.tenant] += 1
-            pushes[each.tenant] += 1
-            degraded[each.tenant] += each.is_degraded
-            degraded_pushes[each.tenant] += each.is_degraded
+            pushes[each.state][each.tenant] += 1
     return list(active.values())[len(running) :]
 
 
@@ -246,26 +231,26 @@ c.position < f.head AND (
 )
 """
 FIND_DUE: LiteralString = """
-SELECT tenant, stream, is_degraded
+SELECT tenant, stream, state
 FROM (
-    SELECT tenant, w.stream, is_degraded, w.claimed_at, is_due,
-           max(w.claimed_at) OVER (PARTITION BY tenant) AS tenant_claimed_at,
-           row_number() OVER (PARTITION BY tenant, is_due, is_degraded ORDER BY w.claimed_at) AS ordinal
+    SELECT tenant, w.stream, state, w.claimed_at, is_due,
+           max(w.claimed_at) OVER (PARTITION BY tenant, state) AS tenant_claimed_at,
+           row_number() OVER (PARTITION BY tenant, state, is_due ORDER BY w.claimed_at) AS ordinal
     FROM webhooks w
     JOIN subscription_cursors c USING (tenant, project, subscription)
     JOIN feeds f USING (tenant, project)
     CROSS JOIN LATERAL (
-        SELECT {is_due}, w.failing_since IS NOT NULL OR w.stream IN (SELECT unnest(%(took_long)s::bigint[]))
-    ) AS d (is_due, is_degraded)
+        SELECT {is_due}, CASE WHEN w.is_slow THEN 'slow' WHEN w.failing_since IS NULL THEN 'healthy' ELSE 'failing' END
+    ) AS d (is_due, state)
 ) AS ranked
 WHERE is_due AND ordinal <= %(per_tenant)s AND tenant NOT IN (SELECT tenant FROM fences)
-ORDER BY tenant_claimed_at, claimed_at
+ORDER BY ordinal, tenant_claimed_at, claimed_at
 """.replace("{is_due}", IS_DUE)
 
 
-async def find_due(connection: Connection, took_long: Collection[int] = ()) -> list[DueWebhook]:
-    """Return a few due webhooks of each tenant, starting with the tenant and webhook that have waited longest."""
-    cursor = await connection.execute(FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES, "took_long": list(took_long)})
+async def find_due(connection: Connection) -> list[DueWebhook]:
+    """Return a few due webhooks of each tenant and state. Tenants alternate, and the longest wait comes first."""
+    cursor = await connection.execute(FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES})
     return [DueWebhook(*row) for row in await cursor.fetchall()]
 
 
@@ -291,7 +276,7 @@ SET token = d.token, claimed_at = now(), leased_until = now() + make_interval(se
     batch_end = CASE WHEN is_retry THEN w.batch_end ELSE d.head END
 FROM due d WHERE w.tenant = %(tenant)s AND w.stream = %(stream)s
 RETURNING w.tenant, w.stream, w.project, w.subscription, w.token, d.position, w.batch, w.batch_end, w.batch_items,
-          w.failures, w.url, w.format, w.envelopes, d.device, d.kind, w.failing_since IS NOT NULL
+          w.failures, w.url, w.format, w.envelopes, d.device, d.kind, w.failing_since IS NOT NULL, w.is_slow
 """.replace("{is_due}", IS_DUE)
 
 
@@ -307,7 +292,7 @@ WITH released AS (
     UPDATE webhooks
     SET leased_until = NULL, batch = NULL, failures = 0, failing_since = NULL, last_code = NULL, last_status = NULL,
         last_success_at = CASE WHEN %(items)s > 0 THEN now() ELSE last_success_at END,
-        batch_items = least(max_items, greatest(batch_items, %(items)s + 1 + %(items)s / 10))
+        batch_items = least(max_items, greatest(batch_items, %(items)s + 1 + %(items)s / 10)), is_slow = %(is_slow)s
     WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
     RETURNING tenant, project, subscription, token
 )
@@ -324,7 +309,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
-SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
+SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s, is_slow = %(is_slow)s,
     failing_since = CASE WHEN %(is_throttled)s AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                          THEN failing_since ELSE coalesce(failing_since, now()) END,
     retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => %(delay_s)s) END,

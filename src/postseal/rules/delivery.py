@@ -179,8 +179,8 @@ def decide(
 
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0  # without `Retry-After`
-LONGEST_ASKED_S = 3600.0  # the cap on `Retry-After`
-KEPT_S = 2.0  # after this time, the database enforces a requested pause
+MAX_RETRY_AFTER_S = 3600.0  # the cap on `Retry-After`
+MAX_LOCAL_PAUSE_S = 2.0  # after this time, the database enforces a requested pause
 MIN_RATE = 1.0
 MIN_RATE_SHARE = 0.7  # one refusal keeps at least this fraction of the rate
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
@@ -192,10 +192,10 @@ QUICK_GROWTH_S = 1.0  # the same while no limit is confirmed
 GROWTH_PAUSES = 12.0
 SLOWEST_GROWTH_S = 300.0
 UNLIMITED_GROWTH = 50.0  # the rate limit is dropped after growing by this factor
-MEASURED_S = 10.0
-LONG_S = 600.0  # a pause after this long without pauses counts as a first pause
+RATE_WINDOW_S = 10.0
+FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 DURATION_DECAY = 0.8  # each pause discounts the duration of the latest success, so probing for overload ends
-AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
+CLAIM_AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
 
 
 class Pause(NamedTuple):
@@ -246,7 +246,7 @@ class Flow:
         left = self._limit - in_flight
         if rate is None:
             return left
-        ahead_s = now_s + AHEAD_S - max(now_s, self._next_s)
+        ahead_s = now_s + CLAIM_AHEAD_S - max(now_s, self._next_s)
         return min(left, 1 + int(ahead_s * rate)) if ahead_s > 0 else 0
 
     def is_paused(self, now_s: float) -> bool:
@@ -279,19 +279,19 @@ class Flow:
                 self._limit = min(self._concurrency, 2 * self._limit)
         if is_ignored:
             return None
-        requested_s = min(attempted.retry_after_s or 0.0, LONGEST_ASKED_S)
+        requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
         if began_s < self._paused_s:  # The request is older than the pause and says nothing about the speed after it.
             self.paused_until_s = max(self.paused_until_s, now_s + requested_s)
-            self._local_until_s = max(self._local_until_s, now_s + min(requested_s, KEPT_S))
+            self._local_until_s = max(self._local_until_s, now_s + min(requested_s, MAX_LOCAL_PAUSE_S))
             return Pause(requested_s, is_first=False) if attempted.throttled else None
         pause_s = max(requested_s, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(self._pauses, 10)))
         if is_refusal and not attempted.throttled:
             pause_s = FIRST_PAUSE_S  # A bare 503 may concern some deliveries only, and the others must not wait long.
-        is_first = now_s - self._paused_s > LONG_S
+        is_first = now_s - self._paused_s > FORGET_PAUSE_S
         self._pauses += 1
         self._paused_s = now_s
         self.paused_until_s = now_s + pause_s
-        self._local_until_s = now_s + (min(pause_s, KEPT_S) if attempted.throttled else pause_s)
+        self._local_until_s = now_s + (min(pause_s, MAX_LOCAL_PAUSE_S) if attempted.throttled else pause_s)
         if not is_refusal:
             self._limit = 1
             self._duration_s *= DURATION_DECAY
@@ -330,7 +330,7 @@ class Flow:
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, 2 * self._limit)
         passed_s = now_s - self._since_s
-        if passed_s > MEASURED_S:  # Earlier requests count as one second at their mean rate.
+        if passed_s > RATE_WINDOW_S:  # Earlier requests count as one second at their mean rate.
             self._accepted /= passed_s
             self._since_s = now_s - 1
         self._accepted += 1
