@@ -82,7 +82,7 @@ async def test_a_healthy_destination_does_not_wait_behind_failing_ones(database:
     scheduler = RoundRobin(database, clock)
     await scheduler.next_batch(always)
     scheduler.done(Due("acme", n, fresh_due=True, retries_due=False, is_failing=n < 999) for n in range(1000))
-    assert await scheduler.next_batch(lambda each: not each.is_failing) == [due(999)]
+    assert await scheduler.next_batch(lambda each: not each.is_failing, {"acme": {500}}) == [due(999)]
 
 
 async def test_new_deliveries_are_found_by_idle_and_periodic_scans(

@@ -184,8 +184,8 @@ class RoundRobin:
             ready = _pop_ready(streams, streams, has_room)
             if not ready and len(streams) > STREAMS_PER_BATCH:
                 # Quick and healthy destinations have permits of their own, so they need not wait behind blocked ones.
-                healthy = (due.stream for due in streams.values() if not due.is_failing)
                 ready = _pop_ready(streams, streams.keys() & quick.get(tenant, ()), has_room)
+                healthy = (due.stream for due in streams.values() if not due.is_failing)
                 ready = ready or _pop_ready(streams, healthy, has_room)
             self._waiting_count -= len(ready)
             if streams:
