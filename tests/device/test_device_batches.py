@@ -73,13 +73,14 @@ def test_oversized_batch_is_split(plane: Plane, device: Device, response: bytes,
 
 def test_batches_shrink_on_a_slow_link(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Large batches time out. Small ones have the full timeout, whatever the machine's speed."""
-    post, finished = device._up.send, threading.Event()
+    [connection] = device._workers.syncer._idle
+    post, finished = connection.send, threading.Event()
 
     def post_slowly(path: str, body: bytes, media_type: str) -> http.Response:
         monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.05 if len(body) > 9_000 else 60)
         return post(path, body, media_type)
 
-    monkeypatch.setattr(device._up, "send", post_slowly)
+    monkeypatch.setattr(connection, "send", post_slowly)
     send(device, *range(1, 41))
     with through(device, plane, lambda body: b"" if len(body) > 9_000 and finished.wait(60) else None):
         assert device.sync(retry_for_s=0).acknowledged == 40
@@ -112,7 +113,7 @@ def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
             for number in range(30, 33):
                 send(device, number)
                 until(lambda: plane.cursor("sensor") == (2, number))  # noqa: B023 - it is called at once
-    until(device._syncer.has_due)
+    until(device._workers.syncer.has_due)
     device.sync()
     assert plane.cursor("sensor") == (32, 32)
     assert device.status().conditions == []
@@ -184,8 +185,10 @@ def test_long_poll_adapts_to_a_proxy_timeout(plane: Plane, device: Device, monke
     assert waits[:4] == [8, 4, 2, 1]
 
 
-def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path, opened: Opened):
-    """The error must reach the thread's backoff. After a good round it was swallowed, and the device spun."""
+def test_an_outage_of_all_projects_leads_to_a_pause(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: after a good sync, the device spun."""
     plane = plane.with_tenant("apollo", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
     device = opened(tmp_path / "home")
@@ -193,8 +196,10 @@ def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path
     for project in ("apollo", "zeus"):
         send(device, 1, project=project)
     set_url(device, "http://127.0.0.1:1")
+    monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 3_600.0)
     with pytest.raises(Unreachable):
-        client._Background(device._wakeup).send(device._sync, device._syncer, device.outbox)
+        device.sync(retry_for_s=0)
+    assert not device._workers.syncer.has_due()
 
 
 def test_gateway_json_is_not_treated_as_a_service_refusal(plane: Plane, device: Device):
@@ -253,7 +258,7 @@ def test_a_steady_flow_holds_up_nothing(plane: Plane, tmp_path: Path, opened: Op
 
     def produce(body: bytes) -> None:
         requests.append(body)
-        if len(requests) == 2:
+        if len(requests) == 1:
             send(device, 1, project="zeus")
             device._store.write("UPDATE device SET credential_renews_ms = 0")
         if len(requests) < 20:
@@ -278,7 +283,13 @@ def test_a_backlog_is_sent_whole_and_delays_neither_status_nor_report(
     def look(_body: bytes) -> None:
         seen.append((device.outbox.streams()[0].pending > 0, list(device.status().conditions)))
 
-    with through(device, plane, look, b"POST /v1/device/report"):
+    def intercept(body: bytes) -> None:
+        if body.startswith(b'{"payload"'):
+            until(lambda: seen != [] or device.outbox.streams()[0].pending == 100)
+        elif b"outboxes" in body:
+            look(body)
+
+    with through(device, plane, intercept, b"POST"):
         report = device.sync(retry_for_s=0)
     assert (report.acknowledged, report.pending, seen[0]) == (100, 0, (True, []))
 

@@ -4,13 +4,15 @@ A device clock may be a year off, or change while the device runs.
 """
 
 import time
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from plane import Opened, Plane, run_program, send
+from hostile import answer, between, forward, listening
+from plane import Opened, Plane, run_program, send, set_url
 
-from postseal.device import Device, http, identity
+from postseal.device import Device, http, identity, receive
 
 YEAR_S = 365 * 86_400
 YEAR_MS = YEAR_S * 1_000
@@ -95,10 +97,32 @@ def test_one_wrong_date_header_has_no_lasting_effect(device: Device, monkeypatch
     device._store.write("UPDATE device SET credential_renews_ms = 1")
     sync_in(year)  # renews the credential
     sync_in(None)
-    device._renewer._retry_at_s = 0.0
+    device._workers.renewer._retry_at_s = 0.0
     sync_in(None)
     assert abs(device.status().identity.credential_renews_ms - due_ms) < 600_000
     assert len(device.outbox.entries("acknowledged")) == 4
+
+
+@pytest.mark.parametrize("shifts_s", [(YEAR_S, 0), (0, -YEAR_S)], ids=["was ahead", "is behind"])
+def test_a_wrong_clock_stops_no_commands_behind_a_proxy_that_replaces_error_pages(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, shifts_s: tuple[int, int]
+):
+    """The device never sees the refusal that names the highest claim number."""
+
+    def replace_errors(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return response if response.startswith(b"HTTP/1.1 200") else answer("409 Conflict", b"<html>")
+
+    with listening(between(plane.url, replace_errors)) as port:
+        for passed_s, shift_s in zip((0, 600), shifts_s, strict=True):
+            now_ms = time.time_ns() // 1_000_000 + passed_s * 1_000
+            clock = SimpleNamespace(monotonic=time.monotonic, time_ns=partial(int, (now_ms + shift_s * 1_000) * 10**6))
+            for module in (receive, identity):
+                monkeypatch.setattr(module, "time", clock)
+            monkeypatch.setattr(http, "_date_ms", lambda _, now_ms=now_ms: now_ms)
+            set_url(device := opened(home), f"http://127.0.0.1:{port}")
+            plane.deliver("sensor")
+            assert device.receive(lambda _: None).handled == 1
 
 
 def test_clock_before_1970_does_not_prevent_sending(device: Device):

@@ -109,7 +109,7 @@ def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, com
     answered = send(commands)
     device.receive(echo)
     delivered = send(commands, 2)
-    device._receiver.receive({"heartbeat": echo}, wait_s=0, stop=threading.Event())  # This settles, but does not sync.
+    device._workers.receiver.receive({"heartbeat": echo}, wait_s=0, stop=threading.Event())  # This does not sync.
     pending = send(commands, 3)
     plane.retire("sensor")
     assert commands.result(answered) == {"number": 1}
@@ -122,7 +122,7 @@ def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, com
 
 def test_rejection_without_a_result_ends_the_wait(plane: Plane, device: Device, commands: Commands):
     command = send(commands)
-    device._receiver.receive({}, wait_s=0, stop=threading.Event())  # This settles, but does not sync.
+    device._workers.receiver.receive({}, wait_s=0, stop=threading.Event())  # This does not sync.
     plane.query("UPDATE settlements SET settled_at = now() + interval '1 hour' WHERE tenant = %s")
     assert not commands.status(command).done
     plane.query("UPDATE settlements SET settled_at = now() - interval '10 seconds' WHERE tenant = %s")
@@ -170,7 +170,7 @@ def test_kill_before_the_settlement_keeps_the_result(
     plane: Plane, home: Path, opened: Opened, commands: Commands, *, handlers: str, state: str
 ):
     command = send(commands)
-    kill = "device._receiver._settle = lambda _: os.kill(os.getpid(), signal.SIGKILL)"
+    kill = "device._workers.receiver._settle = lambda _: os.kill(os.getpid(), signal.SIGKILL)"
     run_program(home, f"device = Device(home)\n{kill}\ndevice.receive({handlers})", -signal.SIGKILL)
     device = opened(home)
     device.sync()
@@ -252,7 +252,7 @@ def test_commands_run_once_on_a_full_disk(
         sent = [send(commands, number) for number in range(3)]
         (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free))
         with Device(disk / "home") as device, pytest.MonkeyPatch.context() as patched:
-            patched.setattr(device._receiver, "_settle", lambda _: None)
+            patched.setattr(device._workers.receiver, "_settle", lambda _: None)
             assert device.receive(echo).handled == 1
         plane.make_due()
         with Device(disk / "home") as device:
@@ -280,7 +280,7 @@ def test_each_running_handler_needs_room_for_its_result(
     send(commands)
     monkeypatch.setattr(Store, "growing", full)
     monkeypatch.setattr(results, "FILE_BYTES", 5 * MAX_VALUE_BYTES)
-    receiver = device._receiver
+    receiver = device._workers.receiver
     assert device.receive(echo).handled == 1
     receiver._handlers.projects |= {"apollo", "gemini"}
     assert receiver._has_room()
@@ -349,7 +349,7 @@ def test_enrolling_under_the_same_name_does_not_disturb_a_handler(
 def test_results_and_settlements_in_memory_do_not_reach_another_tenant(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    other, receiver, settled = plane.with_tenant(), device._receiver, list[object]()
+    other, receiver, settled = plane.with_tenant(), device._workers.receiver, list[object]()
     plane.deliver("sensor")
     with monkeypatch.context() as patched, suppress(OutboxFull):
         patched.setattr(Store, "growing", full)
@@ -576,8 +576,8 @@ def test_repeated_command_whose_result_was_pruned_gets_one_result(
     """The service lacks the settlement. After a restore, it also lacks the result."""
     command = send(commands)
     with monkeypatch.context() as patched:
-        patched.setattr(device._receiver, "_settle", lambda _: None)
-        device._receiver.receive(echo, wait_s=0, stop=threading.Event())  # This does not sync.
+        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        device._workers.receiver.receive(echo, wait_s=0, stop=threading.Event())  # This does not sync.
     if has_arrived:
         device.sync()
     device._store.write("DELETE FROM events")
@@ -595,7 +595,7 @@ def test_repeated_command_with_a_damaged_result_is_settled(
 ):
     send(commands)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(device._receiver, "_settle", lambda _: None)
+        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
         device.receive({})
     device._store.write("UPDATE events SET payload = CAST(replace(payload, ?, '\"x\"') AS blob)", damaged)
     plane.make_due()

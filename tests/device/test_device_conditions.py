@@ -235,7 +235,7 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
 
 def test_a_handler_that_hangs_is_a_condition(device: Device):
     """The condition ends when the handler returns."""
-    with device._home.lock("receiving"), device._receiver._handling("apollo", lease_s=0.01):
+    with device._home.lock("receiving"), device._workers.receiver._handling("apollo", lease_s=0.01):
         until(lambda: problems(device) == {"handling in apollo": "handler_hangs"})
     assert problems(device) == {}
 
@@ -276,7 +276,7 @@ def test_a_full_project_is_a_condition_until_it_has_room(plane: Plane, tmp_path:
 def test_leaving_the_block_makes_a_last_attempt_to_send(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """The network came back during a long pause."""
     paused = threading.Event()
-    monkeypatch.setattr("postseal.device.client._pause_after", lambda *_: paused.set() or 600.0)
+    monkeypatch.setattr("postseal.device.http.Backoff.pause_s", lambda *_: paused.set() or 600.0)
     monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 60.0)
     set_url(device, "http://127.0.0.1:1")
     send(device, 1)
@@ -305,7 +305,7 @@ def test_a_stop_costs_no_attempt_of_deliveries_not_begun(plane: Plane, device: D
     """They became dead letters without reaching the handler."""
     plane.deliver("sensor", 2, attempt_limit=1)
     stop = threading.Event()
-    device._receiver.receive(lambda _event: stop.set(), wait_s=0, stop=stop)
+    device._workers.receiver.receive(lambda _event: stop.set(), wait_s=0, stop=stop)
     assert plane.states("sensor") == ["delivered", "pending"]
 
 
@@ -376,7 +376,7 @@ def test_commands_that_nobody_receives_are_a_condition(
     device.sync()
     assert problems(device) == {"receiver": "not_receiving"}
     if ending == "received":
-        device._receiver.receive(print, wait_s=0, stop=threading.Event())  # This does not sync.
+        device._workers.receiver.receive(print, wait_s=0, stop=threading.Event())  # This does not sync.
     else:
         plane.query("UPDATE queue SET due_at = now() + interval '1 hour' WHERE tenant = %s")
         device.sync()

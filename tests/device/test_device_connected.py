@@ -17,6 +17,7 @@ from plane import Plane, beat, program, run_program, send, set_url
 
 from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, client, http, sync
 from postseal.device.http import Backoff
+from postseal.device.receive import Receiver
 from until import until
 
 
@@ -96,7 +97,7 @@ def test_long_poll_delivers_promptly_and_does_not_delay_shutdown(
         for count in range(1, 3):
             plane.deliver("sensor")
             until(lambda: len(kept) == count)  # noqa: B023 - it is called at once
-        until(lambda: plane.states("sensor") == ["delivered"] * 2 and device._down._is_long_poll)
+        until(lambda: plane.states("sensor") == ["delivered"] * 2 and device._workers.down._is_long_poll)
         started_s = time.monotonic()
     assert time.monotonic() - started_s < client.MAX_WAIT_S - 5
 
@@ -124,7 +125,8 @@ def test_shutdown_deadline_leaves_the_backlog_in_the_outbox(
     monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.0)
     monkeypatch.setattr(sync, "BATCH_EVENTS", 1)
     settles, is_over = threading.Event(), threading.Event()
-    settle, cut = device.outbox.settle, device._up.abort
+    [http] = device._workers.syncer._idle
+    settle, cut = device.outbox.settle, http.abort
 
     def settle_late(*answers: Any) -> Any:
         settles.set()
@@ -137,7 +139,7 @@ def test_shutdown_deadline_leaves_the_backlog_in_the_outbox(
             is_over.set()
 
     monkeypatch.setattr(device.outbox, "settle", settle_late)
-    monkeypatch.setattr(device._up, "abort", tell)
+    monkeypatch.setattr(http, "abort", tell)
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 4)])
     with device.connected():
         assert settles.wait(60)
@@ -170,30 +172,45 @@ def test_error_in_a_round_is_logged_and_the_next_round_runs(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(client, "ERROR_PAUSE_S", 0.01)
-    sync, faults = device._syncer.sync, [ZeroDivisionError(), OSError()]
+    sync, faults = device._workers.syncer.sync, [ZeroDivisionError(), OSError()]
 
     def fail_first(**options: object) -> object:
         if faults:
             raise faults.pop()
         return sync(**options)  # pyright: ignore[reportArgumentType]
 
-    monkeypatch.setattr(device._syncer, "sync", fail_first)
+    monkeypatch.setattr(device._workers.syncer, "sync", fail_first)
     with device.connected():
         send(device, 1)
         arrived(plane, 1)
 
 
+def test_receiving_resumes_soon_after_a_full_disk(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(client, "ERROR_PAUSE_S", 3_600.0)
+    receive, faults = Receiver.receive, [OutboxFull("the disk is full")]
+
+    def fail_first(*arguments: Any, **options: Any) -> object:
+        if faults:
+            raise faults.pop()
+        return receive(*arguments, **options)
+
+    monkeypatch.setattr(Receiver, "receive", fail_first)
+    plane.deliver("sensor")
+    with device.connected(lambda _: None):
+        until(lambda: plane.states("sensor") == ["delivered"])
+
+
 def test_a_new_event_ends_the_pause_after_a_full_disk(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     for name in ("ERROR_PAUSE_S", "IDLE_SYNC_S"):
         monkeypatch.setattr(client, name, 3_600.0)
-    sync, faults = device._syncer.sync, [OutboxFull("the disk is full")]
+    sync, faults = device._workers.syncer.sync, [OutboxFull("the disk is full")]
 
     def fail_first(**options: object) -> object:
         if faults:
             raise faults.pop()
         return sync(**options)  # pyright: ignore[reportArgumentType]
 
-    monkeypatch.setattr(device._syncer, "sync", fail_first)
+    monkeypatch.setattr(device._workers.syncer, "sync", fail_first)
     with device.connected():
         until(lambda: not faults)
         send(device, 1)
@@ -229,7 +246,7 @@ def test_immediate_empty_claims_cause_no_busy_loop(device: Device, monkeypatch: 
     claims_s, started_s = list[float](), time.monotonic()
     monkeypatch.setattr(client, "POLL_S", 0.1)
     monkeypatch.setattr(
-        device._receiver, "receive", lambda *_, **__: claims_s.append(time.monotonic()) or ReceiveReport()
+        device._workers.receiver, "receive", lambda *_, **__: claims_s.append(time.monotonic()) or ReceiveReport()
     )
     with device.connected(print):
         until(lambda: len(claims_s) >= 3)

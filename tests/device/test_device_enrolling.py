@@ -1,6 +1,7 @@
 """Enrolment survives lost responses, keeps pending events and never sends them to another tenant."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hostile import answer, listening, problem, recording
@@ -12,6 +13,7 @@ from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Response
+from postseal.device.report import Reporter
 from postseal.errors import Reason
 from postseal.limits import Quota
 from postseal.registry.authentication import Authenticator, RateLimited
@@ -180,7 +182,7 @@ def test_device_with_a_lost_home_resumes_its_stream_and_fills_gaps(plane: Plane,
         old._store.write(
             "UPDATE events SET state = 'rejected' WHERE sequence IN (2, 4)"
         )  # 2 and 4 are held up, the others arrive
-        old._syncer._reconciled.add("apollo")
+        old._workers.syncer._streams()[0][0]._reconciled_inode = old._store.inode
         old.sync()
     assert plane.cursor("sensor") == (1, 5)
     plane.enrol(tmp_path / "new", "sensor", adds_key=True)
@@ -244,11 +246,53 @@ def test_credential_recovery_in_flight_does_not_follow_a_change_of_tenant(
     other = plane.with_tenant()
     plane.query("UPDATE credentials SET expires_at = now() WHERE tenant = %s")
     monkeypatch.setattr(identity, "earlier_keyids", lambda _: other.enrol(home, "sensor") or [])
-    identity.StoredSession(device._store, device._keys).recover_credential(device._up)
+    with pytest.raises(home_module.IdentityChanged):
+        device._workers.session.recover_credential(device._workers.down)
     monkeypatch.undo()
     send(device, 1)
     device.sync()
     assert other.numbers("sensor") == [1]
+
+
+def test_a_report_does_not_follow_a_change_of_tenant(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    other, describe, request = plane.with_tenant("zeus"), Reporter._describe, HttpClient._exchange
+    bodies: list[bytes] = []
+
+    def describe_and_enrol(reporter: Reporter, streams: Any) -> object:
+        document = describe(reporter, streams)
+        monkeypatch.setattr(Reporter, "_describe", describe)
+        other.enrol(home, "sensor", "zeus")
+        return document
+
+    def record(client: HttpClient, method: str, url: str, path: str, body: bytes, *rest: Any) -> Response:
+        bodies.extend([body] * path.endswith("/report"))
+        return request(client, method, url, path, body, *rest)
+
+    monkeypatch.setattr(Reporter, "_describe", describe_and_enrol)
+    monkeypatch.setattr(HttpClient, "_exchange", record)
+    device.sync()
+    assert (bodies, device.status().conditions) == ([], [])
+    device.sync()
+    assert [b"zeus" in body for body in bodies] == [True]
+
+
+def test_a_new_identity_checks_its_streams_again(plane: Plane, home: Path, device: Device, tmp_path: Path):
+    """The identity changes while the sync waits for the lock. The new name has a gap from an earlier installation."""
+    device.sync()
+    plane.enrol(tmp_path / "earlier", "second")
+    plane.query("UPDATE streams SET highest = 2, above = '\\x02' WHERE tenant = %s AND producer = 'second'")
+    lock = device._home.lock
+
+    def enrol_and_lock(*arguments: Any) -> Any:
+        del device._home.lock
+        plane.enrol(home, "second", adds_key=True)
+        send(device, 1)
+        return lock(*arguments)
+
+    device._home.lock = enrol_and_lock  # pyright: ignore[reportAttributeAccessIssue]
+    assert device.sync().filled == 1
 
 
 def test_file_in_place_of_the_home_is_reported_before_the_code_is_used(plane: Plane, tmp_path: Path):

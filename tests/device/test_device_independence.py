@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 from hostile import answer, between, forward, listening
-from plane import Opened, Plane, beat, run_program, send, set_url
+from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Command, Device, Event, Unreachable, client, receive, sync
+from postseal.device import Command, Device, Unreachable, client, receive, sync
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -171,7 +171,7 @@ def test_hanging_upkeep_delays_neither_events_nor_commands(
 def test_hanging_upkeep_delays_only_the_first_sync(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(client, "SLOW_UPKEEP_S", 0.01)
-    device._upkeep._wait_s, may_end = 0.05, threading.Event()
+    device._workers.upkeep._wait_s, may_end = 0.05, threading.Event()
 
     def hang(request: bytes) -> None:
         if b"/report " in request:
@@ -182,7 +182,7 @@ def test_hanging_upkeep_delays_only_the_first_sync(plane: Plane, device: Device,
         try:
             for number in (1, 2):
                 send(device, number, project="apollo")
-                assert (device.sync().acknowledged, device._upkeep._wait_s) == (1, 0)
+                assert (device.sync().acknowledged, device._workers.upkeep._wait_s) == (1, 0)
         finally:
             may_end.set()
 
@@ -191,7 +191,7 @@ def test_leaving_does_not_wait_for_the_rotation_of_another_process(device: Devic
     monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
     device._store.write("UPDATE device SET rotating = ?", device._keys.generate().keyid)
     with device._home.lock("renewing"), device.connected():
-        until(lambda: device._upkeep.thread is not None)
+        until(lambda: device._workers.upkeep.thread is not None)
     assert device.status().conditions == []  # The wait for the lock did not time out.
 
 
@@ -214,7 +214,7 @@ def test_a_key_that_an_interrupted_rotation_retired_is_replaced_at_once(
     old, new = device.status().identity.keyid, device.rotate_key()
     device._store.write("UPDATE device SET keyid = ?, rotating = ?", old, new)
     plane.revoke_key(old)
-    monkeypatch.setattr(device._renewer, "renew_if_due", lambda _stop: None)
+    monkeypatch.setattr(device._workers.renewer, "renew_if_due", lambda _stop: None)
     if sends:
         send(device, 1, project="apollo")
         assert device.sync().acknowledged == 1
@@ -238,10 +238,9 @@ def test_a_blocked_stream_check_stops_the_events_and_is_named(plane: Plane, devi
 
 @pytest.mark.parametrize("stuck", [PROJECTS[:4], PROJECTS[:1]], ids=["four projects", "one project"])
 def test_timeouts_do_not_add_up_and_starve_no_project(
-    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, stuck: tuple[str, ...]
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, stuck: tuple[str, ...]
 ):
-    """A timer starts each sync in a new process."""
-    device, timeouts = opened(home), list[bytes]()
+    timeouts = list[bytes]()
     for project in stuck:
         send(device, *range(1, 21), project=project)
     send(device, 1, project="zeus")
@@ -253,45 +252,71 @@ def test_timeouts_do_not_add_up_and_starve_no_project(
 
     with listening(between(plane.url, time_out)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
-        for _ in range(100):
-            timeouts.clear()
-            with Device(home) as fresh, pytest.raises(Unreachable, match=stuck[0] if len(stuck) == 1 else None):
-                fresh.sync(retry_for_s=0)
-            if is_sent := bool(plane.retained("sensor", "zeus")):
-                break
-            assert len(timeouts) == 3
-    assert is_sent
-    assert len(timeouts) <= (3 if len(stuck) == 1 else 5)  # An acknowledgement restarts the time.
+        with pytest.raises(Unreachable, match=stuck[0]):
+            device.sync(retry_for_s=0)
+    assert plane.cursor("sensor", "zeus") == (1, 1)
+    assert len([request for request in timeouts if stuck[0] in projects_in(request)]) <= 3
 
 
 @pytest.mark.parametrize("stuck", [PROJECTS[:3], PROJECTS[:1]], ids=["three projects", "one project"])
-def test_a_project_waits_for_at_most_one_timeout_of_the_stuck_ones(
+def test_a_request_that_hangs_delays_no_other_project(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, stuck: tuple[str, ...]
 ):
-    """Regression: each event waited for a timeout. The backlog appears during a request that hangs."""
-    for project in stuck:
-        send(device, *range(1, 21), project=project)
-    timeouts, sent_after = list[bytes](), list[int]()
-    monkeypatch.setattr(sync, "FAST_BATCH_S", 5.0)
-    monkeypatch.setattr(sync, "ROUND_S", 2.0)
-    monkeypatch.setattr("postseal.device.http.FIRST_PAUSE_S", 0.0)  # The clock moves only during timeouts.
-    monkeypatch.setattr(sync, "time", SimpleNamespace(monotonic=lambda: 30.0 * len(timeouts), time_ns=time.time_ns))
+    """The other project's events appear while the requests hang, and one of its own requests is lost."""
+    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(sync, "POLL_S", 0.02)
+    hanging, may_end, losses = set[str](), threading.Event(), [b""]
 
-    def time_out(request: bytes) -> bytes | None:
-        if "zeus" in projects_in(request):
-            sent_after.append(len(timeouts))
-        elif projects_in(request):
-            timeouts.append(request)
-            if len(timeouts) == len(stuck) + 1:
-                device.send_all([Event("heartbeat", beat(number), project="zeus") for number in range(60)])
+    def hang(request: bytes) -> bytes | None:
+        if projects := projects_in(request) & {*stuck}:
+            hanging.update(projects)
+            may_end.wait(600)
             return b""
+        return losses.pop() if losses and projects_in(request) else None
+
+    for project in stuck:
+        send(device, 1, project=project)
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        try:
+            with device.connected():
+                until(lambda: hanging != set())
+                for number in (1, 2):
+                    send(device, number, project="zeus")
+                    until(lambda: plane.cursor("sensor", "zeus") == (number, number))  # noqa: B023 - called at once
+        finally:
+            may_end.set()
+
+
+def test_a_sync_does_not_wait_for_a_later_event_that_hangs(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(sync, "POLL_S", 0.02)
+    hangs, may_end = threading.Event(), threading.Event()
+
+    def hang(request: bytes) -> bytes | None:
+        if "apollo" in projects_in(request):
+            hangs.set()
+            may_end.wait(600)
+            return b""
+        if "zeus" in projects_in(request):
+            send(device, 1, project="apollo")
+            hangs.wait(60)
         return None
 
-    with listening(between(plane.url, time_out)) as port, pytest.raises(Unreachable):  # noqa: PT012
+    device.sync()
+    send(device, 1, project="zeus")
+    with listening(between(plane.url, hang)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
-        device.sync(retry_for_s=150)
-    assert plane.cursor("sensor", "zeus") == (60, 60)
-    assert sent_after == [len(stuck) + 1] * 2
+        try:
+            report = device.sync()
+        finally:
+            may_end.set()
+    assert (hangs.is_set(), report.acknowledged, report.pending, device.status().conditions) == (True, 1, 1, [])
+    set_url(device, plane.url)
+    assert device.sync().acknowledged == 1
 
 
 def test_the_status_names_every_stuck_project(plane: Plane, device: Device):

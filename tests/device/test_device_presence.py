@@ -228,11 +228,11 @@ def test_reports_are_bounded_and_signed(plane: Plane, device: Device):
         {"rejectedEvents": [EVENT] * 21},
         {"rejectedEvents": [EVENT | {"detail": "\0"}]},
     ]
-    assert {device._up.post(REPORT_PATH, REPORT | each).reason for each in hostile} == {"request_invalid"}
-    assert device._up.post(REPORT_PATH, REPORT, seed=bytes(32)).reason == "key_unknown"
+    assert {device._workers.down.post(REPORT_PATH, REPORT | each).reason for each in hostile} == {"request_invalid"}
+    assert device._workers.down.post(REPORT_PATH, REPORT, seed=bytes(32)).reason == "key_unknown"
     assert shown(plane).reported_at_ms is None
     outboxes = [OUTBOX | {"oldestAgeS": 2**31 - 1}] * 2 + [OUTBOX | {"project": "foreign"}]
-    assert not device._up.post(REPORT_PATH, REPORT | {"outboxes": outboxes}).reason
+    assert not device._workers.down.post(REPORT_PATH, REPORT | {"outboxes": outboxes}).reason
     assert shown(plane).waiting_events == 3
 
 
@@ -241,7 +241,7 @@ def test_a_report_stays_in_its_tenant_and_project(service: Plane, opened: Opened
     plane.enrol(tmp_path / "a", "sensor", PROJECT, "zeus")
     plane.enrol(tmp_path / "b", "hidden")
     other.enrol(tmp_path / "c", "sensor")
-    assert not opened(tmp_path / "a")._up.post(REPORT_PATH, REPORT).reason
+    assert not opened(tmp_path / "a")._workers.down.post(REPORT_PATH, REPORT).reason
     assert (shown(plane).status, shown(other).status) == ("refusing", "online")
 
     async def look(operator: Operator, _: Request) -> None:

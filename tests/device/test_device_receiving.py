@@ -116,7 +116,9 @@ def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened
     first.start()
     assert began.wait(60)
     plane.deliver("sensor")
-    second = threading.Thread(target=other._receiver.receive, args=[handle], kwargs={"wait_s": 0, "stop": second_stop})
+    second = threading.Thread(
+        target=other._workers.receiver.receive, args=[handle], kwargs={"wait_s": 0, "stop": second_stop}
+    )
     second.start()
     assert second_stop.is_waited_for.wait(60)
     with as_owner(plane.access) as owner:
@@ -268,7 +270,7 @@ def test_a_handler_may_send(plane: Plane, device: Device):
 
 def test_a_new_key_helps_when_the_claim_numbers_are_used_up(plane: Plane, device: Device):
     """One claim with the greatest number stopped the device from receiving for ever."""
-    assert not device._down.post("/v1/deliveries/claim", {"number": 2**53 - 1}).problem
+    assert not device._workers.down.post("/v1/deliveries/claim", {"number": 2**53 - 1}).problem
     plane.deliver("sensor")
     with pytest.raises(NotEnrolled, match="rotate-key"):
         device.receive(print)

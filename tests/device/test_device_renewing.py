@@ -131,7 +131,7 @@ def test_a_renewal_whose_answer_is_lost_shortens_nothing(plane: Plane, device: D
     assert device.status().identity.credential == before
     there = expiries(plane)
     assert (there[0], len(there)) == (expires_at, 2)
-    device._renewer._retry_at_s = 0.0
+    device._workers.renewer._retry_at_s = 0.0
     device.sync()
     assert device.status().identity.credential != before
     assert expiries(plane) == there
@@ -177,7 +177,7 @@ def test_a_next_credential_that_was_revoked_is_replaced(plane: Plane, device: De
     plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s AND renewed_from IS NOT NULL")
     before = device.status().identity.credential
     for _ in range(2):
-        device._renewer._retry_at_s = 0.0
+        device._workers.renewer._retry_at_s = 0.0
         device.sync()
     assert device.status().identity.credential != before
 

@@ -1,8 +1,8 @@
 """Restoring a service or device from a backup causes no silent loss and no duplicates."""
 
-import math
 import shutil
 import socket
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -182,7 +182,7 @@ def test_restored_device_stops_before_sending(plane: Plane, home: Path, tmp_path
     with Device(home) as device:
         send(device, *range(3, 8))
         device._store.write("UPDATE events SET state = 'rejected' WHERE sequence IN (4, 6)")  # 4 and 6 never went out
-        device._syncer._reconcile = lambda *_: True  # pyright: ignore[reportAttributeAccessIssue]
+        device._workers.syncer._streams()[0][0]._reconcile = lambda *_: True  # pyright: ignore[reportAttributeAccessIssue]
         device.sync()
     assert plane.cursor("sensor") == (3, 7)
     restored = opened(tmp_path / "backup")
@@ -252,18 +252,11 @@ def test_a_trial_sends_nothing_to_production(
         assert production.retained("sensor") == {}
 
 
-def test_sync_returns_to_a_project_whose_pause_ends_during_a_round(device: Device, monkeypatch: pytest.MonkeyPatch):
-    """The round skipped the project and then forgot the pause, so `sync()` returned with events pending."""
-    syncer = device._syncer
+def test_sync_waits_for_the_pause_of_a_project(device: Device):
     device.sync()
-    pause = syncer._batchers[PROJECT].pause = sync._Pause(Unreachable("deferred"), http.Backoff(), math.inf)
-    end_round = syncer._end_round
-
-    def end_pause_and_round(failed: dict[str, Unreachable]) -> None:
-        pause.until_s = 0
-        end_round(failed)
-
-    monkeypatch.setattr(syncer, "_end_round", end_pause_and_round)
+    syncer = device._workers.syncer
+    syncer._senders[PROJECT].pause = sync._Pause(Unreachable("deferred"), http.Backoff(), time.monotonic() + 0.05)
+    syncer._failed_alone.add(PROJECT)
     send(device, 1)
     assert device.sync().acknowledged == 1
 

@@ -19,6 +19,7 @@ from fleet import issue
 from postseal.consumer import Feed
 from postseal.device import Device, Unreachable, http, identity, report, sync
 from postseal.wire.envelope import unwrap
+from until import until
 
 FORBIDDEN = answer("403 Forbidden", b"<html>")
 
@@ -70,8 +71,7 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
         device._store.write("UPDATE events SET ended_ms = ended_ms - ?", hours * 3_600_000)
         has_failed = is_down
         for _ in range(sync.MIN_LOSSES + 1):
-            batcher = device._syncer._batchers[PROJECT]
-            for pause in filter(None, (*batcher.paused.values(), batcher.pause)):
+            for pause in device._workers.syncer._senders[PROJECT].batcher.paused.values():
                 pause.until_s = 0
             with suppress(Unreachable):
                 device.sync(retry_for_s=0)
@@ -91,7 +91,9 @@ def test_a_settlement_that_never_gets_through_holds_back_no_others(plane: Plane,
             device.receive(lambda _: None)
         assert device.receive(lambda _: None).claimed == 0
         assert plane.states("sensor") == ["pending", "delivered", "delivered"]
-        device._receiver._unconfirmed = [(0, settlement) for _, settlement in device._receiver._unconfirmed]
+        device._workers.receiver._unconfirmed = [
+            (0, settlement) for _, settlement in device._workers.receiver._unconfirmed
+        ]
         plane.make_due()
         assert device.receive(lambda _: None).duplicates == 1
     assert plane.states("sensor") == ["delivered"] * 3
@@ -103,6 +105,7 @@ def test_a_failure_is_shown_before_a_long_round_ends(plane: Plane, device: Devic
 
     def refuses(request: bytes) -> bool:
         if is_batch := b"/envelopes" in request:
+            until(lambda: len(shown) != 1 or codes(device) != [])
             shown.append(codes(device))
         return is_batch and len(shown) == 1
 
@@ -247,7 +250,7 @@ def test_a_cached_stream_is_not_taken_for_lost_events(plane: Plane, device: Devi
     with proxy(plane, device, respond):
         device.sync()
         device._store.write("DELETE FROM events")
-        device._syncer._reconciled.clear()
+        device._workers.syncer._senders[PROJECT].request_reconcile()
         if ignores_query:
             with pytest.raises(Unreachable, match="caching proxy"):
                 device.sync(retry_for_s=0)

@@ -331,7 +331,7 @@ async def test_device_uses_http_while_the_broker_restarts(
     await broker.drained()
     send(device, 2, 3)
     assert device.sync().acknowledged == 2
-    assert device._up._service_key  # A change to HTTP would have discarded the key.
+    assert device._workers.syncer._idle[-1]._service_key  # A change to HTTP would have discarded the key.
     assert await broker.drained() == 1
     assert plane.numbers("sensor") == [1, 2, 3]
 
@@ -377,7 +377,7 @@ async def test_leaving_connected_ends_the_wait_for_a_verdict(
 ):
     monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 3600)
     monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 0)
-    device._up._service_key = ServiceKey(bytes(32)).public  # The service cannot answer.
+    device._workers.syncer._idle[-1]._service_key = ServiceKey(bytes(32)).public  # The service cannot answer.
     published = await client.subscribe(SUBJECT)
     await client.jetstream().account_info()  # The round trip confirms the subscription.
     send(device, 1)

@@ -11,13 +11,13 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, fields
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
 
 from postseal import tracing
 from postseal.device import system
 from postseal.device.commands import Command, Handlers, dispatch
-from postseal.device.home import Condition, FileLock, Home, file_error
+from postseal.device.home import Condition, FileLock, Home, IdentityChanged, file_error
 from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient, start_timer
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
@@ -33,10 +33,13 @@ from postseal.private_files import close_to_group
 POLL_S: Final = 1.0  # How often a connected device looks for events from other processes.
 IDLE_SYNC_S: Final = 60.0
 ERROR_PAUSE_S: Final = 60.0  # After an error that only a person can fix.
+DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
 SHUTDOWN_GRACE_S: Final = 3.0
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
 MAX_SKEW_S: Final = 10
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +50,64 @@ class Status:
     streams: Sequence[Stream]
     rejected: int
     conditions: Sequence[Condition]
+
+
+class _Workers:
+    """The connections of one identity, and all objects that use them. A change of identity replaces the whole set."""
+
+    def __init__(
+        self, home: Home, store: Store, keys: KeyStore, outbox: Outbox, results: Results, nats: str | None
+    ) -> None:
+        identity = None
+        with suppress(DeviceError):  # The first request reports it.
+            identity = read_identity(store)
+        self.session = session = StoredSession(store, keys, identity)
+        connect = partial(HttpClient, session)
+        if nats:
+            from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
+
+            connect = partial(NatsClient, session, nats)
+        # Sending, receiving and upkeep have their own connections, so that none of them delays another.
+        self.syncer = Syncer(home, store, keys, outbox, connect)
+        self.down, http = HttpClient(session), HttpClient(session)
+        self.receiver = Receiver(home, store, outbox, self.down, Renewer(home, store, keys, self.down), results)
+        self.upkeep, self.renewer = _Upkeep(http), Renewer(home, store, keys, http)
+        self._reporter = Reporter(home, store, outbox, http, self.renewer)
+        # The upkeep fetches built-in commands itself, because many applications never receive.
+        self._built_ins = Receiver(home, store, outbox, http, self.renewer, results)
+
+    def close(self) -> None:
+        for resource in (self.syncer, self.down, self.upkeep.http):
+            resource.close()
+
+    def sync(self, retry_for_s: float, stop: threading.Event, *, waits: bool) -> SyncReport:
+        """Send the events, and start the upkeep. With `waits`, also wait for the upkeep."""
+        syncer, upkeep = self.syncer, self.upkeep
+        upkeep.has_found_work = False
+        failed_s = max(each.failed_s for each in (syncer, self.down, upkeep.http))
+        steps = [
+            partial(self.renewer.renew_if_due, stop),
+            partial(syncer.retry_known_kinds, upkeep.http, stop),
+            partial(self._report, stop),
+            partial(syncer.check_streams, upkeep.http, failed_s, stop),
+        ]
+        try:
+            with tracing.span("sync", "CLIENT"):
+                result = syncer.sync(retry_for_s=retry_for_s, stop=stop, upkeep=partial(upkeep.start, steps, stop))
+                tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
+        except NotEnrolled:
+            raise
+        except DeviceError as error:
+            # A small report may get through where the events did not. During an outage, only a renewal is worth trying.
+            is_reachable = isinstance(error, OutboxFull | HomeUnusable) or error.code == "request_too_large"
+            upkeep.start(steps if is_reachable or syncer.is_partial else steps[:1], stop, waits=waits)
+            raise
+        upkeep.start(steps, stop, waits=waits)
+        return result
+
+    def _report(self, stop: threading.Event) -> bool:
+        """Send a report if one is due. Return whether its response led to a built-in command."""
+        return self._reporter.send_if_due(stop) and self._built_ins.receive(None, wait_s=0, stop=stop).handled > 0
 
 
 class Device:
@@ -72,26 +133,15 @@ class Device:
         self._keys = keys = KeyStore(self._home)
         self._store = store = Store(self._home.database)
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
-        # Sending, receiving and upkeep have a connection each, so that none of them delays another.
-        self._up, self._down, upkeep = (HttpClient(StoredSession(store, keys)) for _ in range(3))
-        if nats := nats or os.environ.get("POSTSEAL_DEVICE_NATS"):
-            from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
-
-            try:
-                self._up = NatsClient(StoredSession(store, keys), nats)
-            except DeviceError:
-                store.close()
-                raise
-        renewer = partial(Renewer, self._home, store, keys)
-        self._renewer = renewer(upkeep)
         self.outbox = Outbox(store, keys, max_pending=max_pending)
-        self._reporter = Reporter(self._home, store, self.outbox, upkeep, self._renewer)
-        self._syncer = Syncer(self._home, store, self.outbox, self._up, renewer(self._up))
         self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
-        self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer(self._down), self._results)
-        # The upkeep fetches built-in commands itself, because many applications never receive.
-        self._built_ins = Receiver(self._home, store, self.outbox, upkeep, self._renewer, self._results)
-        self._upkeep = _Upkeep(upkeep)
+        nats = nats or os.environ.get("POSTSEAL_DEVICE_NATS")
+        self._create_workers = partial(_Workers, self._home, store, keys, self.outbox, self._results, nats)
+        try:
+            self._workers = self._create_workers()
+        except DeviceError:
+            store.close()
+            raise
         with _devices_lock:
             _devices.add(self)
 
@@ -103,8 +153,20 @@ class Device:
 
     def close(self) -> None:
         """Close files and connections. Pending events stay in the outbox."""
-        for resource in (self._up, self._down, self._upkeep.http, self._store):
-            resource.close()
+        self._workers.close()
+        self._store.close()
+
+    def _with_workers(self, action: Callable[[_Workers], T]) -> T:
+        """Run `action` as the device that the home holds now. It starts again if the identity changes meanwhile."""
+        while True:
+            with suppress(DeviceError):  # The action reports it.
+                if not (old := self._workers).session.is_for(read_identity(self._store)):
+                    new = self._create_workers()
+                    if self._workers is old:  # Another thread may have been faster.
+                        self._workers = new
+                    old.close()
+            with suppress(IdentityChanged):
+                return action(self._workers)
 
     def send(
         self, kind: str, data: Mapping[str, Any], *, idempotency_key: str | None = None, project: str | None = None
@@ -138,48 +200,22 @@ class Device:
         An attempt times out within 40 s. The call then waits up to 50 s for a due renewal or report.
         """
         stop = threading.Event()
+        self._workers.syncer.end_pauses()
         result = self._sync(retry_for_s, stop, waits=True)
-        if self._upkeep.has_found_work:
+        if self._workers.upkeep.has_found_work:
             with suppress(DeviceError):  # The next sync continues.
-                retried = self._sync(0.0, stop, waits=True)
-                result.acknowledged += retried.acknowledged
-                result.rejected += retried.rejected
-                result.lost += retried.lost
-                result.filled += retried.filled
+                result.add(retried := self._sync(0.0, stop, waits=True))
                 result.pending, result.blocked = retried.pending, retried.blocked
         return result
 
     def _sync(self, retry_for_s: float, stop: threading.Event, *, waits: bool = False) -> SyncReport:
-        """Send the events, and start the upkeep. With `waits`, also wait for the upkeep."""
-        self._upkeep.has_found_work = False
         if self._results.waiting():
             with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
                 self._results.resume(read_identity(self._store))
-        failed_s = max(http.failed_s for http in (self._up, self._down, self._upkeep.http))
-        steps = [
-            partial(self._renewer.renew_if_due, stop),
-            partial(self._syncer.retry_known_kinds, self._upkeep.http, stop),
-            partial(self._report, stop),
-            partial(self._syncer.check_streams, self._upkeep.http, failed_s, stop),
-        ]
-        try:
-            with tracing.span("sync", "CLIENT"):
-                between_rounds = partial(self._upkeep.start, steps, stop)
-                result = self._syncer.sync(retry_for_s=retry_for_s, stop=stop, between_rounds=between_rounds)
-                tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
-        except NotEnrolled:
-            raise
-        except DeviceError as error:
-            # A small report may get through where the events did not. During an outage, only a renewal is worth trying.
-            is_reachable = isinstance(error, OutboxFull | HomeUnusable) or error.code == "request_too_large"
-            self._upkeep.start(steps if is_reachable or self._syncer.is_partial else steps[:1], stop, waits=waits)
-            raise
-        self._upkeep.start(steps, stop, waits=waits)
-        return result
+        return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, waits=waits))
 
-    def _report(self, stop: threading.Event) -> bool:
-        """Send a report if one is due. Return whether its response led to a built-in command."""
-        return self._reporter.send_if_due(stop) and self._built_ins.receive(None, wait_s=0, stop=stop).handled > 0
+    def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
+        return self._with_workers(lambda workers: workers.receiver.receive(handler, **options))
 
     def receive(self, handler: Handlers, *, wait_s: float = 0) -> ReceiveReport:
         """Handle the due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
@@ -189,9 +225,12 @@ class Device:
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
         stop = threading.Event()
-        renew = partial(self._upkeep.start, [partial(self._renewer.renew_if_due, stop)], stop, waits=True)
+
+        def renew() -> None:
+            self._workers.upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop, waits=True)
+
         try:
-            report = self._receiver.receive(handler, wait_s=math.ceil(min(max(wait_s, 0), MAX_WAIT_S)), stop=stop)
+            report = self._receive(handler, wait_s=math.ceil(min(max(wait_s, 0), MAX_WAIT_S)), stop=stop)
         except (Unreachable, OutboxFull, HomeUnusable):
             renew()
             raise
@@ -223,19 +262,22 @@ class Device:
         def disconnect() -> None:
             self._store.is_stopping = True
             background.draining.set()
-            while receiver and receiver.is_alive() and self._receiver.is_handling:
+            while receiver and receiver.is_alive() and self._workers.receiver.is_handling:
                 receiver.join(0.05)
-            _join(receiver, self._down)
+            _join(receiver, lambda: self._workers.down)
             background.flushing.set()
             _wake(self._wakeup)
-            _join(sender, self._up, background.aborting.set)
-            _join(self._upkeep.thread, self._upkeep.http, background.aborting.set)
+            sender.join(SHUTDOWN_GRACE_S)
+            if sender.is_alive():
+                background.aborting.set()
+                sender.join()
+            _join(self._workers.upkeep.thread, lambda: self._workers.upkeep.http, background.aborting.set)
             self._store.is_stopping = False
 
-        sender = background.start(partial(background.send, self._sync, self._syncer, self.outbox))
+        sender = background.start(partial(background.send, self._sync, lambda: self._workers.syncer, self.outbox))
         if handler is not None:
             try:
-                receiver = background.start(partial(background.receive, self._receiver, handler))
+                receiver = background.start(partial(background.receive, self._receive, handler))
             except Unreachable:
                 disconnect()
                 raise
@@ -266,12 +308,12 @@ class Device:
 
     def rotate_key(self) -> str:
         """Switch to a new signing key and return its id. Raises Unreachable and NotEnrolled."""
-        return self._renewer.rotate_key()
+        return self._with_workers(lambda workers: workers.renewer.rotate_key())
 
     def recover(self) -> None:
         """After a restore or a clone, rotate the key and resume the streams. Raises Unreachable and NotEnrolled."""
         self.rotate_key()
-        self._syncer.resume_streams()
+        self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))
 
     @staticmethod
     def before_fork() -> None:
@@ -302,14 +344,16 @@ def _wake(wakeup: threading.Lock) -> None:
         wakeup.release()
 
 
-def _join(thread: threading.Thread | None, http: HttpClient, on_timeout: Callable[[], None] = lambda: None) -> None:
+def _join(
+    thread: threading.Thread | None, http: Callable[[], HttpClient], on_timeout: Callable[[], None] = lambda: None
+) -> None:
     deadline_s = time.monotonic() + SHUTDOWN_GRACE_S
     while thread and thread.is_alive():
         if is_late := time.monotonic() > deadline_s:
             on_timeout()
-            if http.is_connecting:
+            if http().is_connecting:
                 break  # Connecting cannot be aborted. The thread exits by itself afterwards.
-        http.abort(only_long_poll=not is_late)
+        http().abort(only_long_poll=not is_late)
         thread.join(0.05)
 
 
@@ -356,6 +400,8 @@ class _Upkeep:
             try:
                 if not stop.is_set() and step():
                     self.has_found_work = True
+            except IdentityChanged:
+                return
             except Exception as error:  # noqa: BLE001 - the other steps must run
                 _log_internal(error)
 
@@ -383,30 +429,35 @@ class _Background:
             except BaseException as error:  # noqa: BLE001 - a dead thread would go unnoticed
                 if self.draining.is_set():
                     return
-                has_work = isinstance(error, Unreachable) and not error.retry_after_s  # Try once more at shutdown.
+                has_work = False
                 self.draining.wait(_pause_after(error, backoff))
 
-    def send(self, sync: Callable[[float, threading.Event], object], syncer: Syncer, outbox: Outbox) -> bool:
-        newest, is_unwritable = 0, False
+    def send(
+        self, sync: Callable[[float, threading.Event], object], syncer: Callable[[], Syncer], outbox: Outbox
+    ) -> bool:
+        newest, is_unwritable, may_retry, is_last = 0, False, False, self.flushing.is_set()
         with suppress(DeviceError):  # The sync reports it.
             newest = outbox.newest_number()
 
         def has_work() -> bool:  # A new event shows that the disk is writable again.
-            return outbox.newest_number() != newest if is_unwritable else syncer.has_due()
+            return outbox.newest_number() != newest if is_unwritable else syncer().has_due()
 
         try:
             sync(0.0, self.aborting)
-        except Unreachable:
-            if not syncer.is_partial:
+        except Unreachable as error:
+            if is_last or error.code == "no_thread":
                 raise
+            may_retry = not error.retry_after_s  # Each project has its own pause, which must not delay the others.
         except (OutboxFull, HomeUnusable):
             is_unwritable = True
         until_s = time.monotonic() + IDLE_SYNC_S
         while not (self.flushing.is_set() or has_work() or time.monotonic() > until_s):
-            self._wakeup.acquire(timeout=POLL_S)
+            self._wakeup.acquire(timeout=POLL_S if is_unwritable else min(POLL_S, syncer().pause_left_s()))
+        if may_retry and self.flushing.is_set():
+            syncer().end_pauses()  # Try once more at shutdown.
         return not self.flushing.is_set() or has_work()
 
-    def receive(self, receiver: Receiver, handler: Handlers) -> bool:
+    def receive(self, receive: Callable[..., ReceiveReport], handler: Handlers) -> bool:
         def handle(command: Command) -> object:
             try:
                 return dispatch(handler, command)
@@ -416,7 +467,7 @@ class _Background:
                 raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
         started_s = time.monotonic()
-        receive = partial(receiver.receive, handle, wait_s=MAX_WAIT_S, stop=self.draining, in_threads=True)
+        receive = partial(receive, handle, wait_s=MAX_WAIT_S, stop=self.draining, in_threads=True)
         if not self.draining.is_set() and not receive().claimed:
             self.draining.wait(started_s + POLL_S - time.monotonic())  # A busy service ends long polls immediately.
         return False
@@ -425,6 +476,8 @@ class _Background:
 def _pause_after(error: BaseException, backoff: Backoff) -> float:
     if isinstance(error, Unreachable):
         return backoff.pause_s(error.retry_after_s)
+    if isinstance(error, OutboxFull):
+        return min(backoff.pause_s(None), DISK_PAUSE_S)
     _log_internal(error)
     return ERROR_PAUSE_S
 

@@ -3,11 +3,11 @@
 import hashlib
 import logging
 import sqlite3
-import threading
 import time
 from collections.abc import Generator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict
+from functools import partial
 from uuid import uuid4
 
 import msgspec
@@ -17,7 +17,6 @@ from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     Identity,
     KeyStore,
-    Renewer,
     SigningKey,
     StoredSession,
     earlier_keyids,
@@ -29,7 +28,7 @@ from postseal.device.receive import Settlements, fetch_keyset
 from postseal.device.repair import can_repair
 from postseal.device.results import Results, write_waiting
 from postseal.device.store import Store, create, retry_repaired
-from postseal.device.sync import Syncer, SyncReport
+from postseal.device.sync import Syncer
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
 from postseal.wire.identity import FLEET_CODE_PREFIX
@@ -131,10 +130,10 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
     """Sync under the old name, so that events that have already arrived do not move. Raises Unreachable."""
     outbox = Outbox(store, keys)
     if any(stream.pending for stream in outbox.streams()):
-        with closing(HttpClient(StoredSession(store, keys))) as http:
-            syncer = Syncer(home, store, outbox, http, Renewer(home, store, keys, http))
+        connect = partial(HttpClient, StoredSession(store, keys, read_identity(store)))
+        with closing(Syncer(home, store, keys, outbox, connect)) as syncer:
             try:
-                syncer.send_round(SyncReport(), [], threading.Event())
+                syncer.flush()
             except Unreachable as error:
                 problem = f"cannot send the pending events of the previous device first: {error.problem}"
                 advice = "If its URL is gone for good, add --skip-sync. An event may then arrive under both names."

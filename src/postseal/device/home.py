@@ -50,6 +50,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
+class IdentityChanged(Exception):
+    """The home has become another device, so the call must start again. This is no failure, and is never reported."""
+
+
 def interruptible(function: Callable[P, Generator[T]]) -> Callable[P, AbstractContextManager[T]]:
     """Like `contextmanager`, but the generator also ends if a signal handler raises in `__enter__` or `__exit__`.
 
@@ -65,10 +69,12 @@ def interruptible(function: Callable[P, Generator[T]]) -> Callable[P, AbstractCo
 
 
 class _Block:
-    """Makes the `with` statement the only owner of a generator, so that Python closes it when the statement ends.
+    """A context manager whose generator is closed as soon as the `with` statement ends, however it ends.
 
-    A normal method would put `self` into the exception's traceback. The generator would then keep its locks for as long
-    as the application handles the exception.
+    If a signal handler raises inside `contextmanager`'s own `__enter__` or `__exit__`, the generator stays suspended
+    with its locks until its last reference is gone. The traceback holds such a reference (`self` in that frame) for as
+    long as the application handles the exception. So these methods get only a weak proxy as `self`. The strong
+    reference is an attribute of the callable, which is on the `with` statement's stack but in no traceback.
     """
 
     def __init__(self, manager: AbstractContextManager[Any]) -> None:
@@ -178,11 +184,7 @@ class Home:
         subjects = {"syncing": "sending", "receiving": "receiving", "renewing": "renewal", "writing": "database"}
         for activity, subject in subjects.items():
             lock = FileLock(self.root / activity)
-            with suppress(OSError):
-                (self.root / activity).stat()  # Creating the file would count as activity.
-                with lock.hold(timeout_s=0, poll_s=0):
-                    continue
-            if system.is_suspended(lock.holder_pid):
+            if lock.is_held() and system.is_suspended(lock.holder_pid):
                 error = _suspended(lock.holder_pid, activity)
                 yield Condition(subject, error.code, f"{subject}: {error.problem}", error.advice)
 
@@ -205,6 +207,15 @@ class FileLock:
         self._file, self._explain, self._records_holder = file.resolve(), explain, records_holder
         self.holder_pid = self.held_since_s = 0  # The other process at the last failed attempt, if known.
         self.refused_since_s = math.inf  # Since then, every attempt has found another process's lock.
+
+    def is_held(self) -> bool:
+        """Whether another process or thread is known to hold the lock."""
+        try:
+            self._file.stat()  # Creating the file would count as activity.
+            with self.hold(timeout_s=0, poll_s=0):
+                return False
+        except OSError as error:
+            return isinstance(error, TimeoutError)
 
     @interruptible
     def hold(
@@ -342,7 +353,7 @@ class Conditions:
             self._log_once(subject, str(error))
             raise
         except Exception as error:
-            if stop.is_set():
+            if stop.is_set() or isinstance(error, IdentityChanged):
                 raise
             if isinstance(error, DeviceError):
                 self.report(subject, error.code, f"{subject}: {error.problem}", error.advice)

@@ -105,6 +105,10 @@ class Session:
     def signing_seed(self) -> bytes | None:
         """Return the private key that signs requests by default."""
 
+    def now_ms(self) -> int:
+        """Estimate the service's time."""
+        return time.time_ns() // 1_000_000
+
     def on_contact(self, now_ms: int, *, is_authenticated: bool) -> None:  # noqa: ARG002 - for subclasses
         """Record the service's time from a verified response."""
         self.contact_ms = now_ms
@@ -206,7 +210,7 @@ class HttpClient:
     def __init__(self, session: Session) -> None:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
         self.failed_s = -math.inf  # When a request last got no response from the service.
-        self._session = session
+        self.session = session
         self._lock = threading.Lock()
         self._is_closed = self._is_long_poll = False
         self._url = ""
@@ -246,7 +250,7 @@ class HttpClient:
     def post(self, path: str, document: Mapping[str, Any], *, wait_s: float = 0, seed: bytes | None = None) -> Response:
         """POST a JSON document, signed with `seed` or the session's key. `wait_s` is the duration of a long poll."""
         body, headers = msgspec.json.encode(document), {"Content-Type": "application/json"}
-        if seed := seed or self._session.signing_seed():
+        if seed := seed or self.session.signing_seed():
             headers |= identity.sign_request(seed, method="POST", path=path, body=body)
         return self.request("POST", path, body, headers, wait_s)
 
@@ -260,10 +264,10 @@ class HttpClient:
             headers["traceparent"] = traceparent
         refused: list[str] = []
         for _ in range(3):  # The current credential, the previous one, and a recovered one.
-            url, credential = self._session.endpoint()
+            url, credential = self.session.endpoint()
             if credential in refused:
-                self._session.recover_credential(self)
-                url, credential = self._session.endpoint()
+                self.session.recover_credential(self)
+                url, credential = self.session.endpoint()
             if credential in refused:
                 break
             if credential is not None:
@@ -275,13 +279,13 @@ class HttpClient:
             if credential is None or response.reason != Reason.UNAUTHENTICATED:
                 return response
             refused.append(credential)
-            self._session.switch_credential(credential)
+            self.session.switch_credential(credential)
         advice = f"Check that no proxy changes the Authorization header. Otherwise: {NEW_CODE}"
         raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
 
     def post_anonymously(self, path: str, document: Mapping[str, Any]) -> Response:
         """POST a JSON document without a credential or a request signature."""
-        url, _ = self._session.endpoint()
+        url, _ = self.session.endpoint()
         headers = {"User-Agent": self.user_agent, "Content-Type": "application/json"}
         with self._lock:
             return self._exchange("POST", url, path, msgspec.json.encode(document), headers, 0.0)
@@ -339,7 +343,7 @@ class HttpClient:
         def on_verified() -> None:
             # Some gateways drop the Date header. Without any time the credential would never be renewed.
             contact_ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
-            self._session.on_contact(contact_ms, is_authenticated=status != HTTPStatus.UNAUTHORIZED)
+            self.session.on_contact(contact_ms, is_authenticated=status != HTTPStatus.UNAUTHORIZED)
 
         if is_ok and media_type in ("application/json", "application/x-ndjson"):
             return Response(None, raw, None, now_ms, received_s, on_verified)

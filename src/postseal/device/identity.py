@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from postseal.device.home import Home, file_error
+from postseal.device.home import Home, IdentityChanged, file_error
 from postseal.device.http import NEW_CODE, HttpClient, Response, Session, upkeep_pause_s
 from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
@@ -178,19 +178,41 @@ def renewal_time_ms(now_ms: int, expires_ms: int) -> int:
 
 
 class StoredSession(Session):
-    """Reads the identity for every request, because another process may have changed it."""
+    """The session of one device. It reads the identity for every request, because another process may change it.
 
-    def __init__(self, store: Store, keys: KeyStore) -> None:
-        self._store, self._keys = store, keys
+    Once the home is no longer `owner`, every request raises IdentityChanged. So content that was built for one device
+    is never sent as another.
+    """
+
+    def __init__(self, store: Store, keys: KeyStore, owner: Identity | None) -> None:
+        self._store, self._keys, self._owner = store, keys, owner
+        self._offset_ms: float | None = None  # From the monotonic clock to the service's.
+
+    def is_for(self, identity: Identity) -> bool:
+        """Whether `identity` is the device of this session."""
+        return self._owner is not None and self._owner.is_same_device(identity)
+
+    def now_ms(self) -> int:
+        """Return the local time, corrected to within ROUNDING_MS of the service's time at the last contact."""
+        local_ms = time.time_ns() // 1_000_000
+        if self._offset_ms is None:
+            return local_ms
+        earliest_ms = int(time.monotonic() * 1_000 + self._offset_ms)
+        return min(max(local_ms, earliest_ms), earliest_ms + ROUNDING_MS)
+
+    def _read_own(self) -> Identity:
+        if not self.is_for(identity := read_identity(self._store)):
+            raise IdentityChanged
+        return identity
 
     def endpoint(self) -> tuple[str, str]:
         """Return the stored URL and credential."""
-        identity = read_identity(self._store)
+        identity = self._read_own()
         return identity.url, identity.credential
 
     def signing_seed(self) -> bytes:
         """Return the current key. Raises HomeUnusable."""
-        return self._keys.find(read_identity(self._store).keyid).seed
+        return self._keys.find(self._read_own().keyid).seed
 
     def on_contact(self, now_ms: int, *, is_authenticated: bool) -> None:
         """Store the time and the skew. A gateway may have sent a wrong time before, so the renewal can move earlier."""
@@ -204,6 +226,7 @@ class StoredSession(Session):
                 "UPDATE device SET contact_ms = ?, skew_ms = ?, credential_renews_ms = min(credential_renews_ms, ?)",
                 [now_ms, local_ms - now_ms, renewal_time_ms(now_ms, expires_ms)],
             )
+        self._offset_ms = now_ms - time.monotonic() * 1_000
 
     def switch_credential(self, refused: str) -> None:
         """Fall back to the previous credential and renew it soon. A restored service may know only that one."""
@@ -217,7 +240,7 @@ class StoredSession(Session):
 
         The caller may hold the `renewing` lock, so none is taken. Concurrent calls ask for the same credential.
         """
-        identity = read_identity(self._store)
+        identity = self._read_own()
         # A rotation's response may have been lost, and a restored service may know only an earlier key.
         for keyid in filter(None, (identity.keyid, identity.rotating, *earlier_keyids(self._store))):
             with suppress(KeyUnusable):
@@ -230,8 +253,6 @@ class StoredSession(Session):
     def _recover(self, http: HttpClient, identity: Identity, key: SigningKey) -> bool:
         for _ in range(2):
             token = _next_credential(self._store)
-            if not read_identity(self._store).is_same_device(identity):
-                return True  # The new device must not adopt a credential of the previous one.
             code = recovery_code(token.credential_id, token.secret_hash)
             document = {"tenant": identity.tenant, "device": identity.device, **_describe_credential(token)}
             document |= key.registration(identity.tenant, identity.device, code)

@@ -204,8 +204,8 @@ class Outbox:
     @retry_repaired
     def add(self, events: Sequence[Event]) -> list[Sent]:
         """Store all events durably, or none. See `Device.send` for the errors."""
-        self._make_room(sum(map(_estimate_pages, events)), patient=True)
-        with self._store.growing(patient=True) as database:
+        self._make_room(sum(map(_estimate_pages, events)), ignores_shutdown=True)
+        with self._store.growing(ignores_shutdown=True) as database:
             writer = _Writer(database, self._keys)
             return [writer.add(event, self._max_pending) for event in events]
 
@@ -218,11 +218,11 @@ class Outbox:
                 _Writer(database, self._keys).add(result, sys.maxsize)
             yield database
 
-    def _make_room(self, count: int, *, patient: bool = False) -> None:
+    def _make_room(self, count: int, *, ignores_shutdown: bool = False) -> None:
         """If the disk has no room for `count` pages, delete acknowledged events until the database has them free."""
         pages = count + INDEX_PAGES
         while self._store.spare_bytes() < 2 * pages * PAGE:
-            with self._store.transaction(durable=False, patient=patient) as database:
+            with self._store.transaction(durable=False, ignores_shutdown=ignores_shutdown) as database:
                 [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
                 if free_pages >= pages or not database.execute(_EVICT).rowcount:
                     return

@@ -24,7 +24,7 @@ import msgspec
 
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
-from postseal.device.home import FileLock, Home
+from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_CODE, Backoff, HttpClient, Response, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, Identity, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, Outbox, decode_payload
@@ -236,10 +236,8 @@ class Receiver:
                 return
 
     def _resume(self) -> None:
-        """Store the waiting results, and discard the state that belongs to an earlier enrolment."""
+        """Store the waiting results, and discard the signing keys of an earlier enrolment."""
         previous, self._identity = self._identity, (identity := read_identity(self._store))
-        if previous and not previous.is_same_device(identity):
-            self._unconfirmed, self._skipped_until_s = [], {}
         if previous and previous.keyid != identity.keyid:  # Each enrolment has a new key.
             self._keyset, self._keyset_fetched_s = None, -math.inf
         with self._handlers.lock:
@@ -326,8 +324,8 @@ class Receiver:
         return claim, response.received_s
 
     def _post_claim(self, wait_s: int) -> Response:
-        """Claim numbers must increase. If the local clock was set back, the service reports the highest number."""
-        self._claim_number = max(self._claim_number % MAX_INTEGER + 1, time.time_ns() // 1_000_000)
+        """Claim numbers must increase, so they follow the service's clock. A proxy may hide `claim_repeated`."""
+        self._claim_number = max(self._claim_number % MAX_INTEGER + 1, self._http.session.now_ms())
         self._claim_token = str(uuid4())
         skipped = {project for project, until_s in self._skipped_until_s.items() if time.monotonic() < until_s}
         if orphaned := self._find_orphans():
@@ -347,17 +345,12 @@ class Receiver:
         orphaned: set[str] = set()
         for project in {stream.project for stream in self._outbox.streams()} - self._handlers.projects:
             file, subject = self._home.program_lock(project), f"program in {project}"
-            lock = FileLock(file)
-            try:
-                file.stat()  # Most devices have no such file.
-                with lock.hold(timeout_s=0, poll_s=0):
-                    self._conditions.clear(subject)
-            except TimeoutError:
+            if (lock := FileLock(file)).is_held():
                 orphaned.add(project)
                 problem = f"commands of {project} wait until the program of an earlier receiver has ended"
                 advice = f"If it hangs, end process {lock.holder_pid or f'that has {file} open'}."
                 self._conditions.report(subject, "program_running", problem, advice)
-            except OSError:
+            else:
                 self._conditions.clear(subject)
         return orphaned
 
@@ -437,7 +430,8 @@ class Receiver:
         def handle_project(project: str) -> None:
             settlements: _Settlements = []
             try:
-                handle_all([delivery for delivery in claim.items if delivery.project == project], settlements)
+                with suppress(IdentityChanged):
+                    handle_all([delivery for delivery in claim.items if delivery.project == project], settlements)
             except DeviceError as error:  # The service offers the remaining commands again.
                 text = f"commands of {project} wait: {error.problem}"
                 self._conditions.report(f"commands of {project}", error.code, text, error.advice)

@@ -78,11 +78,8 @@ class Reporter:
 
     def _has_receiver(self) -> bool:
         """Whether a process has just started to receive, or still holds the lock, as during a long handler."""
-        if not (idle_s := self._home.idle_s("receiving")):
-            return False  # Creating the lock's file would count as activity.
-        with suppress(TimeoutError), FileLock(self._home.root / "receiving").hold(timeout_s=0, poll_s=0):
-            return 0 < idle_s < report.OVERDUE_S
-        return True
+        is_recent = 0 < self._home.idle_s("receiving") < report.OVERDUE_S
+        return is_recent or FileLock(self._home.root / "receiving").is_held()
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
         outboxes: list[OutboxReport] = []

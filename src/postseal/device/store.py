@@ -187,12 +187,16 @@ class Store:
             self._lock.release()
 
     @interruptible
-    def transaction(self, *, durable: bool = True, patient: bool = False) -> Generator[sqlite3.Connection]:
+    def transaction(self, *, durable: bool = True, ignores_shutdown: bool = False) -> Generator[sqlite3.Connection]:
         """Run a write transaction. Without `durable` a power cut may undo it: use that for repeatable changes.
 
-        With `patient`, a shutdown does not shorten the wait for another process.
+        With `ignores_shutdown`, a shutdown does not shorten the wait for another process.
         """
-        with self._repair_on_damage(), self._write_lock(patient=patient), self._connected() as connection:
+        with (
+            self._repair_on_damage(),
+            self._write_lock(ignores_shutdown=ignores_shutdown),
+            self._connected() as connection,
+        ):
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             if self.spare_bytes() < 2 * CHECKPOINT_BYTES:
                 # A WAL that no longer fits into the database would block every write, including deletions.
@@ -225,9 +229,11 @@ class Store:
                 connection.rollback()
 
     @interruptible
-    def growing(self, reserve_bytes: int = RESERVE_BYTES, *, patient: bool = False) -> Generator[sqlite3.Connection]:
+    def growing(
+        self, reserve_bytes: int = RESERVE_BYTES, *, ignores_shutdown: bool = False
+    ) -> Generator[sqlite3.Connection]:
         """Run a durable transaction that raises OutboxFull instead of growing the database into the reserve."""
-        with self.transaction(patient=patient) as database:
+        with self.transaction(ignores_shutdown=ignores_shutdown) as database:
             [before] = database.execute("PRAGMA page_count").fetchone()
             yield database
             [after] = database.execute("PRAGMA page_count").fetchone()
@@ -258,13 +264,14 @@ class Store:
         with suppress(Repaired):
             self.write(f"PRAGMA user_version = {VERSION}", durable=False)  # A no-op UPDATE would write nothing.
 
-    def _write_lock(self, *, patient: bool = True) -> AbstractContextManager[bool]:
+    def _write_lock(self, *, ignores_shutdown: bool = True) -> AbstractContextManager[bool]:
         """Poll at a short random interval. SQLite's own backoff lets busy writers starve others for seconds."""
         self._require_usable()
         lock, poll_s = self._file_lock, random.uniform(0.0005, 0.004)  # noqa: S311 - jitter
 
         def gives_up() -> bool:
-            return self.is_stopping and not patient and time.monotonic() - lock.refused_since_s > STOPPING_TIMEOUT_S
+            is_late = time.monotonic() - lock.refused_since_s > STOPPING_TIMEOUT_S
+            return is_late and self.is_stopping and not ignores_shutdown
 
         return lock.hold(BUSY_TIMEOUT_S, poll_s, gives_up=gives_up)
 
@@ -496,7 +503,7 @@ def _translate_errors(file: Path) -> Generator[None]:
 
 
 def _disk_full(file: Path) -> OutboxFull:
-    return OutboxFull(f"the disk under {file} is full; nothing was stored", DISK_ADVICE[errno.ENOSPC], code="disk_full")
+    return OutboxFull(f"the disk under {file} is full", DISK_ADVICE[errno.ENOSPC], code="disk_full")
 
 
 def _database_error(file: Path, code: int) -> HomeUnusable:

@@ -3,33 +3,36 @@
 1. Reconcile each stream with the service, once. If the service was restored, resend the events that it lost. If it is
    ahead of the device, block the stream: the device was cloned or restored. No event leaves before this check, because
    verdicts do not reveal a copy whose sequences fall into a gap, or below the replay floor.
-2. Send batches round-robin across the projects, and apply the verdict for each event. After a failed request, the
-   projects that have not failed go first for as long as that request took.
+2. Send batches, and apply the verdict for each event. After a failure the project pauses with backoff.
 
-A round of these steps ends after ROUND_S, even if events remain. Otherwise a backlog or a steady flow of events would
-hold up the other projects, the renewal and the reports.
+Each project does this in a job of its own, with a thread and a connection, so a request that hangs delays no other
+project. A sync waits for the events that were pending at its start. Meanwhile it also sends later events.
 
 One process syncs at a time. It may crash at any point: events without a recorded acknowledgement are sent again.
 """
 
 import math
+import os
 import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
+from queue import Empty, SimpleQueue
 from typing import Final
 
 import msgspec
 
 from postseal.device.home import Condition, Home, condition_log
-from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned
-from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
+from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned, start_timer
+from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
 from postseal.device.outbox import Outbox, PendingEvent, Stream
-from postseal.device.store import Store, retry_repaired
+from postseal.device.store import Inode, Store, retry_repaired
 from postseal.errors import (
     DeviceError,
     HomeUnusable,
@@ -40,9 +43,10 @@ from postseal.errors import (
     Unreachable,
 )
 from postseal.rules.sending import RefusalAction
-from postseal.wire.envelope import unwrap
+from postseal.wire.envelope import MAX_INTEGER, unwrap
 
-ROUND_S: Final = 2.0
+POLL_S: Final = 0.2  # How long a project waits for a slow job of another project before it starts its own.
+ROUND_S: Final = 2.0  # How often a long sync updates the status and starts the upkeep.
 BATCH_EVENTS: Final = 100
 PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe, at the front and further back.
 FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
@@ -108,6 +112,13 @@ class SyncReport:
         """The number of events with a final verdict."""
         return self.acknowledged + self.rejected
 
+    def add(self, other: "SyncReport") -> None:
+        """Add the counts of what `other` did."""
+        self.acknowledged += other.acknowledged
+        self.rejected += other.rejected
+        self.lost += other.lost
+        self.filled += other.filled
+
 
 class _Range(msgspec.Struct, frozen=True):
     first: Unsigned = msgspec.field(name="from")
@@ -169,18 +180,46 @@ class _Pause:
 
 
 @dataclass(slots=True)
-class _Patience:
-    """How long one sync continues without progress."""
+class _Job:
+    """One run of a project's sender."""
 
-    retry_for_s: float
-    progress_s: float  # The start of the sync, or the last verdict that settled an event.
+    http: HttpClient
+    renewer: Renewer
+    progress_s: float  # The start of the job, or the last verdict that settled an event.
+    report: SyncReport = field(default_factory=SyncReport)
+    stop: threading.Event = field(default_factory=threading.Event)
+    thread: threading.Thread | None = None
+    has_delivered: bool = False  # A batch reached the service.
+    error: BaseException | None = None  # It ends the whole sync.
 
-    def may_retry(self, pause_s: float = 0.0) -> bool:
-        return time.monotonic() + pause_s < self.progress_s + self.retry_for_s
+    @property
+    def idle_s(self) -> float:
+        return time.monotonic() - self.progress_s
 
-    def is_over(self) -> bool:
-        """Whether it is also too late for smaller batches and other projects."""
-        return not self.may_retry() and time.monotonic() > self.progress_s + TIMEOUTS_S
+    def start(self, work: Callable[[], None], on_end: Callable[[], None]) -> None:
+        def run() -> None:
+            try:
+                work()
+            except BaseException as error:  # noqa: BLE001 - the waiting thread raises it
+                self.error = error
+            on_end()
+
+        self.thread = start_timer(0, copy_context().run, run)  # The context holds the current span.
+        self.thread.name = "postseal"
+
+
+def _abandon(jobs: Collection[_Job]) -> None:
+    """End the jobs. A thread that is connecting cannot be interrupted, but it sends nothing afterwards."""
+    for job in jobs:
+        job.stop.set()
+    deadline_s = time.monotonic() + POLL_S  # A response that is on its way saves a second transfer.
+    for job in jobs:
+        if job.thread:
+            job.thread.join(deadline_s - time.monotonic())
+        job.http.close()
+        while job.thread and job.thread.is_alive() and not job.http.is_connecting:
+            job.http.abort()  # The thread may have a new socket by now.
+            job.thread.join(POLL_S)
 
 
 def _active(pause: _Pause | None) -> bool:
@@ -197,9 +236,8 @@ class Batcher:
     def __init__(self, outbox: Outbox, project: str) -> None:
         self.project = project
         self.failure: Unreachable | None = None  # Why the project's last request failed.
-        self.pause: _Pause | None = None  # The project failed while others succeeded.
         self.paused: dict[int, _Pause] = {}  # By event number.
-        self.suspects: dict[int, _Pause] = {}  # Events that were lost on their own in this round, and are not paused.
+        self.suspects: dict[int, _Pause] = {}  # Events that were lost on their own in this attempt, and are not paused.
         self.evidence = Counter[int]()  # By event number, the losses that count towards MIN_LOSSES.
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
@@ -208,11 +246,6 @@ class Batcher:
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
-
-    def has_due(self, stream: Stream) -> bool:
-        """Whether any pending event may be sent now."""
-        paused = sum(map(_active, list(self.paused.values())))
-        return stream.pending > paused and stream.blocked is None and not _active(self.pause)
 
     def next(self, after: int = 0) -> list[PendingEvent]:
         """Return the next batch of events above sequence `after`."""
@@ -223,7 +256,7 @@ class Batcher:
             return self._outbox.load([*self.paused][:1])  # The whole stream waits for this event.
         if self.is_probing and len(sizes) == limit:
             # Searching a whole backlog takes too long. Each lost probe moves a second window from the end to the front.
-            [stream] = [each for each in self._outbox.streams() if each.project == self.project]
+            stream = _read_stream(self._outbox, self.project)
             windows = 1 + max(stream.next - stream.contiguous, 0) // PROBE_WINDOW
             start = stream.next - 1 - (1 + self._lost_probes % windows) * PROBE_WINDOW
             sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
@@ -282,210 +315,413 @@ class Batcher:
         self.suspects.clear()
 
 
-class Syncer:
-    """Sends the events of one device. Its methods raise Unreachable and NotEnrolled."""
+class Sender:
+    """Sends the events of one project, in one thread at a time."""
 
-    def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer) -> None:
-        self._home, self._store, self._outbox, self._http, self._renewer = home, store, outbox, http, renewer
-        self._reconciled: set[str] = set()
-        self._reconciled_inode, self._is_reconcile_due = store.inode, False
-        self._unrecorded: dict[str, int] = {}  # By project, the last sequence sent while the outbox was unwritable.
+    def __init__(self, home: Home, store: Store, outbox: Outbox, project: str) -> None:
+        self._home, self._store, self._outbox, self.project = home, store, outbox, project
+        self.batcher = Batcher(outbox, project)
+        self.pause: _Pause | None = None  # Set from a failed attempt until the next progress.
+        self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
+        self._is_reconcile_due = False
+        self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
+
+    @property
+    def is_reconciled(self) -> bool:
+        """Whether the stream was compared with the service's."""
+        return self._reconciled_inode == self._store.inode
+
+    @property
+    def error(self) -> Unreachable | None:
+        """Why the project or one of its events waits."""
+        pauses = filter(None, [self.pause, *self.batcher.paused.values()])
+        return next((pause.error for pause in pauses), self.batcher.failure)
+
+    def request_reconcile(self) -> None:
+        """Compare the stream with the service's again, even if no event is pending."""
+        self._reconciled_inode, self._is_reconcile_due = None, True
+
+    def needs_sync(self, stream: Stream) -> bool:
+        """Whether a sync that starts now includes this project."""
+        return bool(stream.pending or stream.blocked or self.error or not self.is_reconciled)
+
+    def has_due(self, stream: Stream) -> bool:
+        """Whether this project is a reason to start a sync now."""
+        if pause := self.pause:
+            return not _active(pause)
+        paused = sum(map(_active, list(self.batcher.paused.values())))
+        return self._is_reconcile_due or (stream.pending > paused and stream.blocked is None)
+
+    def send(self, job: _Job, retry_for_s: float, newest: int) -> None:
+        """Send at least the events up to number `newest`. Give up after `retry_for_s` without progress."""
+        backoff, pause_s = Backoff(), 0.0  # These apply while only single events are paused.
+        while True:
+            pause_s = self.pause.until_s - time.monotonic() if self.pause else pause_s
+            if pause_s > 0 and (job.idle_s + pause_s >= retry_for_s or job.stop.wait(pause_s)):
+                return
+            try:
+                self._attempt(job, retry_for_s, newest)
+                self.pause = None
+            except Unreachable as error:
+                if not job.stop.is_set():
+                    self.pause = _Pause(error, self.pause.backoff if self.pause else Backoff())
+                    self.pause.restart()
+            if not self.error or job.idle_s >= retry_for_s or job.stop.is_set():
+                return
+            pause_s = backoff.pause_s(None)
+
+    @retry_repaired
+    def _attempt(self, job: _Job, retry_for_s: float, newest: int) -> None:
+        """Send what can be sent without waiting. Raises Unreachable if the whole project must pause."""
+        batcher, stalled, deadline_s = self.batcher, 0, time.monotonic() + ROUND_S
+        batcher.suspects, batcher.failure, self._is_reconcile_due = {}, None, False
+        if not self._reconcile(job, _read_stream(self._outbox, self.project)):
+            batcher.paused = {}
+            return
+        try:
+            while not job.stop.is_set() and (step := self._send_batch(job)) is not _Step.DONE:
+                stalled = 0 if step is _Step.PROGRESS else stalled + (step is _Step.RETRY)
+                if step is _Step.DEFER or stalled > MAX_STALLED_PASSES:
+                    advice = "The device resends them automatically."
+                    raise Unreachable("the service deferred some events", advice=advice)
+                if step in (_Step.PROGRESS, _Step.STUCK):
+                    job.progress_s = time.monotonic()
+                if step is _Step.PROGRESS:
+                    self.pause, self._unrecorded = None, 0
+                    if time.monotonic() >= deadline_s and not self._outbox.has_pending(self.project, newest):
+                        return  # Waiting for later events might never end.
+                elif batcher.failure and job.idle_s > max(retry_for_s, TIMEOUTS_S):
+                    raise batcher.failure
+        finally:
+            if job.has_delivered or batcher.paused:  # The network works, so the events are the likely cause.
+                batcher.pause_suspects()
+            batcher.failure = None
+        if batcher.suspects:
+            raise next(iter(batcher.suspects.values())).error
+
+    def send_unrecorded(self, job: _Job) -> None:
+        """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
+        self.batcher.suspects = {}
+        with suppress(DeviceError):  # The disk is the problem to report.
+            stream = _read_stream(self._outbox, self.project)
+            if stream.blocked or not self.batcher.next(self._unrecorded):
+                return
+            if not self.is_reconciled:
+                remote = _fetch_stream(job.http, self._store, self.project)
+                if remote is None or remote.highest >= stream.next:  # The device was cloned or restored.
+                    return
+            while (
+                not job.stop.is_set() and job.idle_s <= TIMEOUTS_S and (events := self.batcher.next(self._unrecorded))
+            ):
+                if result := self._deliver(job, events):
+                    verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
+                    job.report.acknowledged += sum(bool(each.outcome) for each in verdicts)
+                    if any(each.retryable for each in verdicts) or (verdicts and not any(v.outcome for v in verdicts)):
+                        return
+                    self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
+
+    def _reconcile(self, job: _Job, stream: Stream) -> bool:
+        """Compare the stream with the service's, unless that was done before. Return whether it may send."""
+        project, report = self.project, job.report
+        if stream.blocked is None and self.is_reconciled:
+            return True
+        try:
+            remote = _fetch_stream(job.http, self._store, project)
+        except RequestLost as error:
+            problem = f"events wait until the stream check succeeds, because it detects restores: {error.problem}"
+            path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
+            raise RequestLost(
+                problem, None, f"{error.advice} A proxy must allow GET {path}.", code=error.code
+            ) from None
+        self._home.conditions.clear("checking streams")
+        if remote is None:
+            self._outbox.block(project, Reason.ROUTE_MISMATCH)
+            return False
+        if remote.highest >= stream.next:
+            if remote.highest > remote.replay_floor:
+                self._outbox.block(project, Reason.SEQUENCE_CONFLICT)
+                return False
+            self._outbox.resume_at(project, remote.highest + 1)  # An operator has raised the replay floor.
+        missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
+        report.lost += self._outbox.requeue(project, missing)
+        if filled := self._outbox.fill_gaps(project, missing):
+            report.filled += filled
+            condition_log.warning("%s: %s", project, EVENTS_LOST % filled)
+        with suppress(OutboxFull):
+            self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
+        self._reconciled_inode = self._store.inode
+        return True
+
+    def _send_batch(self, job: _Job) -> _Step:
+        project, batcher = self.project, self.batcher
+        if not (events := batcher.next()):
+            return _Step.DONE
+        is_tested = len(events) == 1 and self._send_controls(job, events[0])
+        if not (result := self._deliver(job, events)):
+            is_stuck = is_tested and self._is_missing(job, events[0])
+            return self._on_stuck(events[0], job.report) if is_stuck else _Step.LOST
+        verdicts, now_ms = result
+        beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
+        batcher.beyond_window = min(beyond, key=lambda event: len(event.envelope)).number if beyond else 0
+        refusals = [verdict.refusal() for verdict in verdicts]
+        reasons = [None if refused is None else refused.reason for refused in refusals]
+        contiguous, highest = max(each.contiguous_through for each in verdicts), max(each.highest for each in verdicts)
+        if Reason.BELOW_REPLAY_FLOOR in reasons:
+            self._outbox.resume_at(project, highest + 1)
+        actions = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
+        _count(actions, job.report)
+        if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
+            self._reconciled_inode = None  # The service has lost events. Find out which.
+            return _Step.DEFER
+        if RefusalAction.BLOCK in actions:
+            reason = reasons[actions.index(RefusalAction.BLOCK)]
+            if job.renewer.replace_refused_key(reason, job.stop):
+                return _Step.RETRY
+            self._outbox.block(project, reason)
+            return _Step.DONE
+        if RefusalAction.WAIT in actions:
+            self._reconciled_inode = None  # An earlier event may be missing.
+            return _Step.RETRY if beyond and batcher.paused else _Step.DEFER
+        return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
+
+    def _deliver(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int] | None:
+        """Post a batch and tell the batcher the result. Return None if the request was lost."""
+        started_s = time.monotonic()
+        try:
+            result = self._post(job, events)
+            if any(verdict.reason in UNVERIFIED for verdict in result[0]):
+                result = self._post(job, events)
+        except RequestLost as error:
+            if job.stop.is_set():  # An abandoned request says nothing about the events.
+                raise
+            self.batcher.on_lost(events, time.monotonic() - started_s, error)
+            return None
+        self.batcher.on_delivered(events, time.monotonic() - started_s)
+        return result
+
+    def _post(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int]:
+        """Return the verdicts and the service's time."""
+        body = b"\n".join(event.envelope for event in events)
+        response = job.http.send("/v1/envelopes/batch", body, "application/x-ndjson")
+        verdicts = response.read_lines(_Verdict, len(events))
+        for event, verdict in zip(events, verdicts, strict=True):
+            if verdict.outcome and verdict.event_identity != unwrap(event.envelope).identity.hex():
+                problem = "the response does not match the events that were sent"
+                raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
+        job.has_delivered = True
+        return verdicts, response.now_ms or 0
+
+    def _send_controls(self, job: _Job, event: PendingEvent) -> bool:
+        """Test the link by repeatedly sending an event that `event` has delayed too long. Return whether all arrived.
+
+        The number of these control requests is random. So the chance is at most 1 / MAX_CONTROLS that a fault unrelated
+        to the content passes all of them and then drops `event`.
+        """
+        # An acknowledgement's timestamp comes from the later of the two clocks.
+        now_ms = time.time_ns() // 1_000_000 - min(read_identity(self._store).skew_ms or 0, 0)
+        if not (control := self._outbox.find_delayed(event, self.batcher.beyond_window, now_ms - MAX_GAP_S * 1_000)):
+            return False
+        try:
+            for _ in range(random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
+                self._post(job, control)
+        except RequestLost:
+            self.batcher.evidence -= Counter([event.number])
+            return False
+        self.batcher.on_delivered([], 0.0)
+        return True
+
+    def _is_missing(self, job: _Job, event: PendingEvent) -> bool:
+        """Whether the service lacks an event. Otherwise only the response was lost."""
+        if (remote := _fetch_stream(job.http, self._store, self.project)) is None:
+            return False
+        return event.sequence > remote.highest or any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
+
+    def _on_stuck(self, event: PendingEvent, report: SyncReport) -> _Step:
+        """Count the loss, and reject the event after MIN_LOSSES, because its gap stops all later events."""
+        batcher = self.batcher
+        batcher.suspects, batcher.is_probing = {}, False  # The control requests served as the probe.
+        batcher.evidence[event.number] += 1
+        if batcher.evidence[event.number] >= MIN_LOSSES:
+            refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
+            _count(self._outbox.settle([(event, refused)], 0), report)
+            batcher.forget([event])
+            batcher.beyond_window = 0  # The filler goes next, and moves the window.
+        return _Step.STUCK
+
+
+class Syncer:
+    """Runs the senders of one device. Its methods raise Unreachable and NotEnrolled."""
+
+    def __init__(
+        self, home: Home, store: Store, keys: KeyStore, outbox: Outbox, connect: Callable[[], HttpClient]
+    ) -> None:
+        self._home, self._store, self._keys, self._outbox, self._connect = home, store, keys, outbox, connect
+        self._senders: dict[str, Sender] = {}  # By project.
+        self._idle = [connect()]  # The connections that no job uses.
         self._kinds_due_s, self._checked_s = 0.0, time.monotonic()
-        self._batchers: dict[str, Batcher] = {}  # By project, in round-robin order.
-        self._reserved_until_s = 0.0  # Until then, the projects that have not failed go first.
-        self._has_delivered = False  # A batch reached the service in this round.
-        self.is_partial = False  # The last round failed only for paused events or projects.
+        self._has_delivered = False  # A batch reached the service in this sync.
+        self._failed_alone: set[str] = set()  # The projects that failed in a sync in which a batch reached the service.
+        self.failed_s = -math.inf  # When a request last got no response from the service.
+
+    def close(self) -> None:
+        """Close the connections."""
+        for http in self._idle:
+            http.close()
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether the failure is limited to some events or projects, so the service is probably reachable."""
+        errors = self._errors()
+        return bool(errors) and errors.keys() <= self._failed_alone
 
     def has_due(self) -> bool:
-        """Whether a stream must be reconciled again, or any pending event may be sent now."""
-        if self._is_reconcile_due:
-            return True
-        streams = self._outbox.streams()
-        return any(self._batchers.get(s.project, Batcher(self._outbox, s.project)).has_due(s) for s in streams)
+        """Whether any project has something to do now."""
+        return any(sender.has_due(stream) for sender, stream in self._streams())
 
-    def sync(self, *, retry_for_s: float, stop: threading.Event, between_rounds: Callable[[], object]) -> SyncReport:
-        """Send the pending events unless `stop` is set. Give up after `retry_for_s` without progress."""
-        report, newest, deadline_s = SyncReport(), 0, time.monotonic() + retry_for_s
-        patience, self._is_reconcile_due = _Patience(retry_for_s, time.monotonic()), False
-        while True:
-            unfinished, failure = list[str](), None
-            try:
-                self._sync_locked(report, unfinished, patience, stop)
-            except Unreachable as error:
-                failure = error
-            if unfinished:
-                newest = newest or self._outbox.newest_number()  # Waiting for later events might never end.
-            if not stop.is_set() and any(self._outbox.has_pending(project, newest) for project in unfinished):
-                deadline_s = time.monotonic() + retry_for_s
-            elif failure is None:
-                return report
-            elif not unfinished or time.monotonic() >= deadline_s:
-                raise failure
-            between_rounds()
+    def pause_left_s(self) -> float:
+        """Return the time until the first pause of a project ends, or infinity."""
+        ends_s = [pause.until_s for sender in self._senders.values() if (pause := sender.pause)]
+        return max(min(ends_s, default=math.inf) - time.monotonic(), 0.0)
 
-    def _sync_locked(
-        self, report: SyncReport, unfinished: list[str], patience: _Patience, stop: threading.Event
-    ) -> None:
-        self.is_partial = False  # The sync may fail before its first round.
+    def end_pauses(self) -> None:
+        """Let the next sync try again at once after an outage. A project that failed on its own stays paused."""
+        for project, sender in self._senders.items():
+            if (pause := sender.pause) and project not in self._failed_alone:
+                pause.until_s = 0.0
+
+    def sync(self, *, retry_for_s: float, stop: threading.Event, upkeep: Callable[[], object]) -> SyncReport:
+        """Send the pending events unless `stop` is set. A project gives up after `retry_for_s` without progress."""
+        report = SyncReport()
         try:
             with self._home.conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
-                    self._send_with_retries(report, unfinished, patience, stop)
+                    send = partial(Sender.send, retry_for_s=retry_for_s, newest=self._outbox.newest_number())
+                    self._run_jobs(send, report, stop, partial(self._show_progress, report, upkeep))
+                    self._record(report)
+                    self._raise_errors()
         except (OutboxFull, HomeUnusable) as error:
-            if not (count := self._send_unrecorded(stop, patience)):
+            with suppress(DeviceError):  # The disk is the problem to report.
+                self._run_jobs(Sender.send_unrecorded, report := SyncReport(), stop)
+            if not report.acknowledged:
                 raise
-            cause = error.problem.removesuffix("; nothing was stored")
-            problem = f"the service received {count} events, but they stay pending here: {cause}"
+            problem = f"the service received {report.acknowledged} events, but they stay pending here: {error.problem}"
             raise type(error)(problem, error.advice, code=error.code) from None
-        except Unreachable:
-            self._report_streams(report)  # One project's failure must not hide that another is blocked.
-            raise
-        self._unrecorded.clear()
-        self._report_streams(report)
+        return report
 
-    def _report_streams(self, report: SyncReport) -> None:
+    def flush(self) -> None:
+        """Send until no event is pending, and abandon no request. The caller holds the `syncing` lock."""
+        self._run_jobs(partial(Sender.send, retry_for_s=0.0, newest=MAX_INTEGER), SyncReport(), threading.Event())
+        self._raise_errors()
+
+    def resume_streams(self, http: HttpClient) -> None:
+        """Unblock every stream and continue after the service's highest sequence."""
+        with self._home.lock("syncing"):
+            for stream in self._outbox.streams():
+                if (remote := _fetch_stream(http, self._store, stream.project)) is not None:
+                    self._outbox.resume_at(stream.project, remote.highest + 1)
+                    self._home.conditions.clear(f"project {stream.project}")
+
+    def _run_jobs(
+        self,
+        work: Callable[[Sender, _Job], None],
+        report: SyncReport,
+        stop: threading.Event,
+        on_round: Callable[[], None] | None = None,
+    ) -> None:
+        """Run `work` once for each project that needs it, and wait for these jobs.
+
+        With `on_round`, other projects that become due get jobs too. Those are abandoned when the wait ends.
+        """
+        waiting = [sender for sender, stream in self._streams() if sender.needs_sync(stream)]
+        awaited, jobs, ended = set(waiting), dict[Sender, _Job](), SimpleQueue[Sender]()
+        self._has_delivered, round_ends_s = False, time.monotonic() + ROUND_S
+
+        def start(sender: Sender) -> None:
+            http = self._idle.pop() if self._idle else self._connect()
+            job = jobs[sender] = _Job(http, Renewer(self._home, self._store, self._keys, http), time.monotonic())
+            job.start(partial(work, sender, job), partial(ended.put, sender))
+
+        try:
+            while awaited and not stop.is_set():
+                if waiting:  # One at a time: if the service responds quickly, all projects use the same connection.
+                    start(waiting.pop(0))
+                try:
+                    awaited.discard(sender := ended.get(timeout=POLL_S))
+                    self._end_job(jobs.pop(sender), report)
+                except Empty:
+                    for sender, stream in self._streams() if on_round else ():
+                        if sender not in jobs and sender not in awaited and sender.has_due(stream):
+                            start(sender)
+                self._has_delivered |= any(job.has_delivered for job in jobs.values())
+                if on_round and awaited and time.monotonic() >= round_ends_s:
+                    on_round()
+                    round_ends_s = time.monotonic() + ROUND_S
+        finally:
+            _abandon(jobs.values())
+            for job in jobs.values():
+                report.add(job.report)
+
+    def _end_job(self, job: _Job, report: SyncReport) -> None:
+        self._idle.append(job.http)
+        self._has_delivered |= job.has_delivered
+        self.failed_s = max(self.failed_s, job.http.failed_s)
+        report.add(job.report)
+        if job.error:
+            raise job.error
+
+    def _streams(self) -> list[tuple[Sender, Stream]]:
+        """Return the current streams with their senders."""
+        streams = self._outbox.streams()
+        senders = self._senders = {
+            each.project: self._senders.get(each.project) or Sender(self._home, self._store, self._outbox, each.project)
+            for each in streams
+        }
+        return [(senders[stream.project], stream) for stream in streams]
+
+    def _show_progress(self, report: SyncReport, upkeep: Callable[[], object]) -> None:
+        """Keep the status current and the upkeep running during a long sync."""
+        self._record(report)
+        with suppress(OSError):
+            os.utime(self._home.root / "syncing")  # See `Home.idle_s`.
+        if errors := self._errors():
+            error = self._combine(errors)
+            self._home.conditions.report("sending", error.code, f"sending: {error.problem}", error.advice)
+        elif self._has_delivered:
+            self._home.conditions.clear("sending")
+        if self._has_delivered:
+            upkeep()
+
+    @retry_repaired
+    def _record(self, report: SyncReport) -> None:
+        """Prune the outbox, and put the state of the streams into `report` and the conditions."""
         conditions = self._home.conditions
-        if report.settled and not self._outbox.is_full():
-            conditions.clear("outbox")  # The database is writable and has room.
+        # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
+        now_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
         report.pending, report.blocked = 0, {}
         for stream in self._outbox.streams():
+            self._outbox.prune(stream.project, now_ms)
             report.pending += stream.pending
             if reason := stream.blocked:
                 report.blocked[stream.project] = reason
                 conditions.report(f"project {stream.project}", reason, *explain_blocked(stream.project, reason))
             else:
                 conditions.clear(f"project {stream.project}")
+        if report.settled and not self._outbox.is_full():
+            conditions.clear("outbox")  # The database is writable and has room.
 
-    def resume_streams(self) -> None:
-        """Unblock every stream and continue after the service's highest sequence."""
-        with self._home.lock("syncing"):
-            for stream in self._outbox.streams():
-                if (remote := self._fetch_stream(stream.project, self._http)) is not None:
-                    self._outbox.resume_at(stream.project, remote.highest + 1)
-                    self._home.conditions.clear(f"project {stream.project}")
+    def _errors(self) -> dict[str, Unreachable]:
+        return {project: error for project, sender in self._senders.items() if (error := sender.error)}
 
-    def _send_with_retries(
-        self, report: SyncReport, unfinished: list[str], patience: _Patience, stop: threading.Event
-    ) -> None:
-        backoff = Backoff()
-        while not stop.is_set():
-            settled = report.settled
-            try:
-                self.send_round(report, unfinished, stop, ROUND_S, patience)
-                break
-            except Unreachable as error:
-                if report.settled > settled:
-                    backoff = Backoff()
-                pause_s = backoff.pause_s(error.retry_after_s)
-                if unfinished or not patience.may_retry(pause_s):
-                    raise
-                stop.wait(pause_s)
+    def _raise_errors(self) -> None:
+        errors = self._errors()
+        self._failed_alone = {project for project in errors if self._has_delivered or project in self._failed_alone}
+        if errors:
+            raise self._combine(errors)
 
-    @retry_repaired
-    def send_round(
-        self,
-        report: SyncReport,
-        unfinished: list[str],
-        stop: threading.Event,
-        limit_s: float = math.inf,
-        patience: _Patience | None = None,
-    ) -> None:
-        """Send what can be sent without waiting. The caller holds the `syncing` lock.
-
-        The projects that are still sending after `limit_s` are added to `unfinished`.
-        """
-        unchecked, patience = self._begin_round(), patience or _Patience(math.inf, 0.0)
-        started, active, stalled = set(unchecked), set(unchecked), Counter[str]()
-        failed, losses, deadline_s = dict[str, Unreachable](), dict[str, Unreachable](), time.monotonic() + limit_s
-        deferred = Unreachable("the service deferred some events", advice="The device resends them automatically.")
-        for project, batcher in self._schedule_projects(active, stop):
-            try:
-                may_send = project not in unchecked or self._reconcile(unchecked.pop(project), report)
-                step = self._send_batch(batcher, report, stop) if may_send else _Step.DONE
-            except Unreachable as error:
-                failed[project], batcher.failure, step = error, error, _Step.LOST
-                if len(failed) > 1 and not (self._has_delivered or isinstance(error, RequestLost)):
-                    raise  # The failure is not specific to one project.
-            is_late = time.monotonic() >= deadline_s
-            stalled[project] = 0 if step is _Step.PROGRESS else stalled[project] + (step is _Step.RETRY)
-            if step is _Step.DEFER or stalled[project] > MAX_STALLED_PASSES:
-                failed[project] = deferred
-            if step is _Step.DONE or project in failed:
-                active.remove(project)
-            if step in (_Step.PROGRESS, _Step.STUCK):
-                patience.progress_s = time.monotonic()
-            if step in (_Step.PROGRESS, _Step.DONE):
-                batcher.pause = None
-            elif batcher.failure:
-                losses[project] = batcher.failure
-                pending = {each.project for each in self._outbox.streams() if each.pending and not each.blocked}
-                active |= (started & pending) - losses.keys() - failed.keys()  # They may have new events by now.
-                if is_late and not stop.is_set():  # The round may take much longer.
-                    loss = self._combine(losses)
-                    self._home.conditions.report("sending", loss.code, f"sending: {loss.problem}", loss.advice)
-            losses = {name: error for name, error in losses.items() if self._batchers[name].failure}
-            if losses and patience.is_over():
-                failed = losses | failed
-                break
-            if step is _Step.PROGRESS and is_late and all(self._batchers[name].failure for name in unchecked):
-                unfinished += active
-                break
-        self._end_round(failed)
-
-    def _begin_round(self) -> dict[str, Stream]:
-        """Return the streams that are not paused, by project."""
-        streams = {stream.project: stream for stream in self._outbox.streams()}  # This reopens a repaired database.
-        if self._store.inode != self._reconciled_inode:  # After a repair or a restore, events may be missing.
-            self._reconciled_inode = self._store.inode
-            self._reconciled.clear()
-        new = [project for project in streams if project not in self._batchers]
-        if self._home.conditions.get("sending"):
-            random.shuffle(new)  # A new process does not know which projects made the previous one give up.
-        known = {project: batcher for project, batcher in self._batchers.items() if project in streams}
-        self._batchers = known | {project: Batcher(self._outbox, project) for project in new}
-        self._has_delivered = self.is_partial = False
-        for batcher in self._batchers.values():
-            batcher.suspects.clear()
-        return {project: stream for project, stream in streams.items() if not _active(self._batchers[project].pause)}
-
-    def _schedule_projects(self, active: set[str], stop: threading.Event) -> Iterator[tuple[str, Batcher]]:
-        """Yield the project that sends next, until the caller has emptied `active`."""
-        while active and not stop.is_set():
-            started_s = time.monotonic()
-            waiting = [batcher for project, batcher in self._batchers.items() if project in active]
-            chosen = min(waiting, key=lambda each: started_s <= self._reserved_until_s and each.failure is not None)
-            self._batchers[chosen.project] = self._batchers.pop(chosen.project)
-            try:
-                yield chosen.project, chosen
-            finally:
-                if chosen.failure:
-                    lost_s = time.monotonic() - started_s
-                    self._reserved_until_s = max(self._reserved_until_s, time.monotonic() + lost_s)
-
-    def _end_round(self, failed: dict[str, Unreachable]) -> None:
-        """Prune, and pause the projects that failed while others succeeded. Raises if anything failed or is paused."""
-        # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
-        now_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
-        for project in self._batchers:
-            self._outbox.prune(project, now_ms)
-        failed_now = [each for each in self._batchers.values() if each.project in failed or each.suspects]
-        self.is_partial = self._has_delivered or all(each.pause or each.paused for each in failed_now)
-        for batcher in failed_now if self.is_partial else ():
-            batcher.pause_suspects()
-            if error := failed.get(batcher.project):
-                batcher.pause = _Pause(error, batcher.pause.backoff if batcher.pause else Backoff())
-                batcher.pause.restart()
-        if failed or any(each.suspects or each.pause or each.paused for each in self._batchers.values()):
-            raise self._combine(failed)
-
-    def _combine(self, failed: dict[str, Unreachable]) -> Unreachable:
-        """Return one error for all failed and paused projects. Projects with the same problem share its text."""
-        errors = dict(failed)
-        for project, batcher in self._batchers.items():
-            for pause in filter(None, [*batcher.suspects.values(), batcher.pause, *batcher.paused.values()]):
-                errors.setdefault(project, pause.error)
+    def _combine(self, errors: dict[str, Unreachable]) -> Unreachable:
+        """Return one error for several projects. Projects with the same problem share its text."""
         first, projects = errors[min(errors)], dict[str, list[str]]()
-        if len(self._batchers) == 1:
+        if len(self._senders) == 1:
             return first
         for project in sorted(errors):
             projects.setdefault(errors[project].problem, []).append(project)
@@ -520,168 +756,26 @@ class Syncer:
             return False
         self._checked_s, has_changed = time.monotonic(), False
         with self._home.conditions.watch("checking streams", stop):
-            for stream in self._outbox.streams():
-                remote = self._fetch_stream(stream.project, http)
+            for sender, stream in self._streams():
+                remote = _fetch_stream(http, self._store, stream.project)
                 if remote is None or not remote.contiguous_through == remote.highest == stream.next - 1:
-                    self._reconciled.discard(stream.project)
-                    has_changed = self._is_reconcile_due = True
+                    sender.request_reconcile()
+                    has_changed = True
         return has_changed
 
-    def _reconcile(self, stream: Stream, report: SyncReport) -> bool:
-        """Compare the stream with the service's, unless that was done before. Return whether it may send."""
-        project = stream.project
-        if stream.blocked is None and project in self._reconciled:
-            return True
-        try:
-            remote = self._fetch_stream(project, self._http)
-        except RequestLost as error:
-            problem = f"events wait until the stream check succeeds, because it detects restores: {error.problem}"
-            path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
-            raise RequestLost(
-                problem, None, f"{error.advice} A proxy must allow GET {path}.", code=error.code
-            ) from None
-        self._home.conditions.clear("checking streams")
-        if remote is None:
-            self._outbox.block(project, Reason.ROUTE_MISMATCH)
-            return False
-        if remote.highest >= stream.next:
-            if remote.highest > remote.replay_floor:
-                self._outbox.block(project, Reason.SEQUENCE_CONFLICT)
-                return False
-            self._outbox.resume_at(project, remote.highest + 1)  # An operator has raised the replay floor.
-        missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
-        report.lost += self._outbox.requeue(project, missing)
-        if filled := self._outbox.fill_gaps(project, missing):
-            report.filled += filled
-            condition_log.warning("%s: %s", project, EVENTS_LOST % filled)
-        with suppress(OutboxFull):
-            self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
-        self._reconciled.add(project)
-        return True
 
-    def _fetch_stream(self, project: str, http: HttpClient) -> _RemoteStream | None:
-        response = http.get(f"/v1/projects/{project}/streams/{read_identity(self._store).device}")
-        is_missing = response.reason == Reason.NOT_FOUND and not response.is_path_unknown
-        return None if is_missing else response.read(_RemoteStream)
+def _read_stream(outbox: Outbox, project: str) -> Stream:
+    """Raises Unreachable if a repair has just removed the stream."""
+    for stream in outbox.streams():
+        if stream.project == project:
+            return stream
+    raise Unreachable(f"this device has left project {project}")
 
-    def _send_batch(self, batcher: Batcher, report: SyncReport, stop: threading.Event) -> _Step:
-        if not (events := batcher.next()):
-            return _Step.DONE
-        project, is_tested = batcher.project, len(events) == 1 and self._send_controls(batcher, events[0])
-        if not (result := self._deliver(batcher, events)):
-            is_stuck = is_tested and not stop.is_set() and self._is_missing(events[0])
-            return self._on_stuck(batcher, events[0], report) if is_stuck else _Step.LOST
-        verdicts, now_ms = result
-        beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
-        batcher.beyond_window = min(beyond, key=lambda event: len(event.envelope)).number if beyond else 0
-        refusals = [verdict.refusal() for verdict in verdicts]
-        reasons = [None if refused is None else refused.reason for refused in refusals]
-        contiguous, highest = max(each.contiguous_through for each in verdicts), max(each.highest for each in verdicts)
-        if Reason.BELOW_REPLAY_FLOOR in reasons:
-            self._outbox.resume_at(project, highest + 1)
-        actions = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
-        _count(actions, report)
-        if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
-            self._reconciled.discard(project)  # The service has lost events. Find out which.
-            return _Step.DEFER
-        if RefusalAction.BLOCK in actions:
-            reason = reasons[actions.index(RefusalAction.BLOCK)]
-            if self._renewer.replace_refused_key(reason, stop):
-                return _Step.RETRY
-            self._outbox.block(project, reason)
-            return _Step.DONE
-        if RefusalAction.WAIT in actions:
-            self._reconciled.discard(project)  # An earlier event may be missing.
-            return _Step.RETRY if beyond and batcher.paused else _Step.DEFER
-        return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
 
-    def _deliver(self, batcher: Batcher, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int] | None:
-        """Post a batch and tell `batcher` the result. Return None if the request was lost."""
-        started_s = time.monotonic()
-        try:
-            result = self._post(events)
-            if any(verdict.reason in UNVERIFIED for verdict in result[0]):
-                result = self._post(events)
-        except RequestLost as error:
-            batcher.on_lost(events, time.monotonic() - started_s, error)
-            return None
-        batcher.on_delivered(events, time.monotonic() - started_s)
-        return result
-
-    def _post(self, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int]:
-        """Return the verdicts and the service's time."""
-        body = b"\n".join(event.envelope for event in events)
-        response = self._http.send("/v1/envelopes/batch", body, "application/x-ndjson")
-        verdicts = response.read_lines(_Verdict, len(events))
-        for event, verdict in zip(events, verdicts, strict=True):
-            if verdict.outcome and verdict.event_identity != unwrap(event.envelope).identity.hex():
-                problem = "the response does not match the events that were sent"
-                raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
-        self._has_delivered = True
-        return verdicts, response.now_ms or 0
-
-    def _send_unrecorded(self, stop: threading.Event, patience: _Patience) -> int:
-        """Send while the outbox is unwritable, and return how many events the service acknowledged.
-
-        The events stay pending, and are later acknowledged as duplicates.
-        """
-        count, unchecked = 0, dict[str, Stream]()
-        with suppress(DeviceError):  # The disk is the problem to report.
-            unchecked = {project: stream for project, stream in self._begin_round().items() if not stream.blocked}
-        active = set(unchecked)
-        for project, batcher in self._schedule_projects(active, stop):
-            active.remove(project)
-            with suppress(DeviceError):
-                if patience.is_over() or not (events := batcher.next(self._unrecorded.get(project, 0))):
-                    continue
-                if (stream := unchecked.pop(project, None)) and project not in self._reconciled:
-                    remote = self._fetch_stream(project, self._http)
-                    if remote is None or remote.highest >= stream.next:  # The device was cloned or restored.
-                        continue
-                if result := self._deliver(batcher, events):
-                    verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
-                    count += sum(bool(each.outcome) for each in verdicts)
-                    if any(each.retryable for each in verdicts) or (verdicts and not any(v.outcome for v in verdicts)):
-                        continue
-                    self._unrecorded[project], patience.progress_s = events[-1].sequence, time.monotonic()
-                active.add(project)
-        return count
-
-    def _send_controls(self, batcher: Batcher, event: PendingEvent) -> bool:
-        """Test the link by repeatedly sending an event that `event` has delayed too long. Return whether all arrived.
-
-        The number of these control requests is random. So the chance is at most 1 / MAX_CONTROLS that a fault unrelated
-        to the content passes all of them and then drops `event`.
-        """
-        # An acknowledgement's timestamp comes from the later of the two clocks.
-        now_ms = time.time_ns() // 1_000_000 - min(read_identity(self._store).skew_ms or 0, 0)
-        if not (control := self._outbox.find_delayed(event, batcher.beyond_window, now_ms - MAX_GAP_S * 1_000)):
-            return False
-        try:
-            for _ in range(random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
-                self._post(control)
-        except RequestLost:
-            batcher.evidence -= Counter([event.number])
-            return False
-        batcher.on_delivered([], 0.0)
-        return True
-
-    def _is_missing(self, event: PendingEvent) -> bool:
-        """Whether the service lacks an event. Otherwise only the response was lost."""
-        if (remote := self._fetch_stream(event.project, self._http)) is None:
-            return False
-        return event.sequence > remote.highest or any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
-
-    def _on_stuck(self, batcher: Batcher, event: PendingEvent, report: SyncReport) -> _Step:
-        """Count the loss, and reject the event after MIN_LOSSES, because its gap stops all later events."""
-        batcher.suspects, batcher.is_probing = {}, False  # The control requests served as the probe.
-        batcher.evidence[event.number] += 1
-        if batcher.evidence[event.number] >= MIN_LOSSES:
-            refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
-            _count(self._outbox.settle([(event, refused)], 0), report)
-            batcher.forget([event])
-            batcher.beyond_window = 0  # The filler goes next, and moves the window.
-        return _Step.STUCK
+def _fetch_stream(http: HttpClient, store: Store, project: str) -> _RemoteStream | None:
+    response = http.get(f"/v1/projects/{project}/streams/{read_identity(store).device}")
+    is_missing = response.reason == Reason.NOT_FOUND and not response.is_path_unknown
+    return None if is_missing else response.read(_RemoteStream)
 
 
 def _size_bytes(events: Sequence[PendingEvent]) -> int:
