@@ -23,7 +23,7 @@ from postseal.private_files import close_to_group, make_private_folder, open_pri
 HOME_VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
 LOCK_POLL_S: Final = 0.1
 LOCK_TIMEOUT_S: Final = 30.0
-STUCK_S: Final = 300.0  # A process that holds a lock for longer either hangs or has a large backlog.
+STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no activity, probably hangs.
 # A successful request does not disprove these conditions, because it may not have used the key.
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
 # A successful sync disproves these causes of a failure to receive.
@@ -141,8 +141,8 @@ class Home:
         except OSError as error:
             raise file_error(self.root, "created", error) from None
 
-    def idle_s(self, activity: Literal["syncing", "receiving", "handling"]) -> float:
-        """Seconds since any process last started the activity, or 0 if unknown."""
+    def idle_s(self, activity: Literal["syncing", "receiving", "renewing", "handling"]) -> float:
+        """Seconds since any process last started or continued the activity, or 0 if unknown."""
         with suppress(OSError):
             return time.time() - (self.root / activity).stat().st_mtime
         return 0.0
@@ -171,7 +171,7 @@ class Home:
                 return file_error(self.root, "written", error)
             if system.is_suspended(lock.holder_pid):
                 return _suspended(lock.holder_pid, activity)
-            if lock.holder_pid and time.monotonic() - lock.held_since_s > STUCK_S:
+            if lock.holder_pid and min(time.monotonic() - lock.held_since_s, self.idle_s(activity)) > STUCK_S:
                 problem = f"process {lock.holder_pid} of this device has been {activity} for more than 5 minutes"
                 return Unreachable(problem, advice="If it hangs, stop it.", code="stuck")
             return Busy(f"another process of this device is still {activity}", advice="Try again later.")
