@@ -444,6 +444,7 @@ def _connect(file: Path, options: str = "") -> sqlite3.Connection:
     uri = f"{file.absolute().as_uri()}?mode=rw{options}"
     connection = sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
     connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
+    connection.execute("PRAGMA cell_size_check = ON")  # Otherwise a write to a damaged page can destroy other rows.
     return connection
 
 
