@@ -46,6 +46,18 @@ def test_a_flip_outside_the_events_loses_nothing(plane: Plane, home: Path, opene
     assert plane.numbers("sensor") == [1, 2, 3]
 
 
+def test_an_event_that_gets_a_used_number_from_a_damaged_page_is_saved(plane: Plane, home: Path, opened: Opened):
+    with Device(home) as device:
+        send(device, 1, 2)
+    with closing(sqlite3.connect(home / "device.db")) as database:
+        [page] = database.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'events'").fetchone()
+    start = (page - 1) * PAGE
+    second_cell = int.from_bytes((home / "device.db").read_bytes()[start + 10 : start + 12])
+    flip(home, start + second_cell + 2, 1)  # The row id becomes 0, so SQLite assigns 1 again.
+    require_working(plane, opened(home), 3)
+    assert plane.numbers("sensor") == [1, 2, 3]
+
+
 @pytest.mark.parametrize("counter", ["next", "pending", "rejected"])
 def test_a_flipped_counter_is_repaired(plane: Plane, home: Path, opened: Opened, counter: str):
     with Device(home) as device:

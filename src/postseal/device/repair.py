@@ -195,11 +195,16 @@ def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
 def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot) -> None:
     names = ("device", "streams", "events", "received")
     tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
+    conflicting: list[Row] = []
     with damaged.open("rb") as file:
         for rowid, values in _read_records(file.fileno()):
             for table, columns in tables.items():
                 if (row := _match_row(columns, rowid, values)) and (table != "events" or _is_intact(row)):
-                    _insert(database, table, row, "IGNORE")  # The file may hold two versions of a page.
+                    is_new = _insert(database, table, row, "IGNORE")  # The file may hold two versions of a page.
+                    if table == "events" and not is_new:
+                        conflicting.append(row)
+    for row in conflicting:  # On a damaged page, SQLite can give two events the same id.
+        _insert(database, "events", row | {"id": None}, "IGNORE")
     next_sequences = dict(database.execute("SELECT project, next FROM streams").fetchall())
     for table, rows in snapshot.items():
         for row in rows:
@@ -226,11 +231,12 @@ def _match_row(columns: list[Any], rowid: int, values: list[Any]) -> Row | None:
     return row
 
 
-def _insert(database: sqlite3.Connection, table: str, row: Row, on_conflict: str) -> None:
+def _insert(database: sqlite3.Connection, table: str, row: Row, on_conflict: str) -> bool:
     columns, placeholders = ", ".join(row), ", ".join("?" * len(row))
     statement = f"INSERT OR {on_conflict} INTO {table} ({columns}) VALUES ({placeholders})"  # noqa: S608 - our schema
     with suppress(sqlite3.IntegrityError, OverflowError):  # The row is damaged.
-        database.execute(statement, list(row.values()))
+        return database.execute(statement, list(row.values())).rowcount > 0
+    return False
 
 
 def _is_intact(event: Row) -> bool:
