@@ -12,6 +12,7 @@ from fleet import add_key, as_owner, enrol, issue, local_operator
 from outgoing import delivery_request, new_destination, new_tenant, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.delivery.destinations import DestinationName, delete_destination
 from postseal.delivery.enqueue import Outbox, outbox_of
 from postseal.errors import AdminError, Refused
 from postseal.fleet import alerts
@@ -99,9 +100,12 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
 
     orders.end(1, "dead", "status_5xx")
     idle.queued(1, "due_at = now() - interval '1 hour'")
+    commands = new_destination(access, "stuck", mode="pull")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("stuck")], "test")
+    commands.queued(1, "attempt = 2")
     watched.is_disk_low = True
     broken = f"""
-        {SILENCE}, cloned_at = now(), disk_free_bytes = 1e6, last_event_at = NULL WHERE device = 'sensor';
+        {SILENCE}, cloned_at = now(), disk_free_bytes = 1e6, last_event_at = NULL, rejected = 1 WHERE device = 'sensor';
         UPDATE destination_health SET failing_since = now() WHERE stream = {orders.stream};
         UPDATE webhooks SET failing_since = now();
         UPDATE feed_ranges SET appended_at = now() - interval '1 hour';
@@ -119,6 +123,8 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     assert await watched.firing() == {
         *(f"{kind} device/sensor" for kind in of_sensor),
         "device_blocked device/locked",
+        "device_failing device/sensor",
+        "device_failing device/stuck",
         "destination_failing destination/orders",
         "destination_failing subscription/billing",
         "dead_letters destination/orders",
@@ -135,7 +141,8 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
 
     watched.is_disk_low = False
     repaired = f"""
-        {RETURN}, cloned_at = NULL, disk_free_bytes = 1e9, waiting = 0;
+        {RETURN}, cloned_at = NULL, disk_free_bytes = 1e9, waiting = 0, rejected = 0;
+        UPDATE queue SET attempt = 0;
         UPDATE destination_health SET failing_since = NULL, last_success_at = now();
         DELETE FROM settlements;
         UPDATE webhooks SET failing_since = NULL;
@@ -255,8 +262,16 @@ def test_the_documented_rules_match():
 async def test_alerts_for_a_deleted_destination_are_logged(watched: Watched, access: Access):
     new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
-    watched.execute("UPDATE destinations SET mode = 'pull', url = NULL")
-    watched.execute(CLONE)
+    assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
+    await delete_destination(watched.operator, DestinationName("apollo", "on-call"))
+    assert "alerts" in watched.operator.warnings.pop()
+    assert "deleted" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
     with capture_logs() as logged:
-        await watched.evaluator().once()
-    assert [(line["event"], line["code"]) for line in logged] == [("alerts_not_pushed", "destination_unknown")]
+        for statement in (CLONE, "UPDATE presence SET cloned_at = NULL", WAIT):
+            watched.execute(statement)
+            await watched.evaluator().once()
+    assert {line["code"] for line in logged if line["event"] == "alerts_not_pushed"} == {"destination_unknown"}
+    assert [(line["event"], line["subject"]) for line in logged if "subject" in line] == [
+        ("alert_firing", "device/sensor"),
+        ("alert_resolved", "device/sensor"),
+    ]

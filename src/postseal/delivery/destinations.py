@@ -467,6 +467,9 @@ UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), 
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 DELETE_SECRETS: LiteralString = "DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = %(stream)s"
+GETS_ALERTS: LiteralString = """
+SELECT FROM alert_feeds WHERE tenant = %(tenant)s AND project = %(project)s AND destination = %(destination)s
+"""
 
 
 @operation(
@@ -513,6 +516,8 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     await operator.execute(DELETE, stream=row.stream)
     await operator.execute(DELETE_SECRETS, stream=row.stream)
     await _audit(operator, "destination.delete", name)
+    if await operator.execute(GETS_ALERTS, name):
+        operator.warnings.add("the tenant's alerts went to this destination: run `postseal alert webhook`")
     return True
 
 

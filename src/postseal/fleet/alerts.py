@@ -62,6 +62,7 @@ class AlertKind(StrEnum):
     DEVICE_SILENT = "device_silent"
     DEVICE_CLONED = "device_cloned"
     DEVICE_BLOCKED = "device_blocked"
+    DEVICE_FAILING = "device_failing"
     DESTINATION_FAILING = "destination_failing"
     DEAD_LETTERS = "dead_letters"
     CREDENTIAL_EXPIRING = "credential_expiring"
@@ -85,8 +86,14 @@ WHERE tenant = %(tenant)s AND accept_until BETWEEN now() AND now() + interval '3
   )
 """
 DEVICE_DISK_LOW: LiteralString = f"{health.SEEN} AND disk_free_bytes < 100 * 1024 * 1024"
+HOLDS_REJECTED: LiteralString = f"{health.SEEN} AND rejected > 0"
 OUTBOX_STALLED: LiteralString = f"""{health.SEEN}
 AND waiting > 0 AND greatest(oldest_waiting_at, last_event_at) < reported_at - interval '15 minutes'
+"""
+COMMAND_FAILS: LiteralString = """
+SELECT destination, project FROM destinations d
+WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
+  AND (SELECT attempt > 1 FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1)
 """
 # The whole fleet can fall silent at once, so streams are looked up only if the query does not name the project.
 ABOUT_DEVICES: LiteralString = """
@@ -175,6 +182,11 @@ RULES: Final = (
     Rule(AlertKind.DEVICE_SILENT, [_about_devices("is silent", health.SILENT)], delay_s=180),
     Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", health.CLONED)]),
     Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("cannot send", *health.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
+    Rule(
+        AlertKind.DEVICE_FAILING,
+        [_about_devices("fails a command", COMMAND_FAILS), _about_devices("holds rejected events", HOLDS_REJECTED)],
+        delay_s=900,
+    ),
     Rule(AlertKind.DESTINATION_FAILING, [DESTINATION_FAILS, WEBHOOK_FAILS], delay_s=300),
     Rule(AlertKind.DEAD_LETTERS, [HAS_DEAD_LETTERS]),
     Rule(
@@ -211,6 +223,13 @@ class AlertEntry(Alert):
 
 class _Tenant(Struct):
     tenant: str
+
+
+class _Change(Struct):
+    project: str
+    subject: str
+    detail: str
+    is_firing: bool
 
 
 class _Webhook(Struct):
@@ -270,9 +289,12 @@ WITH fired AS (
     SELECT tenant, (SELECT head FROM alert_feeds WHERE tenant = %(tenant)s) + row_number() OVER (),
            incident, kind, project, subject, detail, fired_at, resolved_at
     FROM (TABLE fired UNION ALL TABLE ended) AS changed WHERE fired_at IS NOT NULL
-    RETURNING position
+    RETURNING *
+), advanced AS (
+    UPDATE alert_feeds SET head = (SELECT max(position) FROM appended)
+    WHERE tenant = %(tenant)s AND EXISTS (TABLE appended)
 )
-UPDATE alert_feeds SET head = (SELECT max(position) FROM appended) WHERE tenant = %(tenant)s AND EXISTS (TABLE appended)
+SELECT project, subject, detail, resolved_at IS NULL AS is_firing FROM appended ORDER BY position
 """
 # A device that was seen in the future may be healthy, so its silence counts from now.
 RESET_FUTURE_PRESENCE: LiteralString = """
@@ -319,19 +341,24 @@ class Evaluator:
             operator, started_s = self._operator.for_tenant(tenant), time.monotonic()
             for rule in RULES:
                 with logging_errors("alerts_not_evaluated", tenant=tenant, kind=rule.kind):
-                    await operator.transact(self._apply, rule)
+                    for change in await operator.transact(self._apply, rule):
+                        log = _log.bind(tenant=tenant, project=change.project, kind=rule.kind, subject=change.subject)
+                        if change.is_firing:
+                            log.warning("alert_firing", detail=change.detail)
+                        else:
+                            log.info("alert_resolved")
             with logging_errors("alerts_not_evaluated", tenant=tenant):
                 await self._push(operator)
                 await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES)
                 await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
             await asyncio.sleep((time.monotonic() - started_s) * REST_FACTOR)
 
-    async def _apply(self, operator: Operator, rule: Rule) -> None:
+    async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
         await operator.execute(LOCK_FEED)
         scope, kind = await health.open_scope(operator), rule.kind.value
         observe = OBSERVE.replace("{query}", " UNION ALL ".join(rule.queries))
         await operator.execute(observe, kind=kind, scope=scope, is_disk_low=self._is_disk_low(), limit=MAX_CHANGES)
-        await operator.execute(ANNOUNCE, kind=kind, delay_s=rule.delay_s, resolve_after_s=RESOLVE_AFTER_S)
+        return await operator.fetch(_Change, ANNOUNCE, kind=kind, delay_s=rule.delay_s, resolve_after_s=RESOLVE_AFTER_S)
 
     async def _push(self, operator: Operator) -> None:
         """Enqueue new feed entries. If the destination does not take them, the next evaluation tries again."""
@@ -465,6 +492,7 @@ class AlertStatus(Result):
     project: str | None = None
     destination: str | None = None
     waiting: int | None = None
+    problem: str | None = None
 
 
 SHOW_STATUS: LiteralString = """
@@ -477,7 +505,10 @@ FROM alert_feeds WHERE tenant = %(tenant)s
 @operation("GET", "/v1/admin/alerts/status", command="alert status TENANT")
 async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
     """Show the last evaluation and the webhook."""
-    return next(iter(await operator.fetch(AlertStatus, SHOW_STATUS)), AlertStatus())
+    status = next(iter(await operator.fetch(AlertStatus, SHOW_STATUS)), AlertStatus())
+    if not all(webhook.exists for webhook in await operator.fetch(_Webhook, FIND_WEBHOOK)):
+        status.problem = "the destination was deleted: choose another with `postseal alert webhook`"
+    return status
 
 
 class AlertWebhook(Request):
