@@ -206,6 +206,7 @@ class HttpClient:
 
     user_agent = "postseal-device"
     success_statuses: tuple[int, ...] = (HTTPStatus.OK,)
+    max_response_bytes = MAX_RESPONSE_BYTES
 
     def __init__(self, session: Session) -> None:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
@@ -294,11 +295,12 @@ class HttpClient:
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
         self._is_long_poll, connection, target = wait_s > 0, None, urlsplit(url)
-        nonce = uuid4().hex
+        nonce = echo = uuid4().hex
         # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
         headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
         if method == "GET":
-            path += f"{'&' if '?' in path else '?'}nonce={nonce}"
+            echo = uuid4().hex if "?" in path else nonce  # The service echoes the query's nonce, if that arrives.
+            path += f"{'&' if '?' in path else '?'}nonce={echo}"
         try:
             connection = self._connect(url)
             with self._deadline(RESPONSE_TIMEOUT_S + wait_s):
@@ -306,12 +308,15 @@ class HttpClient:
                     connection.request(method, target.path.rstrip("/") + path, body, headers)
                 response = connection.getresponse()
                 received_s = time.monotonic()
-                raw = response.read(MAX_RESPONSE_BYTES + 1)
-                if len(raw) > MAX_RESPONSE_BYTES or response.length:
+                raw = response.read(self.max_response_bytes + 1)
+                if len(raw) > self.max_response_bytes or response.length:
                     raise http.client.IncompleteRead(b"")
             if response.will_close:
                 self._disconnect()
-            if response.headers.get("postseal-nonce", nonce) != nonce:
+            if (echoed := response.headers.get("postseal-nonce", echo)) != echo:
+                if echoed == nonce:
+                    advice = "Make the proxy pass query strings to the service."
+                    raise RequestLost("a proxy drops the query of the request", advice=advice, code="not_the_service")
                 advice = "Look for a caching proxy, and turn its cache off for the service."
                 raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
             return self._parse(response.status, response.headers, _decompress(response, raw), received_s)

@@ -123,7 +123,7 @@ class App:
             await wait_in_line(f"peer {peer_key(request.peer)}", "all anonymous")
         elif response.status >= HTTPStatus.BAD_REQUEST:
             await wait_in_line(request.caller.tenant)
-        if request.nonce:  # The nonce lets the client recognise a cached response.
+        if request.nonce:  # The nonce lets the client recognise a cached response or a dropped query.
             return Response(response.status, (*response.headers, (b"postseal-nonce", request.nonce)), response.body)
         return response
 

@@ -20,6 +20,7 @@ UNCOUNTED_BYTES = 16 * 1024
 """Anonymous bodies with at most this limit bypass the budget, so that a flood cannot block enrolment or sign-in."""
 _WITH_PORT = re.compile(r"\A(?:([0-9.]+)|\[([^]]+)\]):[0-9]{1,5}\Z")
 """Some gateways append the client's port to its address."""
+_QUERY_NONCE = re.compile(rb"(?:\A|&)nonce=([A-Za-z0-9]{1,%d})(?:&|\Z)" % MAX_NONCE_BYTES)
 
 
 class TrustedProxies:
@@ -160,7 +161,8 @@ class Request:
             elif name == b"x-forwarded-for":
                 forwarded.append(value)
             elif name == b"postseal-nonce" and value.isalnum() and len(value) <= MAX_NONCE_BYTES:
-                self.nonce = value
+                in_query = _QUERY_NONCE.search(scope["query_string"])
+                self.nonce = in_query[1] if in_query else value
         self.peer = proxies.peer(scope["client"][0] if scope["client"] else None, forwarded)
         self.credential = _bearer(authorizations[0]) if len(authorizations) == 1 else None
         self.media_type = types[0].strip().lower().decode("latin-1") if len(types) == 1 else None
