@@ -185,7 +185,7 @@ LEFT JOIN subscription_cursors c
        ON (c.tenant, c.project, c.subscription, c.partition) = (s.tenant, s.project, s.subscription, %(partition)s)
 """
 CLAIM: LiteralString = """
-UPDATE subscription_cursors s SET reader = gen_random_uuid()
+UPDATE subscription_cursors s SET reader = coalesce(%(reader)s::uuid, gen_random_uuid())
 {named} AND partition = %(partition)s
 RETURNING reader::text
 """.replace("{named}", NAMED)
@@ -212,9 +212,10 @@ async def read_cursor(connection: Connection, partition: Partition, reader: str 
     return position, Selection(device, kind, partition.partition, partitions)
 
 
-async def claim(connection: Connection, partition: Partition) -> PartitionClaim:
-    """Become the partition's only reader."""
-    (reader,) = await (await connection.execute(CLAIM, structs.asdict(partition))).fetchone() or ("",)
+async def claim(connection: Connection, partition: Partition, token: str | None = None) -> PartitionClaim:
+    """Become the partition's only reader, with `token` or a random one."""
+    claimed = await connection.execute(CLAIM, structs.asdict(partition) | {"reader": token})
+    (reader,) = await claimed.fetchone() or ("",)
     if (await connection.execute(FIND_WEBHOOK + NAMED, structs.asdict(partition))).rowcount:
         raise Refused(Reason.CONFLICT, "the subscription is pushed to a webhook: read another subscription")
     position, _ = await read_cursor(connection, partition, reader)
@@ -231,7 +232,7 @@ async def acknowledge(connection: Connection, partition: Partition, reader: str 
 
 
 def _not_found(name: str) -> Refused:
-    return Refused(Reason.NOT_FOUND, f"the project has no subscription {name!r}: create it first")
+    return Refused(Reason.NOT_FOUND, f"the project has no subscription {name!r}: see `postseal subscription list`")
 
 
 class NewSubscription(SubscriptionSettings):
@@ -329,7 +330,7 @@ DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = (TABLE de
 @operation(
     "POST",
     ADMIN_PATH + "/{subscription}/delete",
-    command="subscription delete TENANT PROJECT SUBSCRIPTION",
+    command="subscription delete TENANT PROJECT SUBSCRIPTION...",
     confirm="Delete subscription {subscription} with its cursors?",
     show="subscription {subscription} deleted",
 )

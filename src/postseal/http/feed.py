@@ -79,6 +79,7 @@ class ClaimedPartition(Request):
     """The partition to claim."""
 
     partition: PartitionName = "1/1"
+    reader: Annotated[Uuid | None, doc("A new random token, which makes the claim safe to repeat.")] = None
 
 
 class FeedAck(Request):
@@ -182,7 +183,9 @@ class FeedEndpoints:
     async def claim(self, request: ApiRequest[Nothing, ClaimedPartition]) -> PartitionClaim:
         """Become the only reader of a partition. The previous reader is fenced."""
         partition = _partition(request, request.body.partition)
-        return await self._transact(request, partial(subscriptions.claim, partition=partition))
+        return await self._transact(
+            request, partial(subscriptions.claim, partition=partition, token=request.body.reader)
+        )
 
     async def acknowledge(self, request: ApiRequest[Nothing, FeedAck]) -> AcknowledgedPosition:
         """Advance a partition's cursor. A position at or below the cursor changes nothing."""

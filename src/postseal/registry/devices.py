@@ -283,7 +283,7 @@ UPDATE devices SET retired_at = clock_timestamp() WHERE tenant = %(tenant)s AND 
     "/v1/admin/devices/{device}/retire",
     errors=[Reason.CONFLICT],
     checks_projects=True,
-    command="device retire TENANT DEVICE",
+    command="device retire TENANT DEVICE...",
     show="device {device} of tenant {tenant} retired",
 )
 async def retire_device(operator: Operator, request: DeviceName) -> None:
