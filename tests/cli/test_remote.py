@@ -2,19 +2,19 @@
 
 import asyncio
 import json
+import re
 import socket
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from threading import Thread
 from uuid import uuid4
 
 import pytest
 from ran import Cli
 from running import DEADLINE_S, on, started
 
+from device.hostile import answer, between, forward, listening
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant, signing_key
 from postseal.database.access import Access
@@ -109,7 +109,7 @@ def test_bad_credentials_are_not_printed(remote: Cli, tenant: str, tmp_path: Pat
     """The file takes precedence over the environment."""
     file = tmp_path / "credential"
     for credential, message in (
-        (generate_credential().reveal(), "rejected the credential"),
+        (generate_credential().reveal(), "unknown, expired or revoked"),
         (issue(shared_access, tenant, None, ["apollo"], "sender").reveal(), "role operator, not sender"),
         ("ps_two\nlines", "must contain only the credential"),
         ("", "must contain only the credential"),
@@ -125,7 +125,7 @@ def test_unusable_urls_are_refused(cli: Cli, tenant: str) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         for url, message in (
-            (f"http://127.0.0.1:{closed.getsockname()[1]}", "cannot connect to the service at 127.0.0.1:"),
+            (f"http://127.0.0.1:{closed.getsockname()[1]}", "127.0.0.1 cannot be reached"),
             ("http://service.invalid", "use https://"),
             ("https://user:secret@localhost", "is not valid"),
             ("", "is not valid"),
@@ -189,21 +189,97 @@ def test_a_broken_filter_is_refused(
         assert connection.getresponse().status == 400
 
 
-def test_a_repeated_page_ends_the_command(cli: Cli, tenant: str) -> None:
-    """A proxy that ignores the query would otherwise keep the command in a loop."""
-    cursors = ["d1", "d1", None]
+@contextmanager
+def proxy(url: str, intercept: Callable[[bytes], bytes | None]) -> Generator[str]:
+    with listening(between(url, intercept)) as port:
+        yield f"http://127.0.0.1:{port}"
 
-    class Proxy(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps({"items": [], "next": cursors.pop(0)}).encode())
 
-    with HTTPServer(("127.0.0.1", 0), Proxy) as proxy:
-        Thread(target=proxy.serve_forever, args=[0.01]).start()
-        try:
-            ran = cli("device", "list", tenant, "--service-url", f"http://127.0.0.1:{proxy.server_port}")
-        finally:
-            proxy.shutdown()
-    assert "the same page again" in ran.why
+def test_a_proxy_that_drops_the_query_or_caches_is_not_believed(cli: Cli, url: str, tenant: str) -> None:
+    with proxy(url, lambda request: forward(url, re.sub(rb"\?\S+", b"", request, count=1))) as dropping:
+        assert "proxy drops the query" in cli("device", "list", tenant, "--status", "silent", "--url", dropping).why
+    cache: dict[None, bytes] = {}
+    with proxy(url, lambda request: cache.setdefault(None, forward(url, request))) as caching:
+        assert "d1" in cli("device", "list", tenant, "--url", caching).text
+        assert "caching proxy" in cli("device", "list", "other", "--url", caching).why
+
+
+@pytest.mark.parametrize(
+    "response", [answer("204 No Content"), answer("401 Unauthorized", b'{"reason":"sso"}')], ids=["204", "401"]
+)
+def test_a_proxys_own_response_leaves_only_a_write_in_doubt(cli: Cli, url: str, tenant: str, response: bytes) -> None:
+    with proxy(url, lambda _: response) as foreign:
+        read = cli("device", "list", tenant, "--url", foreign).why
+        write = cli("device", "retire", tenant, "d1", "--url", foreign).why
+    assert "not from the service" in read
+    assert ("outcome is unknown" in read, "outcome is unknown" in write) == (False, True)
+
+
+@pytest.fixture
+def send(cli: Cli, url: str, tenant: str, shared_access: Access, keys: Path) -> tuple[str, ...]:
+    """The words that send a command to d1."""
+    assert cli("destination", "create", tenant, "apollo", "d1", "--service-url", url, "--mode", "pull").code == 0
+    signing_key(shared_access, keys, tenant)
+    data = json.dumps({"ackEventId": str(uuid4()), "verdict": "applied"})
+    return "command", "send", tenant, "apollo", "d1", "acknowledgement", data
+
+
+def test_a_command_is_stored_once_behind_a_proxy_that_repeats_and_refuses_it(
+    cli: Cli, remote: Cli, url: str, tenant: str, send: tuple[str, ...]
+) -> None:
+    statuses = ["429 Too Many Requests", "502 Bad Gateway"]
+
+    def repeat(request: bytes) -> bytes:
+        return forward(url, request) and forward(url, request) and answer(statuses.pop(0), b"<html>")
+
+    with proxy(url, repeat) as repeating:
+        why = cli(*send, "--url", repeating).why
+    assert len(remote("command", "list", tenant, "apollo", "--json").document["items"]) == 1
+    [key] = re.findall(r"--idempotency-key ([0-9a-f-]+)", why)
+    assert remote(*send, "--idempotency-key", key, "--json").document["sequence"] == 1
+
+
+def test_a_failing_wait_is_retried_and_prints_the_command(cli: Cli, url: str, send: tuple[str, ...]) -> None:
+    polls: list[bytes] = []
+
+    def fail_twice(request: bytes) -> bytes | None:
+        if request.startswith(b"POST"):
+            return None
+        polls.append(request)
+        return b"" if len(polls) == 1 else forward(url, request.replace(b"Authorization:", b"Other:"))
+
+    with proxy(url, fail_twice) as failing:
+        ran = cli(*send, "--wait", 600, "--json", "--url", failing)
+    assert len(polls) == 2
+    assert (ran.code, json.loads(ran.out)["sequence"]) == (1, 1)
+    assert "do not repeat it" in ran.err
+
+
+def test_follow_outlasts_a_proxys_refusals_and_shrinks_its_pages(
+    cli: Cli, url: str, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.cli.feed.POLL_S", 0)
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(shared_access, tenant, None, ["apollo"], "consumer").reveal())
+    limits: list[int] = []
+
+    def refuse(request: bytes) -> bytes | None:
+        limits.extend(map(int, re.findall(rb"limit=(\d+)", request)))
+        if len(limits) in (2, 3):
+            return answer("403 Forbidden", b'{"reason":"blocked"}')
+        return forward(url, request.replace(b"Authorization:", b"Other:")) if len(limits) > 3 else None
+
+    with proxy(url, refuse) as refusing:
+        assert "unknown, expired or revoked" in cli("feed", "tail", tenant, "apollo", "--follow", "--url", refusing).err
+    assert limits == [1, 500, 250, 125]
+
+
+def test_several_subscriptions_and_devices_go_at_once(remote: Cli, tenant: str, shared_access: Access) -> None:
+    enrol(shared_access, "d2", tenant=tenant)
+    for name in "ab":
+        assert remote("subscription", "create", tenant, "apollo", name).code == 0
+    assert remote("subscription", "delete", tenant, "apollo", "a", "b", "--yes").text.count("deleted") == 2
+    assert "subscription list" in remote("subscription", "delete", tenant, "apollo", "a", "--yes").why
+    assert remote("device", "retire", tenant, "d1", "d2").text.count("retired") == 2
 
 
 def test_enrolment_before_the_first_signing_key_audits_no_refusal(

@@ -6,11 +6,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from hostile import answer, between, listening
 from plane import PROJECT, Plane, beat, run_program, send
 
 from fleet import issue
-from postseal.consumer import Commands, Feed, Unavailable
+from hostile import answer, between, forward, listening
+from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable
 from postseal.consumer import feed as feed_module
 from postseal.device import Device
 
@@ -100,3 +100,76 @@ os.wait()"""
     assert "Open the feed after the fork" in run_program(tmp_path, code)
     with Feed(plane.url, credential(plane, "consumer"), project=PROJECT, subscription="billing") as feed:
         assert next(feed).sequence == 1
+
+
+@pytest.mark.parametrize(
+    ("dropped", "message"), [(rb"\?\S+", "proxy drops the query"), (rb"after=1&", "proxy changes the query")]
+)
+def test_a_proxy_that_drops_parameters_repeats_no_event(plane: Plane, device: Device, dropped: bytes, message: str):
+    send(device, 1, 2)
+    device.sync()
+    with (
+        proxy(plane, lambda request: forward(plane.url, re.sub(dropped, b"", request, count=1))) as url,
+        Feed(url, credential(plane, "consumer"), project=PROJECT, after=1, retry_for_s=0) as feed,
+        pytest.raises(Unavailable, match=message),
+    ):
+        next(feed)
+
+
+@pytest.mark.usefixtures("device")
+def test_a_proxys_success_is_not_believed(plane: Plane):
+    with (
+        proxy(plane, lambda request: answer("200 OK", b"{}") if b"/cancel" in request else None) as url,
+        Commands(url, credential(plane, "sender"), PROJECT, retry_for_s=0) as commands,
+    ):
+        broadcast = commands.send_all("heartbeat", beat(1))
+        with pytest.raises(Unavailable, match="proxy"):
+            commands.cancel_all(broadcast)
+
+
+@pytest.mark.parametrize(("old", "new"), [(b"Authorization:", b"Other:"), (b"/v1/", b"/")])
+def test_a_refusal_that_a_proxy_can_cause_says_so(plane: Plane, old: bytes, new: bytes):
+    with (
+        proxy(plane, lambda request: forward(plane.url, request.replace(old, new))) as url,
+        Feed(url, credential(plane, "consumer"), project=PROJECT) as feed,
+        pytest.raises(Refused, match="proxy"),
+    ):
+        next(feed)
+
+
+@pytest.mark.usefixtures("device")
+def test_a_refusal_after_a_lost_response_names_the_key(plane: Plane):
+    requests: list[bytes] = []
+
+    def lose_then_refuse(request: bytes) -> bytes:
+        requests.append(request)
+        return TIMEOUT if len(requests) == 1 else forward(plane.url, request.replace(b"Authorization:", b"Other:"))
+
+    with proxy(plane, lose_then_refuse) as url, Commands(url, credential(plane, "sender"), PROJECT) as commands:
+        with pytest.raises(Refused, match=r"unauthenticated.*may be stored.*idempotency_key='a'"):
+            commands.send("sensor", "heartbeat", beat(1), idempotency_key="a")
+        with pytest.raises(Refused) as refused:
+            commands.send("sensor", "heartbeat", beat(1))
+    assert "may be stored" not in str(refused.value)
+
+
+def test_a_claim_that_arrives_after_its_retry_does_not_fence_the_reader(plane: Plane, device: Device):
+    send(device, 1)
+    device.sync()
+    delayed: list[bytes] = []
+
+    def delay_claim(request: bytes) -> bytes | None:
+        if b"/claim" not in request or delayed:
+            return None
+        delayed.append(request)
+        return TIMEOUT
+
+    secret = credential(plane, "consumer")
+    with proxy(plane, delay_claim) as url, Feed(url, secret, project=PROJECT, subscription="billing") as feed:
+        assert forward(plane.url, delayed[0]).startswith(b"HTTP/1.1 200")
+        assert next(feed).sequence == 1
+
+
+def test_both_command_clients_have_the_same_methods():
+    blocking, asynchronous = ({name for name in vars(each) if name[0] != "_"} for each in (Commands, AsyncCommands))
+    assert blocking == asynchronous

@@ -76,6 +76,24 @@ def test_a_changed_history_stops_running_and_restarted_readers(project: Project)
         read(project, after=event.position, check=event.check)
 
 
+def test_a_reader_that_starts_now_notices_a_changed_history(project: Project):
+    project.send(project.a, 1)
+    with feed_of(project, after="now") as feed:
+        project.sql("UPDATE feed_ranges SET appended_at = now() WHERE tenant = %s")
+        with pytest.raises(Refused, match="position_lost"):
+            next(feed)
+
+
+def test_a_subscription_that_starts_now_warns_of_the_skipped_events(project: Project, caplog: pytest.LogCaptureFixture):
+    """A restore removes a subscription that is newer than the backup, and its reader creates it again."""
+    project.send(project.a, 1)
+    for sequence in (2, 3):
+        with feed_of(project, subscription="billing", after="now") as feed:
+            project.send(project.a, sequence)
+            feed.ack(next(feed))
+    assert caplog.text.count("skips the events up to position") == 1
+
+
 @pytest.mark.parametrize("subscribes", [False, True])
 def test_filters_partitions_and_now_select_events(project: Project, subscribes: bool):
     def name() -> str | None:

@@ -2,16 +2,17 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated
-from urllib.parse import quote, urlencode
 
 import msgspec
 from typer import BadParameter, Option, Typer
 
 from postseal.cli.command import ProjectName, Session, TenantName, command
-from postseal.cli.operations import NotStarted, RemoteService
-from postseal.cli.output import echo, print_json, say, text
+from postseal.cli.operations import RemoteService, RemoteUnavailable
+from postseal.cli.output import echo, fail, print_json, say, text
+from postseal.consumer.transport import REPEATED_PAGE
 from postseal.database.pool import Connection, Database, Part
 from postseal.errors import AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
@@ -54,11 +55,11 @@ def tail(
         while follow or position < head:
             try:
                 page = await read(position, check, PAGE_ITEMS)
-            except (NotStarted, Unavailable) as error:
+            except (RemoteUnavailable, Unavailable) as error:
                 if not follow:
                     raise
                 if not is_down:
-                    say(f"{error}; retrying")
+                    say(f"retrying after a failure: {error}")
                 is_down = True
                 await asyncio.sleep(POLL_S)
                 continue
@@ -72,12 +73,15 @@ def tail(
         await print_from(FeedReader(database, feed, Selection(device, kind)).read)
 
     async def read_remotely(position: int, check: str, limit: int) -> FeedPage:
-        query = {"after": position, "check": check, "limit": limit, "device": device or "", "kind": kind or ""}
-        return service.send("GET", f"/v1/projects/{quote(project, safe='')}/events?{urlencode(query)}", None, FeedPage)
+        query = {"after": position, "check": check, "device": device, "kind": kind}
+        page: FeedPage = service.send("GET", "/events", FeedPage, query=query, limit=limit)
+        if (page.items[0].position - 1 if page.items else page.next) < position:
+            fail(REPEATED_PAGE)
+        return page
 
     if url is not None:
-        service = RemoteService(url, credential_file, tenant, owner="a consumer")
-        asyncio.run(print_from(read_remotely))
+        with closing(RemoteService(url, credential_file, tenant, project)) as service:
+            asyncio.run(print_from(read_remotely))
     elif credential_file is not None:
         raise BadParameter("--credential-file requires --url")
     else:

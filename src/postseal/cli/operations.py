@@ -1,27 +1,27 @@
 """Builds commands from operations, and runs them on the database or on a remote service."""
 
 import os
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, closing
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AsyncExitStack, closing, contextmanager
 from dataclasses import dataclass
-from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from inspect import Parameter, Signature
-from ipaddress import ip_address
 from pathlib import Path
 from time import monotonic, sleep
 from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlsplit
+from uuid import uuid4
 
 import msgspec
 from msgspec import inspect
 from typer import Argument, BadParameter, Option, Typer
 
 from postseal.cli.command import Session, command
-from postseal.cli.output import confirm, echo, fail, print_json, print_record, print_table, say, text
+from postseal.cli.output import OUTCOME_UNKNOWN, confirm, echo, fail, print_json, print_record, print_table, say, text
+from postseal.consumer.transport import REPEATED_PAGE, Transport
 from postseal.database.access import Access
 from postseal.database.pool import Part
-from postseal.errors import PostsealError, Unavailable
+from postseal.device.http import is_allowed_url
+from postseal.errors import AdminError, PostsealError, Refused, Unavailable
 from postseal.process import run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
@@ -128,19 +128,23 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
             service_url, given["url"] = _assign_url(operation, given, service_url, either_url)
         calls = [given | {name: value} for value in given[name]] if (name := usage.repeated) else [given]
         requests = [_request(operation, each) for each in calls]
-        run = _runner(session, operation, given.get("tenant"), service_url, credential_file)
-        for each, request in zip(calls, requests, strict=True):
-            arguments = {field.json_name: each[name] for name, field in usage.arguments.items() if name in each}
-            # Text output and questions can also use the options.
-            inputs = {"tenant": given.get("tenant")} | document_of(request)
-            if yes or _is_confirmed(operation, request, inputs, run):
-                result: Document = document_of(run(operation, request))
-            else:
-                names = operation.result_type.__struct_encode_fields__ if operation.result_type else ()
-                result = dict.fromkeys(names, 0)
-            if operation.progress and wait_s:
-                result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
-            _report(session, operation, arguments, inputs, result)
+        with _runner(session, operation, given.get("tenant"), service_url, credential_file) as run:
+            for each, request in zip(calls, requests, strict=True):
+                arguments = {field.json_name: each[name] for name, field in usage.arguments.items() if name in each}
+                # Text output and questions can also use the options.
+                inputs = {"tenant": given.get("tenant")} | document_of(request)
+                if yes or _is_confirmed(operation, request, inputs, run):
+                    result: Document = document_of(run(operation, request))
+                else:
+                    names = operation.result_type.__struct_encode_fields__ if operation.result_type else ()
+                    result = dict.fromkeys(names, 0)
+                if operation.progress and wait_s:
+                    try:
+                        result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
+                    except PostsealError as error:
+                        _report(session, operation, arguments, inputs, result)
+                        fail(f"the request is stored, so do not repeat it. Only the wait failed: {error}")
+                _report(session, operation, arguments, inputs, result)
 
     variants = (f"{usage.operation.command}: {usage.operation.description}" for usage in usages[1:])
     callback.__doc__ = "\n\n".join([usages[0].operation.description, *variants])
@@ -263,9 +267,10 @@ def _assign_url(
     raise BadParameter("--url is ambiguous here: use --webhook-url for the receiver, or --service-url for the service")
 
 
+@contextmanager
 def _runner(
     session: Session, operation: AnyOperation, tenant: str | None, url: str | None, credential_file: Path | None
-) -> Runner:
+) -> Generator[Runner]:
     """Choose between the database and a remote service."""
     if url is None:
         if credential_file is not None:
@@ -274,10 +279,12 @@ def _runner(
         is_risky = operation.method == "POST" and operation.paths and (tenant is None or "url" in operation.fields)
         if is_risky and os.environ.get("POSTSEAL_CREDENTIAL"):
             fail("POSTSEAL_CREDENTIAL is set: name the service with --service-url, or unset it to use the database")
-        return lambda operation, request: _run_locally(session, tenant, operation, request)
-    if not operation.paths:
+        yield lambda operation, request: _run_locally(session, tenant, operation, request)
+    elif operation.paths:
+        with closing(RemoteService(url, credential_file, tenant)) as service:
+            yield service.run
+    else:
         fail(f"`{operation.command}` needs direct access to the database: run it without --url")
-    return RemoteService(url, credential_file, tenant).run
 
 
 def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, request: Request) -> Any:
@@ -321,7 +328,7 @@ class Pager:
             return
         cursor = "before" if is_backward else "after"
         if page.next == getattr(self.request, cursor):
-            fail("the service returned the same page again: check for a caching proxy")
+            fail(REPEATED_PAGE)
         limit = self.request.limit if self._limit is None else self._limit - len(page.items)
         self.request = msgspec.structs.replace(self.request, limit=limit, **{cursor: page.next})
 
@@ -340,9 +347,14 @@ def _is_confirmed(operation: AnyOperation, request: Request, inputs: Document, r
 def _wait_until_done(progress: AnyOperation, known: Document, run: Runner, wait_s: int) -> Document:
     request = progress.request_type(**{name: known[field.json_name] for name, field in progress.fields.items()})
     deadline_s = monotonic() + wait_s
-    while not (state := run(progress, request)).done and monotonic() < deadline_s:
+    while True:
+        try:
+            if (state := run(progress, request)).done or monotonic() >= deadline_s:
+                return document_of(state)
+        except (RemoteUnavailable, Unavailable):
+            if monotonic() >= deadline_s:
+                raise
         sleep(POLL_S)
-    return document_of(state)
 
 
 def _columns(operation: AnyOperation) -> Sequence[str]:
@@ -362,41 +374,23 @@ def _print(view: View) -> None:
                 _print(part)
 
 
-CONNECT_TIMEOUT_S: Final = 10
-RESPONSE_TIMEOUT_S: Final = 300
+BULK_WORK_S: Final = 270
 """A bulk operation responds only after its last transaction."""
-MAX_RESPONSE_BYTES: Final = 64 * 1024 * 1024
-RATE_LIMIT_RETRIES: Final = 10
+RATE_LIMIT_WAIT_S: Final = 10
 
 
-class Problem(msgspec.Struct):
-    """The parts of an error response that a command reports."""
-
-    reason: str
-    detail: str = ""
-
-
-class NotStarted(PostsealError):
-    """A request had no effect, because the service cannot be reached or limits the caller's rate."""
+class RemoteUnavailable(PostsealError):
+    """A remote request failed. Unlike that of Unavailable, the message says whether the outcome is unknown."""
 
 
 class RemoteService:
-    """A client of the admin API. It verifies certificates and follows no redirects. A failure ends the command."""
+    """A client of a service. It repeats no request that may have taken effect. Unusable arguments end the command."""
 
-    def __init__(
-        self, url: str, credential_file: Path | None, tenant: str | None, *, owner: str = "an operator"
-    ) -> None:
-        try:
-            parts = urlsplit(url)
-            self._host, self._port, self._prefix = parts.hostname or "", parts.port, parts.path.rstrip("/")
-            if parts.scheme not in ("http", "https") or not self._host or "@" in parts.netloc or not _is_token(url):
-                raise ValueError
-        except ValueError:
+    def __init__(self, url: str, credential_file: Path | None, tenant: str | None, project: str | None = None) -> None:
+        if not (_is_token(url) and is_allowed_url(url, allow_http=True)) or "@" in urlsplit(url).netloc:
             fail("the URL of the service is not valid: write https://host[:port]")
-        if parts.scheme == "http" and not _is_loopback(self._host):
+        if not is_allowed_url(url):
             fail("http:// would send the credential unencrypted: use https://")
-        self._connection_type = HTTPSConnection if parts.scheme == "https" else HTTPConnection
-        self._address = parts.netloc
 
         if credential_file:
             credential = credential_file.read_text("ascii", "replace").strip()
@@ -405,65 +399,47 @@ class RemoteService:
         else:
             credential = os.environ.get("POSTSEAL_CREDENTIAL", "").strip()
         if not _is_token(credential):
+            owner = "an operator" if project is None else "a consumer"
             fail(f"{owner}'s credential is required: set POSTSEAL_CREDENTIAL or use --credential-file")
-        self._headers = {"Authorization": f"Bearer {credential}", "Content-Type": "application/json"}
-        if tenant is not None:
-            if not _is_token(tenant):
-                fail(f"there is no tenant {tenant!r}")
-            self._headers[TENANT_HEADER] = tenant
+        if tenant is not None and not _is_token(tenant):
+            fail(f"there is no tenant {tenant!r}")
+        self._headers = {} if tenant is None else {TENANT_HEADER: tenant}
+        try:
+            self._transport = Transport(url, credential, project, retry_for_s=RATE_LIMIT_WAIT_S, allow_http=False)
+        except ValueError as error:
+            fail(str(error))
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._transport.close()
 
     def run(self, operation: AnyOperation, request: Request) -> Any:
-        """Return the operation's result with all its pages. Raises Unavailable if the outcome is unknown."""
+        """Return the operation's result with all its pages. Raises like `send`."""
         pager = Pager(operation, request)
         while pager.request is not None:
-            pager.add(
-                self.send(operation.method, *_encode(operation, pager.request), operation.result_type, operation.status)
-            )
+            path, values = _encode(operation, pager.request)
+            arguments: dict[str, Any] = {"query": values}
+            if operation.method == "POST":
+                has_body = operation.fields.keys() - operation.path_fields
+                arguments = {"document": values if has_body else None, "if_unknown": OUTCOME_UNKNOWN}
+                if "idempotency_key" in operation.fields:  # The service's default would differ if a proxy retried.
+                    key = values.setdefault(operation.fields["idempotency_key"].json_name, str(uuid4()))
+                    arguments["if_unknown"] = f"The outcome is unknown: repeat it only with --idempotency-key {key}"
+            pager.add(self.send(operation.method, path, operation.result_type, work_s=BULK_WORK_S, **arguments))
         return pager.result
 
-    def send(self, method: str, target: str, body: bytes | None, result_type: Any, success: int = 200) -> Any:
-        """Send one request and decode its result. Raises NotStarted, and Unavailable if the outcome is unknown."""
-        status, content = self._send(method, target, body)
-        for _ in range(RATE_LIMIT_RETRIES):
-            # The rate limit applies before an operation starts, so repeating a write is safe too.
-            if status != HTTPStatus.TOO_MANY_REQUESTS:
-                break
-            sleep(1)
-            status, content = self._send(method, target, body)
+    def send(self, method: str, path: str, result_type: Any, **arguments: Any) -> Any:
+        """Send one request with the arguments of `Transport.call`. Raises AdminError and RemoteUnavailable."""
         try:
-            if result_type is None and status == HTTPStatus.NO_CONTENT:
-                return None
-            if result_type is not None and status == success:
-                return msgspec.json.decode(content, type=result_type)
-            problem = msgspec.json.decode(content, type=Problem)
-        except (ValueError, RecursionError):
-            raise Unavailable(f"unexpected response from {self._address} (HTTP {status})") from None
-        if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            raise Unavailable(problem.detail or problem.reason)
-        if status == HTTPStatus.TOO_MANY_REQUESTS:
-            raise NotStarted(problem.detail or problem.reason)
-        if status == HTTPStatus.UNAUTHORIZED:
-            fail("the service rejected the credential: check that it is complete and not expired or revoked")
-        return fail(problem.detail or problem.reason)
-
-    def _send(self, method: str, target: str, body: bytes | None) -> tuple[int, bytes]:
-        port = self._port or self._connection_type.default_port
-        with closing(self._connection_type(self._host, port, timeout=CONNECT_TIMEOUT_S)) as connection:
-            try:
-                connection.connect()
-            except (OSError, UnicodeError) as error:
-                raise NotStarted(f"cannot connect to the service at {self._address}: {error}. Check the URL") from None
-            try:
-                connection.sock.settimeout(RESPONSE_TIMEOUT_S)
-                connection.request(method, self._prefix + target, body, self._headers)
-                with connection.getresponse() as response:
-                    return response.status, response.read(MAX_RESPONSE_BYTES)
-            except (OSError, HTTPException):
-                raise Unavailable(f"no response from the service at {self._address}") from None
+            return self._transport.call(method, path, result_type, headers=self._headers, retries=False, **arguments)
+        except Refused as error:
+            raise AdminError(error.reason, error.detail or error.reason) from None
+        except Unavailable as error:
+            raise RemoteUnavailable(str(error)) from None
 
 
-def _encode(operation: AnyOperation, request: Request) -> tuple[str, bytes | None]:
-    """Return the request target and the body."""
+def _encode(operation: AnyOperation, request: Request) -> tuple[str, dict[str, Any]]:
+    """Return the path, and the values for the query or the body."""
     values = document_of(request)
     in_path = {name: value for name in operation.path_fields if (value := values.pop(name)) is not None}
     path = next((path for path in operation.paths if set(path_parameters(path)) == in_path.keys()), None)
@@ -471,21 +447,11 @@ def _encode(operation: AnyOperation, request: Request) -> tuple[str, bytes | Non
         fail(
             f"on a remote service this command needs a {' and a '.join(sorted(operation.path_fields - in_path.keys()))}"
         )
-    target = path.format_map(in_path)
     nullable = {field.json_name for field in operation.fields.values() if field.null_option}
-    values = {name: value for name, value in values.items() if value is not None or name in nullable}
-    if operation.method == "POST":
-        return target, msgspec.json.encode(values) if operation.fields.keys() - operation.path_fields else None
-    query = urlencode(values)
-    return f"{target}?{query}" if query else target, None
+    return path.format_map(in_path), {
+        name: each for name, each in values.items() if each is not None or name in nullable
+    }
 
 
 def _is_token(text: str) -> bool:
     return bool(text) and all("!" <= character <= "~" for character in text)
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

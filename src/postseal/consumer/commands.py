@@ -242,11 +242,10 @@ class Commands:
         key = str(uuid4()) if idempotency_key is None else idempotency_key
         if not IDEMPOTENCY_KEY.fullmatch(key):
             raise ValueError(f"The idempotency key is malformed. Use {PATTERNS[IDEMPOTENCY_KEY.pattern]}.")
-        try:
-            return self._request("POST", path, schema, document=document, headers={"Idempotency-Key": key})
-        except Unavailable as error:
-            advice = f"The command may be stored: repeat it only with idempotency_key={key!r}, or it may run twice."
-            raise Unavailable(f"{error} {advice}") from None
+        advice = f"The command may be stored: repeat it only with idempotency_key={key!r}, or it may run twice."
+        return self._request(
+            "POST", path, schema, document=document, headers={"Idempotency-Key": key}, if_unknown=advice
+        )
 
     def _request(self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
         """Use an idle connection, so that a long poll does not delay other threads. A lock would not survive a fork."""
@@ -295,3 +294,4 @@ class AsyncCommands:
     status = _in_thread(Commands.status)
     results = _in_thread(Commands.results)
     cancel = _in_thread(Commands.cancel)
+    cancel_all = _in_thread(Commands.cancel_all)

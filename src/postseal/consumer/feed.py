@@ -12,11 +12,12 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing
 from functools import partial
 from typing import Final, Literal, Self
+from uuid import uuid4
 
 from msgspec import Struct
 
 from postseal.consumer.events import Cursor, Event, Missing, Verifier
-from postseal.consumer.transport import Transport, log, require_names, run_in_thread
+from postseal.consumer.transport import REPEATED_PAGE, Transport, log, require_names, run_in_thread
 from postseal.device.http import upkeep_pause_s
 from postseal.errors import Refused, Unavailable
 
@@ -34,6 +35,10 @@ class _Page(Struct):
     next: int
     check: str
     head: int
+
+
+class _Subscription(Struct, rename="camel"):
+    acknowledged_at_ms: int | None
 
 
 class _Claim(Struct):
@@ -128,12 +133,22 @@ class _Reader:
             return
         call, path = self._transport.call, self._subscription_path
         if path:
-            call("PUT", path, object, document={"from": self._after, "partitions": self._partitions, **self._filters})
-            claim = call("POST", f"{path}/claim", _Claim, document={"partition": self._partition})
+            settings = {"from": self._after, "partitions": self._partitions, **self._filters}
+            is_unused = call("PUT", path, _Subscription, document=settings).acknowledged_at_ms is None
+            # All attempts have one token, so an attempt that arrives late does not fence this reader.
+            claim = call("POST", f"{path}/claim", _Claim, document={"partition": self._partition, "reader": uuid4()})
+            if is_unused and self._after == "now" and claim.position:
+                log.warning(
+                    "postseal: the subscription is new, and skips the events up to position %d. "
+                    "If a restore removed it, move it back with `postseal subscription seek`.",
+                    claim.position,
+                )
             self._reader, self._fetched, self._saved_position = claim.reader, Cursor(claim.position, ""), claim.position
             self._reader_pid = os.getpid()
         elif self._after == "now":
-            self._fetched = Cursor(call("GET", "/events", _Page, query={"limit": 1}).head, "")
+            head = call("GET", "/events", _Page, query={"limit": 1}).head
+            last = call("GET", "/events", _Page, query={"after": head - 1, "limit": 1}) if head else None
+            self._fetched = Cursor(head, last.check if last else "")
         self._is_open = True
 
     def _has_ended(self) -> bool:
@@ -194,6 +209,8 @@ class _Reader:
         page = self._transport.call(
             "GET", f"{self._subscription_path}/events", _Page, query=query, limit=PAGE_ITEMS, wait_s=wait_s
         )
+        if (page.items[0].position - 1 if page.items else page.next) < self._fetched.position:
+            raise Unavailable(REPEATED_PAGE)
         try:
             for item in page.items:
                 self._buffer.append(self._verifier.verify(item) if self._verifier and isinstance(item, Event) else item)

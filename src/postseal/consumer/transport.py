@@ -1,4 +1,7 @@
-"""JSON calls to one project of the service, with retries, on the device's HTTP client."""
+"""JSON calls of consumers and remote commands, with retries, on the device's HTTP client.
+
+A success or a refusal counts only if it echoes the nonce of its request.
+"""
 
 import asyncio
 import logging
@@ -9,29 +12,44 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextvars import copy_context
 from http import HTTPStatus
+from http.client import HTTPMessage
 from typing import Final, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
-from postseal.device.http import RETRIES, Backoff, HttpClient, Session, is_allowed_url
-from postseal.errors import Reason, Refused, RequestLost, Unavailable, Unreachable
+from postseal.device.http import RETRIES, Backoff, HttpClient, Response, Session, is_allowed_url
+from postseal.errors import UNKNOWN_PATH, Reason, Refused, RequestLost, Unavailable, Unreachable
 from postseal.wire.payload import ID
 
 T = TypeVar("T")
 MIN_SCALE: Final = 0.001
+RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
+REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
 log: Final = logging.getLogger("postseal.consumer")
 
 
 class _Client(HttpClient):
     user_agent = "postseal-consumer"
     success_statuses = (HTTPStatus.OK, HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
+    max_response_bytes = 64 << 20  # An operator's page can hold many large results.
+
+    def _parse(self, status: int, headers: HTTPMessage, raw: bytes, received_s: float) -> Response:
+        if status == HTTPStatus.NO_CONTENT:
+            response = Response(None, b"null", None, None, received_s, lambda: None)
+        else:
+            response = super()._parse(status, headers, raw, received_s)
+        # A full service sends `unavailable` before it reads the request. That reason claims nothing about the outcome.
+        if "postseal-nonce" not in headers and response.reason != Reason.UNAVAILABLE:
+            advice = f"{RETRIES} look for a gateway or proxy that responds itself or removes the Postseal-Nonce header."
+            raise RequestLost(f"the response is not from the service (status {status})", advice=advice)
+        return response
 
 
 class Transport:
     """One connection, used by one thread at a time. Raises ValueError for an unusable argument."""
 
-    def __init__(self, url: str, credential: str, project: str, *, retry_for_s: float, allow_http: bool) -> None:
+    def __init__(self, url: str, credential: str, project: str | None, *, retry_for_s: float, allow_http: bool) -> None:
         if not is_allowed_url(url, allow_http=allow_http):
             raise ValueError("The URL must start with https://. For http:// beyond localhost, pass allow_http=True.")
         if urlsplit(url).path.rstrip("/").endswith("/v1"):
@@ -43,7 +61,7 @@ class Transport:
         self.closed = threading.Event()
         self._client = _Client(Session(url))
         self._authorization = f"Bearer {credential}"
-        self._prefix = f"/v1/projects/{project}"
+        self._prefix = "" if project is None else f"/v1/projects/{project}"
         self._retry_for_s = retry_for_s
         self._scale = 1.0  # Shortens pages for slow links, and long polls for proxies that end them.
 
@@ -63,35 +81,44 @@ class Transport:
         headers: Mapping[str, str] | None = None,
         limit: int = 0,
         wait_s: int = 0,
+        work_s: int = 0,
         retries: bool = True,
+        if_unknown: str = "",
     ) -> T:
-        """Send a request that is safe to repeat, and decode the response. `path` is relative to the project.
+        """Send a request, and decode the response. `path` is relative to the project, if there is one.
 
         Parameters that are None are left out of `query`. `limit` is the size of a page, and `wait_s` the duration
-        of a long poll. Both shrink after a lost request, and grow again.
+        of a long poll. Both shrink after a lost request, and grow again. `work_s` extends the response's deadline.
+        Without `retries`, the request is repeated only after the service's rate limit, which applies before any effect.
+
         Raises Refused if a retry cannot help, and Unavailable once the request has failed for `retry_for_s` seconds.
+        Their messages end with `if_unknown` if an attempt may have taken effect.
         """
         body, fields = None, {"Authorization": self._authorization, **(headers or {})}
         if document is not None:
             body, fields["Content-Type"] = msgspec.json.encode(document), "application/json"
 
-        backoff, deadline_s = Backoff(), None
+        backoff, deadline_s, doubt = Backoff(), None, ""
         while not self.closed.is_set():
             scaled = {
                 name: math.ceil(most * self._scale) for name, most in (("limit", limit), ("wait", wait_s)) if most
             }
             parameters = urlencode({name: value for name, value in (query or {}).items() if value is not None} | scaled)
             target = self._prefix + quote(path) + (parameters and f"?{parameters}")
+            reason = ""
             try:
-                response = self._client.request(method, target, body, fields, scaled.get("wait", 0))
+                response = self._client.request(method, target, body, fields, scaled.get("wait", 0) + work_s)
                 if (problem := response.problem) is None:
                     result = response.read(schema)
                     self._scale = min(self._scale * 9 / 8, 1.0) if scaled else self._scale
                     return result
-                if problem.retryable:
-                    raise Unreachable(f"the service responded with {problem.reason}", response.retry_after_s)
-                raise _refusal(problem.reason, problem.detail)
+                if not problem.retryable:
+                    raise _refusal(problem.reason, problem.detail, doubt)
+                reason, detail = problem.reason, problem.detail and f" ({problem.detail.rstrip('.')})"
+                raise Unreachable(f"the service responded with {reason}{detail}", response.retry_after_s)
             except Unreachable as error:
+                if isinstance(error, RequestLost) or reason == Reason.UNAVAILABLE:
+                    doubt = if_unknown
                 if self.closed.is_set():
                     break
                 if scaled and isinstance(error, RequestLost):
@@ -99,14 +126,15 @@ class Transport:
                 advice = error.advice.replace(RETRIES, "If this persists,") or "If this persists, check the service."
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
-                if pause_s <= 0 or not retries:
-                    raise Unavailable(f"{error.problem}. Try again. {advice}") from None
+                if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
+                    advice = f"{advice} {doubt}" if doubt else f"Try again. {advice}"
+                    raise Unavailable(f"{error.problem}. {advice}") from None
                 log.warning("postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
             finally:
                 if self.closed.is_set():
                     self._client.close()  # `close` leaves the socket open while a request is using it.
-        raise Unavailable("The client is closed. Create a new one.")
+        raise Unavailable(f"The client is closed. Create a new one. {doubt}".rstrip())
 
 
 def require_names(**names: str | None) -> None:
@@ -118,7 +146,13 @@ def require_names(**names: str | None) -> None:
             )
 
 
-def _refusal(reason: str, detail: str) -> Refused:
+def _refusal(reason: str, detail: str, doubt: str) -> Refused:
+    if reason == Reason.UNAUTHENTICATED:
+        detail += ". If the credential is valid, look for a proxy that removes that header"
+    elif detail == UNKNOWN_PATH:
+        detail += ". Check the URL, and look for a proxy that rewrites paths"
+    if doubt:
+        detail = f"{detail.rstrip('.')}. An earlier attempt has an unknown outcome. {doubt}"
     try:
         return Refused(Reason(reason), detail)
     except ValueError:  # The service is newer than this client.
