@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from hostile import answer, between, forward, listening
 from plane import PROJECT, Plane, beat, run_program, send
 
 from fleet import issue
-from hostile import answer, between, forward, listening
 from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable
 from postseal.consumer import feed as feed_module
 from postseal.device import Device

@@ -18,7 +18,7 @@ from outgoing import signing_key
 from own_server import own_server
 from postseal.database import pool
 from postseal.database.access import Access
-from postseal.database.transaction import Connection
+from postseal.database.transaction import WRITE_AHEAD, Connection
 from postseal.delivery import failover, queue
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Receipt, Unavailable
@@ -165,7 +165,7 @@ async def test_commits_do_not_pile_up_behind_a_missing_standby() -> None:
     """Each commit that timed out left a waiting session, until the server had no connection left."""
 
     async def write(connection: Connection) -> None:
-        await connection.execute(status.WRITE_AHEAD)
+        await connection.execute(WRITE_AHEAD)
 
     async def read(connection: Connection) -> int:
         return (await connection.execute("SELECT 1")).rowcount
@@ -178,7 +178,7 @@ async def test_commits_do_not_pile_up_behind_a_missing_standby() -> None:
         if not first.pgconn.is_busy():  # The new setting takes a moment to reach the server's processes.
             while first.pgconn.get_result():
                 pass
-            first.pgconn.send_query(status.WRITE_AHEAD.encode())
+            first.pgconn.send_query(WRITE_AHEAD.encode())
         first.pgconn.consume_input()
         return count_waiting(1.0) > 0
 
@@ -209,6 +209,35 @@ async def test_commits_do_not_pile_up_behind_a_missing_standby() -> None:
             owner.execute("SELECT pg_reload_conf()")
             await until_async(lambda: not count_waiting())
             await database.transact(write, tenant=None)
+
+
+@pytest.mark.anyio
+async def test_a_restart_shows_no_tenant_a_commit_that_the_standby_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A repeated cancel found its unconfirmed first attempt and succeeded. A failover then undid it."""
+
+    async def read(connection: Connection) -> int:
+        return (await connection.execute("SELECT 1")).rowcount
+
+    with own_server() as server:
+        with psycopg.connect(server.access.owner, autocommit=True) as owner:
+            owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
+        server.stop()
+        server.start()
+        async with pool.Database(server.access.of(pool.Part.ADMIN), prepare=True, size=1) as database:
+            assert await database.transact(read, tenant=None) == 1
+            with monkeypatch.context() as patch:
+                patch.setattr(pool, "DATABASE_DEADLINE_S", 2.0)
+                with pytest.raises(Unavailable):
+                    await database.transact(read, tenant="acme")
+            with psycopg.connect(server.access.owner, autocommit=True) as owner:
+                waiting = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+                await until_async(lambda: owner.execute(f"{waiting} AND query_start < now() - interval '1s'").rowcount)
+                with pytest.raises(Unavailable, match="standby"):
+                    await database.transact(read, tenant="acme")
+                owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
+                owner.execute("SELECT pg_reload_conf()")
+                await until_async(lambda: not owner.execute(waiting).rowcount)
+            assert await database.transact(read, tenant="acme") == 1
 
 
 @pytest.mark.parametrize(

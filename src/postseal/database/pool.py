@@ -27,6 +27,7 @@ from postseal.database.transaction import (
     has_ended,
     in_transaction,
     is_discarded,
+    require_replicated,
     within_deadline,
 )
 from postseal.errors import StartupError, Unavailable
@@ -329,6 +330,8 @@ class Database:
 
         async def run(connection: Connection) -> T:
             try:
+                if tenant:  # Probes and status reports must work while the standby is missing.
+                    await require_replicated(connection)
                 result = await metered(work(connection), lambda: tenant)
             except PERSISTENT_ERRORS as error:
                 if not kind.startswith(OPTIONAL):

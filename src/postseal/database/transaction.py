@@ -137,8 +137,12 @@ SELECT EXISTS (
 )
 """
 NO_STANDBY = "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names."
+HAS_STANDBY: LiteralString = "SELECT current_setting('synchronous_standby_names') <> ''"
+WRITE_AHEAD: LiteralString = "SELECT pg_logical_emit_message(true, 'postseal', '')"
+"""Writes to the log without changing a row. Only a transaction that has written waits for the disk and the standby."""
 
 _admitted: WeakSet[Connection] = WeakSet()
+_replicated: WeakSet[Connection] = WeakSet()
 
 
 async def may_write(connection: Connection) -> bool:
@@ -153,6 +157,22 @@ async def may_write(connection: Connection) -> bool:
                 return False
         _admitted.add(connection)
     return True
+
+
+async def require_replicated(connection: Connection) -> None:
+    """On a new connection, wait until the synchronous standby has all earlier commits. Raises Unavailable.
+
+    A restart of the server makes the commits visible that were waiting for the standby. A repeated request would find
+    its first attempt and succeed without writing, so it would not wait. A failover would then undo it.
+    """
+    if connection in _replicated:
+        return
+    async with beginning(connection):
+        if await (await connection.execute(HAS_STANDBY, prepare=False)).fetchone() == (True,):
+            if not await may_write(connection):
+                raise Unavailable(NO_STANDBY)
+            await in_one_exchange(connection, [Statement(WRITE_AHEAD)()])
+    _replicated.add(connection)
 
 
 async def in_transaction(

@@ -17,7 +17,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.access import Access
 from postseal.database.migrate import MISSING_GRANT, NOT_DURABLE, SETTINGS_OFF, compare_grants, migrations
 from postseal.database.pool import OPTIONAL, Database, describe_error
-from postseal.database.transaction import SET_PLANS, Connection, Session
+from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection, Session
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.schedule import DUE_PUSHES
@@ -332,8 +332,6 @@ async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
 PROBE_DEADLINE_S = 3.0
 PROBE_CACHE_S = 1.0
 
-# A transaction that has only an id would be committed without waiting for the disk.
-WRITE_AHEAD: LiteralString = "SELECT pg_logical_emit_message(true, 'postseal', 'ready')"
 # Each role locks the tables that requests read or write. These modes conflict with no lock that a request takes.
 # The exception releases each lock at once, so the probe cannot deadlock with a migration.
 LOCK_TABLES: LiteralString = """
