@@ -345,3 +345,13 @@ def test_random_use_exceeds_no_limit_and_leaks_no_permit(seed: int):
         concurrency.release(tenant, {stream: count})
     assert not any([*concurrency._by_speed.values(), *concurrency._by_tenant.values()])
     assert concurrency.acquire("acme", [1, 2, 3, 4], 32) == {1: 8, 2: 8, 3: 8, 4: 8}
+
+
+def test_a_slow_destination_becomes_quick_only_after_several_quick_pushes_in_a_row():
+    """Destinations that hung on every other push kept returning to the quick pool, and filled it."""
+    concurrency = Concurrency(total=64, per_destination=8, clock=StillClock())
+    for seconds in [14.0, 0.1, 0.1, 0.1, 0.1] * 2:
+        concurrency.record_duration("acme", 1, seconds)
+        assert not concurrency.quick["acme"]
+    concurrency.record_duration("acme", 1, 0.1)
+    assert concurrency.quick["acme"] == {1}

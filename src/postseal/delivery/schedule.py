@@ -31,7 +31,9 @@ MAX_SCAN_SHARE = 0.05
 MAX_WAITING_STREAMS = 20_000
 MAX_FLOWS = 20_000
 QUICK_S = 2.0
-"""A destination is quick if its latest push took less than this time."""
+"""A push is quick if it takes less than this time."""
+QUICK_IN_A_ROW = 5
+"""The quick pushes that make a slow destination quick again. A receiver may hang on only some requests."""
 MIN_FREE_SHARE = 0.25
 """A busy destination waits until this share of its limit is free. Otherwise each claim would return one delivery."""
 
@@ -272,6 +274,7 @@ class Concurrency:
         self._by_tenant: Counter[tuple[str, bool]] = Counter()
         self._by_destination: Counter[Position] = Counter()
         self._flows: dict[Position, Flow] = {}
+        self._slowness: dict[Position, int] = {}
 
     @property
     def in_flight(self) -> int:
@@ -308,8 +311,10 @@ class Concurrency:
             self._count(tenant, stream, -count)
 
     def record_duration(self, tenant: str, stream: int, seconds: float) -> None:
-        """Record how long a push took. If the destination becomes quick or slow, its permits move with it."""
-        if (seconds < QUICK_S) != (stream in self.quick[tenant]):
+        """Record how long a push has taken. If the destination becomes quick or slow, its permits move with it."""
+        slowness = QUICK_IN_A_ROW if seconds >= QUICK_S else max(0, self._slowness.get((tenant, stream), 0) - 1)
+        self._slowness[tenant, stream] = slowness
+        if (not slowness) != (stream in self.quick[tenant]):
             permits = self._by_destination[tenant, stream]
             self._count(tenant, stream, -permits)
             self.quick[tenant] ^= {stream}
@@ -322,6 +327,7 @@ class Concurrency:
             if len(self._flows) >= MAX_FLOWS:
                 del self._flows[oldest := next(iter(self._flows))]
                 self.record_duration(*oldest, inf)
+                del self._slowness[oldest]
             flow = self._flows[tenant, stream] = Flow(self._per_destination, self._clock())
         return flow
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Literal, Self, get_args
 from urllib.parse import urlsplit
@@ -28,7 +29,7 @@ from postseal.delivery.pending import EXPIRE_LISTED, end_listed, find_expired
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, Secret, SecretUnusable, load_deployment_key
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
-from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantScheduler
+from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_S, Concurrency, Due, TenantScheduler
 from postseal.errors import StartupError, TenantFenced, Unavailable
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.logs import cause_of, logging_errors
@@ -374,13 +375,17 @@ class Worker:
                 began_s = self._clock()
             if flow.is_paused(began_s):
                 return
+            record_duration = partial(self._concurrency.record_duration, lease.tenant, lease.stream)
+            on_slow = asyncio.get_running_loop().call_later(QUICK_S, record_duration, inf)
             try:
                 push.attempted = await self._send(lease, target)
             except asyncio.CancelledError:
                 if batch.timeout.expired() and not self._is_stopping:  # Any other cancellation is our fault.
                     push.attempted = AttemptResult(Code.SENDER_FAILED)
                 raise
-            self._concurrency.record_duration(lease.tenant, lease.stream, self._clock() - began_s)
+            finally:
+                on_slow.cancel()
+            record_duration(self._clock() - began_s)
         if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):
             push.pause_s = pause.seconds
             if pause.is_first:

@@ -21,7 +21,7 @@ from msgspec import Struct, structs
 from postseal import tracing
 from postseal.database.pool import Connection, Database
 from postseal.delivery.push.http import PushRequest, Sender
-from postseal.delivery.schedule import QUICK_S
+from postseal.delivery.schedule import QUICK_IN_A_ROW, QUICK_S
 from postseal.delivery.worker import Reports, Targets
 from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
 from postseal.logs import cause_of, logging_errors
@@ -52,7 +52,7 @@ class DueWebhook(NamedTuple):
     tenant: str
     stream: int
     state: Literal["healthy", "failing", "slow"]
-    """`slow` if its latest request took QUICK_S or longer, whatever the result. Each state has its own limits."""
+    """`slow` after a request of QUICK_S or longer, whatever the result. Each state has its own limits."""
 
 
 class WebhookLease(Struct, frozen=True):
@@ -74,7 +74,7 @@ class WebhookLease(Struct, frozen=True):
     device: str | None
     kind: str | None
     was_failing: bool
-    is_slow: bool
+    slowness: int
 
     def __repr__(self) -> str:
         return f"WebhookLease({self.stream})"  # keeps the URL out of logs
@@ -158,7 +158,8 @@ class Pusher:
                 result, began_s = AttemptResult(), time.monotonic()
                 if items:
                     result = await self._send(lease, items, reader.traceparents)
-                    lease = structs.replace(lease, is_slow=time.monotonic() - began_s >= QUICK_S)
+                    is_slow = time.monotonic() - began_s >= QUICK_S
+                    lease = structs.replace(lease, slowness=QUICK_IN_A_ROW if is_slow else max(0, lease.slowness - 1))
         except asyncio.CancelledError:  # The process stops. Another one should not have to wait for the lease.
             with logging_errors("webhook_not_pushed", tenant=tenant):
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):
@@ -240,7 +241,8 @@ FROM (
     JOIN subscription_cursors c USING (tenant, project, subscription)
     JOIN feeds f USING (tenant, project)
     CROSS JOIN LATERAL (
-        SELECT {is_due}, CASE WHEN w.is_slow THEN 'slow' WHEN w.failing_since IS NULL THEN 'healthy' ELSE 'failing' END
+        SELECT {is_due},
+               CASE WHEN w.slowness > 0 THEN 'slow' WHEN w.failing_since IS NULL THEN 'healthy' ELSE 'failing' END
     ) AS d (is_due, state)
 ) AS ranked
 WHERE is_due AND ordinal <= %(per_tenant)s AND tenant NOT IN (SELECT tenant FROM fences)
@@ -276,7 +278,7 @@ SET token = d.token, claimed_at = now(), leased_until = now() + make_interval(se
     batch_end = CASE WHEN is_retry THEN w.batch_end ELSE d.head END
 FROM due d WHERE w.tenant = %(tenant)s AND w.stream = %(stream)s
 RETURNING w.tenant, w.stream, w.project, w.subscription, w.token, d.position, w.batch, w.batch_end, w.batch_items,
-          w.failures, w.url, w.format, w.envelopes, d.device, d.kind, w.failing_since IS NOT NULL, w.is_slow
+          w.failures, w.url, w.format, w.envelopes, d.device, d.kind, w.failing_since IS NOT NULL, w.slowness
 """.replace("{is_due}", IS_DUE)
 
 
@@ -292,7 +294,7 @@ WITH released AS (
     UPDATE webhooks
     SET leased_until = NULL, batch = NULL, failures = 0, failing_since = NULL, last_code = NULL, last_status = NULL,
         last_success_at = CASE WHEN %(items)s > 0 THEN now() ELSE last_success_at END,
-        batch_items = least(max_items, greatest(batch_items, %(items)s + 1 + %(items)s / 10)), is_slow = %(is_slow)s
+        batch_items = least(max_items, greatest(batch_items, %(items)s + 1 + %(items)s / 10)), slowness = %(slowness)s
     WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
     RETURNING tenant, project, subscription, token
 )
@@ -309,7 +311,8 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
-SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s, is_slow = %(is_slow)s,
+SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
+    slowness = %(slowness)s,
     failing_since = CASE WHEN %(is_throttled)s AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                          THEN failing_since ELSE coalesce(failing_since, now()) END,
     retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => %(delay_s)s) END,

@@ -155,7 +155,7 @@ class WebhookChange(SubscriptionName):
 CHANGE: LiteralString = """
 UPDATE webhooks
 SET url = coalesce(%(url)s::text, url), max_items = coalesce(%(max_items)s::integer, max_items),
-    batch_items = coalesce(%(max_items)s::integer, batch_items), retry_at = NULL, failures = 0, is_slow = false
+    batch_items = coalesce(%(max_items)s::integer, batch_items), retry_at = NULL, failures = 0, slowness = 0
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 

@@ -391,17 +391,17 @@ CREATE TABLE webhooks (
     last_code       text,
     last_status     integer,
     last_success_at timestamptz,
-    -- Whether the latest request was slow. Slow webhooks share half of a pusher's concurrency.
-    is_slow         boolean NOT NULL DEFAULT false,
+    -- The quick requests until the webhook is no longer slow. Slow webhooks share half of a pusher's concurrency.
+    slowness        integer NOT NULL DEFAULT 0,
     PRIMARY KEY (tenant, project, subscription),
     UNIQUE (tenant, stream),
     FOREIGN KEY (tenant, project, subscription) REFERENCES subscriptions ON DELETE CASCADE
 ) WITH (fillfactor = 50);
-GRANT SELECT, INSERT, UPDATE (url, max_items, batch_items, retry_at, failures, is_slow), DELETE
+GRANT SELECT, INSERT, UPDATE (url, max_items, batch_items, retry_at, failures, slowness), DELETE
     ON webhooks TO {prefix}_admin;
 GRANT SELECT (tenant, project, subscription, failing_since) ON webhooks TO {prefix}_ingest;
 GRANT SELECT, UPDATE (batch_items, token, claimed_at, leased_until, batch, batch_end, retry_at, failures, failing_since,
-    last_code, last_status, last_success_at, is_slow) ON webhooks TO {prefix}_delivery;
+    last_code, last_status, last_success_at, slowness) ON webhooks TO {prefix}_delivery;
 -- The pusher reads the feed and moves the cursor.
 GRANT SELECT (tenant, stream, producer) ON streams TO {prefix}_delivery;
 GRANT SELECT ON identities TO {prefix}_delivery;
