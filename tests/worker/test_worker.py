@@ -5,7 +5,19 @@ import time
 
 import psycopg
 import pytest
-from queueing import LONG_S, FakeSender, at_once, blocked, delivering, fill, make_destination, make_worker, sql, stages
+from queueing import (
+    LONG_S,
+    FakeSender,
+    at_once,
+    blocked,
+    delivering,
+    fill,
+    make_destination,
+    make_worker,
+    sql,
+    stages,
+    time_out_batches,
+)
 from structlog.testing import capture_logs
 
 from fleet import as_owner
@@ -16,7 +28,7 @@ from postseal.database.pool import Database
 from postseal.delivery import queue, schedule, worker
 from postseal.delivery.schedule import RoundRobin
 from postseal.limits import Rate
-from postseal.rules.delivery import AttemptResult
+from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -270,3 +282,34 @@ async def test_claims_are_bounded_in_bytes_and_the_rest_is_not_delayed(
     assert stages(access, pulled) == {"leased": 3, "fresh": 7}
     async with make_worker(database, at_once(), poll_s=LONG_S) as one:
         await until_async(lambda: one.totals.delivered == 20)
+
+
+async def test_a_destination_is_slow_while_its_push_hangs(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    destination = make_destination(access)
+    async with make_worker(database, blocked(), stop_grace_s=0.0) as one:
+        one._concurrency.record_duration("acme", destination.stream, 0.0)
+        monkeypatch.setattr(worker, "QUICK_S", 0.01, raising=False)
+        fill(access, destination, 1)
+        await until_async(lambda: not one._concurrency.quick["acme"])
+
+
+@pytest.mark.parametrize("code", [Code.SEND_TIMEOUT, Code.CONNECT_TIMEOUT, None])
+async def test_a_timeout_in_a_frozen_worker_costs_no_attempt(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, code: Code | None
+):
+    """Without a code, the batch times out."""
+    monkeypatch.setattr(worker, "STALL_S", 0.04, raising=False)
+
+    async def freeze(_request: object) -> AttemptResult:
+        time.sleep(0.1)
+        if code is None:
+            time_out_batches(one)
+            await asyncio.Event().wait()
+        return AttemptResult(code)
+
+    make_destination(access, queued=1, limit=1)
+    async with make_worker(database, FakeSender(freeze), stop_grace_s=0.0) as one:
+        await until_async(lambda: one.totals.released + one.totals.dead > 0)
+    assert one.totals.dead == 0

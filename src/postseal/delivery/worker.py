@@ -55,6 +55,8 @@ MAX_SPREAD_STEPS = 180
 TARGET_TTL_S = 5.0
 MAX_TARGETS = 10_000
 OUTAGE_HOSTS = 3
+STALL_S = 2.0
+"""A process that does not run for this time may miss responses and deadlines, which is not the receivers' fault."""
 REPORT_EVERY_S = 10.0
 REPORT_EXAMPLES = 5
 
@@ -165,6 +167,8 @@ class Worker:
         self._limiter = RateLimiter(config.rate, clock)
         self._limited_until_s: dict[str, float] = {}
         self._outage = OutageDetector()
+        self._stalls = 0
+        self._stalls_at_s = inf
         self._reports = Reports()
         self.outcomes = Outcomes()
         self._batch_permits = asyncio.Semaphore(config.max_batches)
@@ -192,7 +196,7 @@ class Worker:
         return self._concurrency.in_flight
 
     async def __aenter__(self) -> Self:
-        self._loop_tasks = {asyncio.create_task(self._dispatch()), asyncio.create_task(self._expire())}
+        self._loop_tasks = {asyncio.create_task(loop()) for loop in (self._dispatch, self._expire, self._watch_stalls)}
         self._watching.enter_context(watching(*self._loop_tasks))
         return self
 
@@ -227,6 +231,15 @@ class Worker:
     def wake(self) -> None:
         """Check for due deliveries without waiting for the next poll."""
         self._woken.set()
+
+    async def _watch_stalls(self) -> None:
+        while True:
+            self._stalls, self._stalls_at_s = self._count_stalls(), time.monotonic() + STALL_S
+            await asyncio.sleep(STALL_S / 4)
+
+    def _count_stalls(self) -> int:
+        """Count how often the process was frozen, including a stall that `_watch_stalls` has not seen yet."""
+        return self._stalls + (time.monotonic() > self._stalls_at_s)
 
     async def _dispatch(self) -> None:
         while not self._is_stopping:
@@ -377,6 +390,7 @@ class Worker:
                 return
             record_duration = partial(self._concurrency.record_duration, lease.tenant, lease.stream)
             on_slow = asyncio.get_running_loop().call_later(QUICK_S, record_duration, inf)
+            stalls = self._count_stalls()
             try:
                 push.attempted = await self._send(lease, target)
             except asyncio.CancelledError:
@@ -385,6 +399,8 @@ class Worker:
                 raise
             finally:
                 on_slow.cancel()
+                if (result := push.attempted) and result.code and not result.status and self._count_stalls() > stalls:
+                    push.attempted = msgspec.structs.replace(result, ours=True)
             record_duration(self._clock() - began_s)
         if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):
             push.pause_s = pause.seconds
