@@ -3,15 +3,19 @@
 from pathlib import Path
 
 import pytest
-from queueing import KEY, SHARED, delivering, make_destination, sql
+from queueing import KEY, SHARED, StillClock, at_once, batch_worker, delivering, fill, make_destination, run_batch, sql
 from structlog.testing import capture_logs
 
 from outgoing import Destination
 from postseal.database.access import Access
-from postseal.delivery.push.secrets import DeploymentKey
+from postseal.database.pool import Database, Part
+from postseal.delivery import destinations
+from postseal.delivery.push.secrets import DeploymentKey, for_receiver
 from postseal.delivery.worker import TARGET_TTL_S, Target, Targets
 from postseal.private_files import write_private
+from postseal.registry.operation import Operator
 from postseal.rules.delivery import Code
+from postseal.settings import Settings
 
 pytestmark = pytest.mark.anyio
 
@@ -21,7 +25,7 @@ async def test_a_secret_encrypted_with_a_lost_key_is_skipped(access: Access):
 
     async def target_of(destination: Destination) -> Target:
         async with delivering(access) as database:
-            return (await Targets(database, KEY, lambda: 0.0).get(destination.tenant, [destination.stream]))[
+            return (await Targets(database, KEY, lambda: 0.0).get(destination.tenant, {destination.stream: 0}))[
                 destination.stream
             ]
 
@@ -41,12 +45,12 @@ async def test_a_restored_key_file_needs_no_restart(access: Access, tmp_path: Pa
     async with delivering(access) as database:
         targets = Targets(database, DeploymentKey(bytes(32)), lambda: now_s, file)
         with capture_logs() as logged:
-            await targets.get(destination.tenant, [destination.stream])
+            await targets.get(destination.tenant, {destination.stream: 0})
         assert logged[0]["file"] == str(file)
         assert "Restore" in logged[0]["advice"]
         write_private(file, bytes(range(32)))
         now_s = TARGET_TTL_S + 0.1
-        assert (await targets.get(destination.tenant, [destination.stream]))[destination.stream].secrets == [SHARED]
+        assert (await targets.get(destination.tenant, {destination.stream: 0}))[destination.stream].secrets == [SHARED]
 
 
 async def test_a_wrong_key_file_does_not_replace_the_right_key(access: Access, tmp_path: Path):
@@ -57,4 +61,27 @@ async def test_a_wrong_key_file_does_not_replace_the_right_key(access: Access, t
     async with delivering(access) as database:
         targets = Targets(database, KEY, lambda: now_s, file)
         now_s = TARGET_TTL_S + 0.1
-        assert (await targets.get(destination.tenant, [destination.stream]))[destination.stream].secrets == [SHARED]
+        assert (await targets.get(destination.tenant, {destination.stream: 0}))[destination.stream].secrets == [SHARED]
+
+
+@pytest.mark.parametrize("is_recreated", [True, False])
+async def test_the_next_push_has_the_new_secret(access: Access, database: Database, tmp_path: Path, is_recreated: bool):
+    """The cached secret signed for five more seconds, and the receiver's 401 cost an attempt."""
+    destination, sender, file = make_destination(access, "erp", queued=1), at_once(), tmp_path / "deployment.key"
+    write_private(file, bytes(range(32)))
+    clock = StillClock()
+    one = batch_worker(database, sender, clock=clock)
+    await run_batch(one)
+    async with Database(access.of(Part.ADMIN), prepare=True, size=1) as admin:
+        operator = Operator(admin, Settings(deployment_key_file=str(file)), "ada", "acme")
+        if is_recreated:
+            await destinations.delete_destination(operator, destinations.DestinationName("apollo", "erp"))
+            new = destinations.NewDestination("apollo", "erp", "push", "https://example.net/")
+            [secret] = (await destinations.create_destination(operator, new)).secrets
+        else:
+            rotation = destinations.SecretRotation("apollo", "erp", overlap_s=0)
+            [secret] = (await destinations.rotate_secret(operator, rotation)).secrets
+    fill(access, destination, 1)
+    clock.now_s += TARGET_TTL_S / 2
+    await run_batch(one)
+    assert [for_receiver(each) for each in sender.begun[-1].secrets] == [secret.receiver]

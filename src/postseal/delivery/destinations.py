@@ -260,7 +260,7 @@ class CreatedDestination(Result):
 
 
 # Recreating a deleted destination reuses its row, so that its sequences continue: receivers refuse repeated ones.
-# Workers cache secrets for 5 s. The pause keeps the old secrets from signing new deliveries.
+# Raising `resumes` makes workers drop their cached secrets.
 CREATE: LiteralString = """
 WITH created AS (
     INSERT INTO destinations AS d (tenant, project, destination, mode, url, unordered, max_pending)
@@ -274,8 +274,7 @@ WITH created AS (
     INSERT INTO destination_health (tenant, stream) SELECT tenant, stream FROM created
     ON CONFLICT (tenant, stream) DO UPDATE
     SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success_at = NULL,
-        resumes = destination_health.resumes + 1,
-        paused_until = CASE WHEN %(url)s::text IS NOT NULL THEN clock_timestamp() + interval '10 seconds' END
+        resumes = destination_health.resumes + 1, paused_until = NULL
 )
 SELECT stream, url, highest, disabled_reason FROM created
 """
@@ -578,6 +577,7 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
     # Without the lock, the secret of a concurrent rotation would never expire.
     stream = (await _find(operator, request, lock=True, push_only=True)).stream
     secrets = await replace_secrets(operator, stream, request.scheme, request.overlap_s)
+    await resume(operator.connection, operator.tenant, stream)  # Makes workers drop their cached secrets.
     await _audit(
         operator, "destination.rotate-secret", request, secrets=secret_ids(secrets), overlapSeconds=request.overlap_s
     )

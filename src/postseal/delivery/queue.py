@@ -83,6 +83,8 @@ class Lease(Struct, frozen=True, gc=False):
     traceparent: str | None = None
     url: str | None = None
     """The URL of a push destination at the time of the claim."""
+    resumes: int = 0
+    """The destination's `resumes`, which also rises when its secrets change."""
 
     def __repr__(self) -> str:
         return f"Lease({self.delivery}, {self.attempt})"  # Keeps payload, signature and token out of logs.
@@ -139,7 +141,7 @@ WITH limits AS MATERIALIZED (
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(stage)s::text[], %(max_rows)s::bigint[],
                 %(from_ms)s::bigint[]) AS w (tenant, stream, stage, max_rows, from_ms)
 ), picked AS MATERIALIZED (
-    SELECT w.tenant, w.stream, d.project, d.destination, d.unordered, d.url, h.failing_long, q.*,
+    SELECT w.tenant, w.stream, d.project, d.destination, d.unordered, d.url, h.failing_long, h.resumes, q.*,
            q.expires_at <= statement_timestamp() IS TRUE AS expired,
            q.expires_at <= statement_timestamp() IS TRUE OR q.attempt >= q.attempt_limit AS ends
     FROM limits w
@@ -149,7 +151,7 @@ WITH limits AS MATERIALIZED (
         ORDER BY d.stream LIMIT 1
     ) AS d
     CROSS JOIN LATERAL (
-        SELECT {ongoing_since} <= statement_timestamp() - interval '3 days' IS TRUE AS failing_long
+        SELECT {ongoing_since} <= statement_timestamp() - interval '3 days' IS TRUE AS failing_long, h.resumes
         FROM destination_health h
         WHERE h.tenant = w.tenant AND h.stream BETWEEN w.stream AND w.stream
           AND h.paused_until > statement_timestamp() IS NOT TRUE
@@ -226,11 +228,12 @@ WITH limits AS MATERIALIZED (
 SELECT NULL AS dead_destination, statement_timestamp() + %(lease)s::interval AS lease_ends,
        CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1000)::bigint END AS position,
        c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
-       c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long, NOT c.unordered, c.traceparent, c.url
+       c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long,
+       NOT c.unordered, c.traceparent, c.url, c.resumes
 FROM claimed c WHERE c.payload IS NOT NULL
 UNION ALL
 SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
-       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM ended e
 """
 _CLAIMED_COLUMNS: LiteralString = """
@@ -286,11 +289,7 @@ async def claim(
         "token": arrays.uuid(token.bytes),
     }
     rows = await _execute(connection, CLAIM[mode], parameters, commit_for=tenant if commit else None)
-    leases = [
-        Lease(tenant, *row[3:-3], token=token, lease_ends=row[1], is_ordered=row[-3], traceparent=row[-2], url=row[-1])
-        for row in rows
-        if row[1]
-    ]
+    leases = [Lease(tenant, *(*row[3:-4], token, row[1], *row[-4:])) for row in rows if row[1]]
     dead = Counter(row[0] for row in rows if row[0] is not None)
     return Claimed(leases, len(rows) - len(leases), dead, {row[3]: row[2] for row in rows if row[2] is not None})
 

@@ -357,7 +357,8 @@ class Worker:
     async def _start_pushes(self, batch: _Batch) -> None:
         permits = Counter(push.lease.stream for push in batch.unsettled)
         try:
-            targets = await self._targets.get(batch.tenant, permits.keys())
+            resumes = {push.lease.stream: push.lease.resumes for push in batch.unsettled}
+            targets = await self._targets.get(batch.tenant, resumes)
         except BaseException:
             self._release_permits(batch.tenant, permits)
             raise
@@ -579,7 +580,7 @@ class Target:
 
 
 class Targets:
-    """A cache of targets. A changed secret takes effect within TARGET_TTL_S."""
+    """A cache of targets. A changed secret takes effect with a new version, or else within TARGET_TTL_S."""
 
     def __init__(
         self, database: Database, key: DeploymentKey, clock: Callable[[], float], key_file: Path | None = None
@@ -589,12 +590,12 @@ class Targets:
         self._key_file = key_file
         self._clock = clock
         self._key_read_s = clock()
-        self._cache = Cache[tuple[str, int], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
+        self._cache = Cache[tuple[str, int, int], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
 
-    async def get(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
+    async def get(self, tenant: str, versions: Mapping[int, int]) -> dict[int, Target]:
         """Return the targets by stream, omitting disabled and deleted destinations. Raises Unavailable."""
-        targets = {stream: target for stream in streams if (target := self._cache.get((tenant, stream)))}
-        missing = [stream for stream in streams if stream not in targets]
+        targets = {stream: hit for stream in versions if (hit := self._cache.get((tenant, stream, versions[stream])))}
+        missing = [stream for stream in versions if stream not in targets]
         if not missing:
             return targets
         await self._reload_key()
@@ -609,7 +610,7 @@ class Targets:
             except SecretUnusable:
                 targets[stream] = Target(fault=Code.SECRET_UNUSABLE)
                 unusable += 1
-            self._cache.put((tenant, stream), targets[stream])
+            self._cache.put((tenant, stream, versions[stream]), targets[stream])
         if unusable:
             file = str(self._key_file)
             _log.error("secrets_not_opened", tenant=tenant, destinations=unusable, file=file, advice=RESTORE_KEY)

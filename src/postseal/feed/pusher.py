@@ -177,7 +177,7 @@ class Pusher:
 
     async def _send(self, lease: WebhookLease, items: list[FeedItem], commits: dict[int, str]) -> AttemptResult:
         feed, name = FeedKey(lease.tenant, lease.project), lease.subscription
-        target = (await self._targets.get(feed.tenant, [lease.stream])).get(lease.stream)
+        target = (await self._targets.get(feed.tenant, {lease.stream: 0})).get(lease.stream)
         if target is None or target.fault:
             return AttemptResult(Code.SECRET_UNUSABLE)
         if lease.format == "cloudevents":
