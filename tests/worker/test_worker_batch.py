@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any, TypeVar
 
 import pytest
@@ -298,14 +298,14 @@ async def test_an_event_after_the_claim_releases_the_batch(
     access: Access, database: Database, clock: StillClock, event: str
 ):
     class Interrupted(Targets):
-        async def get(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
+        async def get(self, tenant: str, versions: Mapping[int, int]) -> dict[int, Target]:
             if event == "stop":
                 one.stop()
             elif event == "disable":
                 destination.disable()
             else:
                 clock.now_s += LONG_S
-            return await super().get(tenant, streams)
+            return await super().get(tenant, versions)
 
     destination, sender = make_destination(access, queued=3), at_once()
     one = batch_worker(database, sender, targets=Interrupted(database, KEY, clock), clock=clock)
@@ -395,7 +395,7 @@ async def test_a_failure_after_a_redrive_gets_the_first_delay(access: Access, da
     assert sql(access, "SELECT attempt, due_at < now() + interval '5 minutes' FROM queue") == [(21, True)]
 
 
-@pytest.mark.parametrize("case", ["disabled", "first failure", "fenced", "recovered"])
+@pytest.mark.parametrize("case", ["disabled", "first failure", "first 410", "fenced", "recovered"])
 async def test_only_three_days_of_410_disable_a_destination(access: Access, database: Database, case: str):
     async def answer(_request: PushRequest) -> AttemptResult:
         if case == "fenced":
@@ -405,6 +405,13 @@ async def test_only_three_days_of_410_disable_a_destination(access: Access, data
     make_destination(access, queued=2)
     if case != "first failure":
         fail_for_days(access)
+    if case != "first 410":
+        sql(
+            access,
+            "INSERT INTO attempts (tenant, stream, sequence, attempt, code, ended_at)"
+            " SELECT tenant, stream, sequence, 1, 'status_410', now() - interval '1 hour' FROM queue;"
+            "UPDATE queue SET stage = 'retry', attempt = 1",
+        )
     sender = FakeSender(answer)
     with capture_logs() as logs:
         await run_batch(batch_worker(database, sender))

@@ -451,6 +451,10 @@ WITH disabled AS (
     FROM destination_health h
     WHERE (d.tenant, d.stream) = (%(tenant)s, %(stream)s) AND (h.tenant, h.stream) = (d.tenant, d.stream)
       AND d.disabled_at IS NULL AND {ongoing_since} <= clock_timestamp() - interval '3 days'
+      AND EXISTS (
+          SELECT FROM attempts a WHERE (a.tenant, a.stream, a.sequence) = (d.tenant, d.stream, %(sequence)s)
+            AND a.code = 'status_410' AND a.ended_at <= clock_timestamp() - interval '1 hour'
+      )
     RETURNING d.tenant, d.project, d.destination
 )
 INSERT INTO audit_events (tenant, project, account, action, outcome, detail, correlation_id)
@@ -460,9 +464,10 @@ FROM disabled
 """.replace("{ongoing_since}", _ONGOING_SINCE)
 
 
-async def disable_gone(connection: Connection, tenant: str, stream: int) -> bool:
-    """Disable a destination that answered 410, if it has been failing for three days. Returns whether it changed."""
-    return (await connection.execute(DISABLE_GONE, {"tenant": tenant, "stream": stream})).rowcount == 1
+async def disable_gone(connection: Connection, lease: Lease) -> bool:
+    """Disable a destination that has failed for three days, if this delivery also got a 410 an hour ago or earlier."""
+    key = {"tenant": lease.tenant, "stream": lease.stream, "sequence": lease.sequence}
+    return (await connection.execute(DISABLE_GONE, key)).rowcount == 1
 
 
 RENEW: LiteralString = """

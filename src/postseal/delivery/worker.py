@@ -133,8 +133,8 @@ class _Batch:
     all_sent: asyncio.Event = field(default_factory=asyncio.Event)
     renewed_s: float = 0.0
     recovered_streams: set[int] = field(default_factory=set[int])
-    gone: dict[int, str] = field(default_factory=dict[int, str])
-    """The paths of destinations that answered 410 after failing for three days, by stream."""
+    gone: dict[int, Lease] = field(default_factory=dict[int, Lease])
+    """A lease that got a 410 after its destination had failed for three days, by stream."""
 
 
 class Worker:
@@ -313,10 +313,9 @@ class Worker:
                     await self._renew(batch)
                 for stream in batch.recovered_streams:
                     await self._bring_retries_forward(batch.tenant, stream)
-                for stream, path in batch.gone.items():
-                    disable = partial(queue.disable_gone, tenant=batch.tenant, stream=stream)
-                    if await self._database.transact(disable, tenant=batch.tenant):
-                        self._reports.add("disabled", path, Code.GONE)
+                for lease in batch.gone.values():
+                    if await self._database.transact(partial(queue.disable_gone, lease=lease), tenant=batch.tenant):
+                        self._reports.add("disabled", lease.destination_path, Code.GONE)
         finally:
             try:
                 if batch.unsettled:
@@ -470,7 +469,7 @@ class Worker:
                 continue
             self.outcomes[batch.tenant, push.lease.project, result.verdict] += 1
             if result.code is Code.GONE and push.lease.failing_long:  # A gateway may answer 410 for a while.
-                batch.gone[result.stream] = push.lease.destination_path
+                batch.gone[result.stream] = push.lease
             if result.verdict is Verdict.DELIVERED:
                 batch.counts.delivered += 1
             elif result.verdict is Verdict.RETRY:
