@@ -39,6 +39,7 @@ UPDATE webhooks SET retry_at = retry_at - d, leased_until = leased_until - d, cl
                     failing_since = failing_since - d
 FROM make_interval(secs => %s) AS d
 """
+WAITS_FOR_LOCK = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 
 
 @dataclass
@@ -336,14 +337,14 @@ async def test_tenants_alternate_within_each_state(project: Project):
     await project.create(receiver)
     await project.send(1)
     with as_owner(project.access) as owner:
-        owner.execute("UPDATE webhooks SET is_slow = true WHERE subscription = 'billing'")
+        owner.execute("UPDATE webhooks SET slowness = 1 WHERE subscription = 'billing'")
         owner.execute("UPDATE webhooks SET claimed_at = now() WHERE tenant = 'beta'")
         owner.execute("UPDATE webhooks SET claimed_at = now() WHERE subscription = 'busy'")
     due = await project.service.delivery.transact(pusher.find_due, tenant=None)
     assert [each.tenant for each in due if each.state == "slow"] == ["acme", "beta"]
     with as_owner(project.access) as owner:
-        owner.execute("UPDATE webhooks SET is_slow = false, claimed_at = '-infinity' WHERE tenant = 'acme'")
-        owner.execute("UPDATE webhooks SET is_slow = false")
+        owner.execute("UPDATE webhooks SET slowness = 0, claimed_at = '-infinity' WHERE tenant = 'acme'")
+        owner.execute("UPDATE webhooks SET slowness = 0")
     due = await project.service.delivery.transact(pusher.find_due, tenant=None)
     assert [each.tenant for each in due] == ["acme", "beta", "acme"]
 
@@ -365,7 +366,12 @@ async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_ten
         await project.pusher.once()
         assert positions(healthy) == [[1, 2, 3], [4]]
         await project.drain()
-        await project.send(5)
+        for sequence in range(5, 9):  # One quick request is not enough: the receiver may hang on every other one.
+            await project.send(sequence)
+            due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+            assert {each.state for each in due} == {"healthy", "slow"}
+            await project.drain()
+        await project.send(9)
     due = await project.service.delivery.transact(pusher.find_due, tenant=None)
     assert {each.state for each in due} == {"healthy"}  # The webhooks are quick again.
 
@@ -423,3 +429,39 @@ async def test_a_seek_past_the_refused_events_ends_the_alert(project: Project):
         assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
         await project.run(subscriptions.seek_subscription, position=3)
         assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 0
+    status = await project.status()
+    assert (status.failures, status.failing_since_ms, status.last_code, status.retry_at_ms) == (0, None, None, None)
+
+
+async def test_a_request_in_flight_does_not_undo_send_now(project: Project):
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    with as_owner(project.access) as owner:
+        owner.execute("UPDATE webhooks SET failures = 20")
+    transact = partial(project.service.delivery.transact, tenant="acme")
+    [due] = await transact(pusher.find_due)
+    lease = await transact(lambda connection: pusher.claim(connection, due, 60))
+    assert lease
+    await project.run(webhooks.send_webhook_now)
+    await transact(lambda connection: pusher.settle(connection, lease, AttemptResult(Code.SEND_TIMEOUT), 3, 3))
+    assert await transact(pusher.find_due)
+
+
+@pytest.mark.parametrize("has_webhook", [True, False])
+async def test_deleting_a_subscription_leaves_no_secret_that_is_being_created(
+    project: Project, monkeypatch: pytest.MonkeyPatch, has_webhook: bool
+):
+    receiver, audit = Receiver(url="http://127.0.0.1:1/"), Operator.audit
+    await (project.create(receiver) if has_webhook else project.run(subscriptions.create_subscription))
+    deleting: list[asyncio.Task[None]] = []
+
+    async def delete_before_commit(operator: Operator, *arguments: Any, **detail: Any) -> None:
+        if not deleting:
+            deleting.append(asyncio.create_task(project.run(subscriptions.delete_subscription)))
+            await until_async(lambda: owner.execute(WAITS_FOR_LOCK).rowcount > 0)
+        await audit(operator, *arguments, **detail)
+
+    monkeypatch.setattr(Operator, "audit", delete_before_commit)
+    with as_owner(project.access) as owner:
+        await (project.run(webhooks.rotate_webhook_secret) if has_webhook else project.create(receiver))
+        await deleting[0]
+        assert owner.execute("SELECT FROM destination_secrets").rowcount == 0

@@ -309,13 +309,14 @@ UPDATE webhooks SET leased_until = NULL, batch_items = least(batch_items, %(item
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
+# A new URL or `send-now` during the request cancels the delay.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
     slowness = %(slowness)s,
     failing_since = CASE WHEN %(is_throttled)s AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                          THEN failing_since ELSE coalesce(failing_since, now()) END,
-    retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => %(delay_s)s) END,
+    retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END,
     batch_items = CASE WHEN %(is_too_slow)s THEN least(batch_items, greatest(1, %(items)s / 2)) ELSE batch_items END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 RETURNING failing_since IS NOT NULL

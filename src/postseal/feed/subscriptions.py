@@ -321,6 +321,8 @@ async def seek_subscription(operator: Operator, request: Seek) -> Subscription:
     return await describe(connection, feed, name)
 
 
+# Operations take this lock before they touch a webhook. Otherwise a deletion would miss secrets that are being added.
+LOCK: LiteralString = "SELECT FROM subscriptions s {named} FOR UPDATE".replace("{named}", NAMED)
 DELETE_WEBHOOK: LiteralString = """
 WITH deleted AS (DELETE FROM webhooks s {named} RETURNING stream)
 DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = (TABLE deleted)
@@ -336,7 +338,8 @@ DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = (TABLE de
 )
 async def delete_subscription(operator: Operator, request: SubscriptionName) -> None:
     """Delete a subscription and its webhook. The feed keeps its events."""
-    await operator.execute(DELETE_WEBHOOK, request)
-    if not await operator.execute("DELETE FROM subscriptions s" + NAMED, request):  # noqa: S608 - constants
+    if not await operator.execute(LOCK, request):
         raise _not_found(request.subscription)
+    await operator.execute(DELETE_WEBHOOK, request)
+    await operator.execute("DELETE FROM subscriptions s" + NAMED, request)  # noqa: S608 - constants
     await operator.audit("subscription.delete", request.project, subscription=request.subscription)

@@ -57,6 +57,7 @@ SELECT stream FROM webhooks WHERE tenant = %s AND project = %s AND subscription 
 
 
 async def _lock(operator: Operator, name: SubscriptionName) -> int:
+    await operator.execute(subscriptions.LOCK, name)
     row = await (await operator.connection.execute(LOCK, (operator.tenant, name.project, name.subscription))).fetchone()
     if row is None:
         raise AdminError(Reason.NOT_FOUND, f"there is no webhook {name.subscription!r}: see `postseal webhook list`")
@@ -79,6 +80,7 @@ async def create_webhook(operator: Operator, request: NewWebhook) -> NewSecrets:
     destinations.require_valid_url(operator, request.url)
     feed, name = FeedKey(operator.tenant, request.project), request.subscription
     settings = SubscriptionSettings(start=request.start, device=request.device, kind=request.kind)
+    await operator.execute(subscriptions.LOCK, request)
     await subscriptions.ensure(operator.connection, feed, name, settings, account=operator.account)
     if not await operator.execute(INSERT, request):
         raise AdminError(Reason.CONFLICT, f"subscription {name!r} has a webhook: use `postseal webhook change`")
@@ -120,10 +122,12 @@ class WebhookList(Result):
     items: list[Webhook]
 
 
+# After a seek to the head, no request is left whose success would clear the failure.
 LIST: LiteralString = """
 SELECT project, subscription, url, format, envelopes, max_items, batch_items, positions[1] AS position, lag,
-       behind_since, failures, failing_since, last_code, last_status, retry_at, last_success_at
+       behind_since, last_success_at, CASE WHEN lag > 0 THEN failures ELSE 0 END AS failures, failure.*
 FROM webhooks JOIN ({subscriptions}) AS described USING (project, subscription)
+LEFT JOIN LATERAL (SELECT failing_since, last_code, last_status, retry_at WHERE lag > 0) AS failure ON true
 WHERE tenant = %(tenant)s
 ORDER BY project, subscription
 """.replace("{subscriptions}", subscriptions.LIST)

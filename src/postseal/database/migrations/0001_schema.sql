@@ -366,6 +366,9 @@ GRANT SELECT, INSERT, UPDATE (position, reader) ON subscription_cursors TO {pref
 GRANT SELECT, INSERT, UPDATE (position, reader, acknowledged_at) ON subscription_cursors TO {prefix}_ingest;
 GRANT SELECT (tenant, project, position) ON subscription_cursors TO {prefix}_sweep;
 
+-- Locking a subscription requires the right to update one of its columns.
+GRANT UPDATE (created_at) ON subscriptions TO {prefix}_admin;
+
 -- A subscription that the service pushes to a URL.
 CREATE TABLE webhooks (
     tenant          text COLLATE "C" NOT NULL,
