@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 from test_enqueue import FailingKeys, enqueue_one, enqueued, refuse
 
 from fleet import as_owner
@@ -379,3 +380,13 @@ async def test_a_cancellation_that_times_out_says_to_retry_it(
         with pytest.raises(Unavailable, match=r"timed out.*retry it"):
             await cancel(access, outbox, mistake.broadcast)
     assert await cancel(access, outbox, mistake.broadcast) == (3, {"refused": 3})
+
+
+async def test_refused_commands_are_logged(outbox: Outbox, devices: list[Destination], access: Access):
+    await broadcasts.accept(outbox, TENANT, PROJECT, None, delivery_request("", expires_in_s=600), "owner-1")
+    with as_owner(access) as owner:
+        owner.execute("UPDATE broadcasts SET created_at = created_at - interval '1 hour'")
+    with capture_logs() as logs:
+        await drain(outbox)
+    [entry] = logs
+    assert (entry["event"], entry["codes"]) == ("broadcast_commands_refused", {"expired": len(devices)})

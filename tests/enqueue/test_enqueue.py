@@ -172,7 +172,7 @@ async def test_full_destination_refuses_only_new_requests(outbox: Outbox, access
     results = await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
     assert [type(result) for result in results] == [Enqueued, Enqueued, NotEnqueued]
     assert results[2] == NotEnqueued(
-        requests[2].delivery, EnqueueCode.DESTINATION_FULL, "2 deliveries are pending for this destination", 2
+        requests[2].delivery, EnqueueCode.DESTINATION_FULL, "the destination allows only 2 pending deliveries", 2
     )
     assert not (await enqueued(outbox, requests[0])).new
     small.end(1, "delivered")

@@ -121,3 +121,21 @@ def test_any_response_ends_an_outage():
 def test_a_failed_proxy_is_our_fault_with_a_single_receiver():
     """The count of unreachable hosts overruled the sender, so the attempt counted."""
     assert OutageDetector().classify(AttemptResult(Code.CONNECT_FAILED, ours=True), "https://a.example/").ours
+
+
+@pytest.mark.parametrize("is_claimed", [True, False])
+async def test_expired_deliveries_are_logged(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, is_claimed: bool
+):
+    monkeypatch.setattr(worker, "REPORT_EVERY_S", 0.0)
+    monkeypatch.setattr(worker, "EXPIRE_EVERY_S", 3600.0 if is_claimed else 0.01)
+    destination = make_destination(access, queued=3)
+    sql(access, "UPDATE queue SET expires_at = now()")
+    if not is_claimed:
+        destination.disable()
+    with capture_logs() as logs:
+        async with make_worker(database, answering(AttemptResult())):
+            await until_async(lambda: bool(logs))
+    assert [(each["event"], each["deliveries"], each["examples"]) for each in logs] == [
+        ("deliveries_expired", 3, ["acme"])
+    ]

@@ -7,6 +7,7 @@ it, and inserts it with its audit event. A rejected or repeated request uses no 
 import dataclasses
 import hashlib
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -147,10 +148,10 @@ class NotEnqueued(Struct, frozen=True):
 
 
 class DestinationFull(Refused):
-    """The destination already has `max_pending` pending deliveries."""
+    """The destination already has at least `max_pending` pending deliveries."""
 
     def __init__(self, max_pending: int) -> None:
-        super().__init__(Reason.DESTINATION_FULL, f"{max_pending} deliveries are pending for this destination")
+        super().__init__(Reason.DESTINATION_FULL, f"the destination allows only {max_pending} pending deliveries")
         self.max_pending = max_pending
 
 
@@ -451,6 +452,8 @@ class _Batch:
                     target.code = result.code
             done = [target for target in targets if target.sequence or target.code]
             await broadcast_queue.record_results(connection, self.tenant, done)
+            if codes := Counter(str(target.code) for target in done if target.code):
+                _log.warning("broadcast_commands_refused", tenant=self.tenant, project=items[0][0], codes=dict(codes))
             if len(done) < len(targets) or (number != waiting[-1].number and time.monotonic() >= self.deadline_s):
                 self.is_behind = True
                 return

@@ -270,7 +270,7 @@ class PullQueue:
         first = _random.randrange(len(streams))  # A random start keeps one project from starving the others.
         while True:
             claimed = await self._claim_once(caller.tenant, streams[first:] + streams[:first], limit, token)
-            self._reports.add_exhausted(claimed.dead)
+            self._reports.add_ended(caller.tenant, claimed)
             if claimed.leases or not claimed.ended or self._waiters.has_ended or self._clock() >= deadline_s:
                 # The stream ids are cached, and a restore can give them to another device.
                 return [lease for lease in claimed.leases if lease.destination == caller.device]

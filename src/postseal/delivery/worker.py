@@ -350,7 +350,7 @@ class Worker:
             self._release_permits(tenant, permits)
         batch.unsettled = {_Push(lease, batch.renewed_s + lease_s) for lease in claimed.leases}
         batch.counts.claimed, batch.counts.ended = len(claimed.leases), claimed.ended
-        self._reports.add_exhausted(claimed.dead)
+        self._reports.add_ended(tenant, claimed)
         return _find_still_due(dues, limits, claimed)
 
     async def _start_pushes(self, batch: _Batch) -> None:
@@ -537,7 +537,9 @@ class Worker:
                 for tenant, keys in await self._database.transact(find_expired, tenant=None):
                     with logging_errors("expiry_failed"):
                         expire = partial(end_listed, statement=EXPIRE_LISTED, tenant=tenant, keys=keys)
-                        settled += (await self._database.transact(expire, tenant=tenant)).changed
+                        if count := (await self._database.transact(expire, tenant=tenant)).changed:
+                            settled += count
+                            self._reports.add("expired", tenant, count=count)
 
 
 def _split_permits(due: Due, permits: int, chance: Callable[[], float]) -> ClaimLimit:
@@ -643,11 +645,11 @@ class OutageDetector:
         return msgspec.structs.replace(attempted, ours=attempted.ours or len(self._hosts) >= OUTAGE_HOSTS)
 
 
-ReportKind = Literal["paused", "failing", "disabled", "dead", "recovered"]
+ReportKind = Literal["paused", "failing", "disabled", "dead", "expired", "recovered"]
 
 
 class Reports:
-    """Logs dead letters and destination state changes, as one line per kind every REPORT_EVERY_S."""
+    """Logs dead letters, expiries and destination state changes, as one line per kind every REPORT_EVERY_S."""
 
     def __init__(self) -> None:
         self._destinations = defaultdict[ReportKind, Counter[str]](Counter)
@@ -655,7 +657,7 @@ class Reports:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, kind: ReportKind, destination: str, code: str | None = None, count: int = 1) -> None:
-        """Record an event. `destination` has the form `tenant/project/destination`."""
+        """Record an event. `destination` has the form `tenant/project/destination`, or `tenant` for an expiry."""
         self._destinations[kind][destination] += count
         if kind in ("failing", "disabled"):  # Recoveries are logged last, so they must still be true.
             self._destinations["recovered"].pop(destination, None)
@@ -664,10 +666,12 @@ class Reports:
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(REPORT_EVERY_S, self.flush)
 
-    def add_exhausted(self, dead: Mapping[str, int]) -> None:
-        """Record the dead letters of a claim (`Claimed.dead`)."""
-        for destination, count in dead.items():
+    def add_ended(self, tenant: str, claimed: Claimed) -> None:
+        """Record the deliveries that a claim has settled."""
+        for destination, count in claimed.dead.items():
             self.add("dead", destination, Code.ATTEMPTS_EXHAUSTED, count)
+        if expired := claimed.ended - claimed.dead.total():
+            self.add("expired", tenant, count=expired)
 
     def flush(self) -> None:
         """Log the recorded events now."""
@@ -689,6 +693,8 @@ class Reports:
                     log.warning("destinations_disabled", codes=codes)
                 case "recovered":
                     log.info("destinations_recovered")
+                case "expired":
+                    log.unbind("destinations").info("deliveries_expired", deliveries=destinations.total())
                 case "dead":
                     log.warning("deliveries_dead", deliveries=destinations.total(), codes=codes)
         self._destinations.clear()
