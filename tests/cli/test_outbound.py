@@ -380,6 +380,15 @@ def test_one_command_deletes_several_destinations(outbound: Cli, access: Access)
     assert left & {"a", "b", "c"} == {"c"}
 
 
+@pytest.mark.parametrize("verb", ["disable", "enable"])
+def test_a_refused_name_does_not_stop_the_others(outbound: Cli, access: Access, verb: str) -> None:
+    for name in ("a", "b"):
+        new_destination(access, name)
+    ran = outbound("destination", verb, "acme", "apollo", "a", "nope", "b")
+    assert (ran.code, ran.out) == (1, f"destination a is {verb}d\ndestination b is {verb}d\n")
+    assert "nope" in ran.err
+
+
 async def backlog_of(access: Access) -> Gauges:
     """The numbers that /metrics shows."""
     async with Database(access.of(Part.DELIVERY), prepare=False, size=1) as database:

@@ -128,29 +128,47 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
             service_url, given["url"] = _assign_url(operation, given, service_url, either_url)
         calls = [given | {name: value} for value in given[name]] if (name := usage.repeated) else [given]
         requests = [_request(operation, each) for each in calls]
+        is_refused = False
         with _runner(session, operation, given.get("tenant"), service_url, credential_file) as run:
-            for each, request in zip(calls, requests, strict=True):
-                arguments = {field.json_name: each[name] for name, field in usage.arguments.items() if name in each}
-                # Text output and questions can also use the options.
-                inputs = {"tenant": given.get("tenant")} | document_of(request)
-                if yes or _is_confirmed(operation, request, inputs, run):
-                    result: Document = document_of(run(operation, request))
-                else:
-                    names = operation.result_type.__struct_encode_fields__ if operation.result_type else ()
-                    result = dict.fromkeys(names, 0)
-                if operation.progress and wait_s:
-                    try:
-                        result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
-                    except PostsealError as error:
-                        _report(session, operation, arguments, inputs, result)
-                        fail(f"the request is stored, so do not repeat it. Only the wait failed: {error}")
-                _report(session, operation, arguments, inputs, result)
+            for done, (each, request) in enumerate(zip(calls, requests, strict=True), 1):
+                try:
+                    _call(session, usage, each, request, run, yes=yes, wait_s=wait_s)
+                except (PostsealError, SystemExit) as error:
+                    if name and len(calls) > 1 and isinstance(error, Refused):
+                        say(f"{each[name]}: {error}")
+                        is_refused = True
+                        continue
+                    if name and calls[done:]:  # An outage or the user's "no" would affect the other names too.
+                        say(f"stopped at {each[name]}; not tried: {' '.join(given[name][done:])}")
+                    raise
+        if is_refused:
+            raise SystemExit(1)
 
     variants = (f"{usage.operation.command}: {usage.operation.description}" for usage in usages[1:])
     callback.__doc__ = "\n\n".join([usages[0].operation.description, *variants])
     session = Parameter("session", Parameter.POSITIONAL_ONLY)
     callback.__signature__ = Signature([session, *_parameters(usages)])  # pyright: ignore[reportFunctionMemberAccess] - Typer reads it
     return callback
+
+
+def _call(
+    session: Session, usage: Usage, given: Document, request: Request, run: Runner, *, yes: bool, wait_s: int | None
+) -> None:
+    operation = usage.operation
+    arguments = {field.json_name: given[name] for name, field in usage.arguments.items() if name in given}
+    # Text output and questions can also use the options.
+    inputs = {"tenant": given.get("tenant")} | document_of(request)
+    if yes or _is_confirmed(operation, request, inputs, run):
+        result: Document = document_of(run(operation, request))
+    else:
+        result = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
+    if operation.progress and wait_s:
+        try:
+            result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
+        except PostsealError as error:
+            _report(session, operation, arguments, inputs, result)
+            fail(f"the request is stored, so do not repeat it. Only the wait failed: {error}")
+    _report(session, operation, arguments, inputs, result)
 
 
 def _report(session: Session, operation: AnyOperation, arguments: Document, inputs: Document, result: Document) -> None:

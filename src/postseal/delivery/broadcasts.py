@@ -351,7 +351,7 @@ CROSS JOIN LATERAL (
     atomic=False,
     sends=True,
     for_senders=True,
-    command="broadcast cancel TENANT PROJECT BROADCAST",
+    command="broadcast cancel TENANT PROJECT BROADCAST...",
     show=format_cancelled,
 )
 async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> CancelledDeliveries:

@@ -413,7 +413,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND (disabled_at IS NULL OR di
     "POST",
     PATH + "/{destination}/disable",
     may_do_nothing=True,
-    command="destination disable TENANT PROJECT DESTINATION",
+    command="destination disable TENANT PROJECT DESTINATION...",
     show="destination {destination} is disabled",
 )
 async def disable_destination(operator: Operator, request: DestinationName) -> None:
@@ -445,7 +445,7 @@ async def enable(connection: Connection, tenant: str, stream: int) -> bool:
     PATH + "/{destination}/enable",
     errors=[Reason.CONFLICT],
     may_do_nothing=True,
-    command="destination enable TENANT PROJECT DESTINATION",
+    command="destination enable TENANT PROJECT DESTINATION...",
     show="destination {destination} is enabled",
 )
 async def enable_destination(operator: Operator, request: DestinationName) -> None:
