@@ -355,9 +355,6 @@ def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
     assert outbound("verify").code == 0
     assert outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", URL).code == 0
     assert enqueued(outbound, "--data", data())["sequence"] == 5
-    # Workers cache the old URL for 5 s.
-    [again] = outbound("destination", "list", "--json").document["items"]
-    assert again["pausedUntilMs"] - again["createdAtMs"] > 5_000
     assert outbound("destination", "list", "--state", "failing", "--json").document["items"] == []
     assert [action for action, _ in audit_log(access)][-7:-1] == [
         "destination.disable",

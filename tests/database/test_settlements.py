@@ -7,6 +7,7 @@ from uuid import uuid4
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 from orders import (
     Recipient,
     assert_consistent,
@@ -238,9 +239,13 @@ def test_failing_lasts_from_the_first_failure(access: Access):
 
 def test_a_gone_destination_is_disabled_and_audited_once(access: Access):
     orders = new_recipient(access)
+    orders.publish(1)
+    lease = orders.lease()
+    orders.settle(settled(lease, Verdict.RETRY, Code.GONE))
+    orders.as_owner("UPDATE attempts SET ended_at = now() - interval '1 hour'")
     orders.as_owner("UPDATE destination_health SET failing_since = now() - interval '3 days', last_failure_at = now()")
     for tenant, expected in (("other", False), ("acme", True), ("acme", False)):
-        assert transact(access, partial(disable_gone, tenant=tenant, stream=orders.stream)) == expected
+        assert transact(access, partial(disable_gone, lease=replace(lease, tenant=tenant))) == expected
     with as_owner(access) as owner:
         audited = owner.execute("SELECT account, detail FROM audit_events WHERE action = 'destination.disable'")
         assert audited.fetchall() == [("controlplane", {"destination": "orders", "reason": "gone"})]

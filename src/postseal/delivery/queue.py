@@ -225,15 +225,17 @@ WITH limits AS MATERIALIZED (
     UPDATE destination_health h SET settled = h.settled + f.number
     FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
-SELECT NULL AS dead_destination, statement_timestamp() + %(lease)s::interval AS lease_ends,
+SELECT NULL AS dead_destination, true AS is_leased,
        CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1000)::bigint END AS position,
        c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
        c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long,
+       %(token)s::uuid, statement_timestamp() + %(lease)s::interval AS lease_ends,
        NOT c.unordered, c.traceparent, c.url, c.resumes
 FROM claimed c WHERE c.payload IS NOT NULL
 UNION ALL
 SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
-       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
+       NULL, NULL, NULL
 FROM ended e
 """
 _CLAIMED_COLUMNS: LiteralString = """
@@ -289,7 +291,7 @@ async def claim(
         "token": arrays.uuid(token.bytes),
     }
     rows = await _execute(connection, CLAIM[mode], parameters, commit_for=tenant if commit else None)
-    leases = [Lease(tenant, *(*row[3:-4], token, row[1], *row[-4:])) for row in rows if row[1]]
+    leases = [Lease(tenant, *row[3:]) for row in rows if row[1]]
     dead = Counter(row[0] for row in rows if row[0] is not None)
     return Claimed(leases, len(rows) - len(leases), dead, {row[3]: row[2] for row in rows if row[2] is not None})
 

@@ -392,20 +392,23 @@ class Worker:
             on_slow = asyncio.get_running_loop().call_later(QUICK_S, record_duration, inf)
             stalls = self._count_stalls()
             try:
-                push.attempted = await self._send(lease, target)
+                push.attempted = self._excuse(await self._send(lease, target), stalls)
             except asyncio.CancelledError:
                 if batch.timeout.expired() and not self._is_stopping:  # Any other cancellation is our fault.
-                    push.attempted = AttemptResult(Code.SENDER_FAILED)
+                    push.attempted = self._excuse(AttemptResult(Code.SENDER_FAILED), stalls)
                 raise
             finally:
                 on_slow.cancel()
-                if (result := push.attempted) and result.code and not result.status and self._count_stalls() > stalls:
-                    push.attempted = msgspec.structs.replace(result, ours=True)
             record_duration(self._clock() - began_s)
         if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):
             push.pause_s = pause.seconds
             if pause.is_first:
                 self._reports.add("paused", lease.destination_path, push.attempted.code)
+
+    def _excuse(self, result: AttemptResult, stalls_before: int) -> AttemptResult:
+        """Mark a missing response as our fault if the process was frozen during the push."""
+        is_ours = result.code and not result.status and self._count_stalls() > stalls_before
+        return msgspec.structs.replace(result, ours=True) if is_ours else result
 
     async def _send(self, lease: Lease, target: "Target") -> AttemptResult:
         url, body = lease.url or "", wrap(lease.payload, lease.keyid, lease.signature)
@@ -682,7 +685,8 @@ class Reports:
         for kind in kinds:
             if not (destinations := self._destinations[kind]):
                 continue
-            log = _log.bind(destinations=len(destinations), examples=sorted(destinations)[:REPORT_EXAMPLES])
+            count = {"tenants" if kind == "expired" else "destinations": len(destinations)}
+            log = _log.bind(**count, examples=sorted(destinations)[:REPORT_EXAMPLES])
             codes = dict(self._codes.pop(kind, {}))
             match kind:
                 case "failing":
@@ -694,7 +698,7 @@ class Reports:
                 case "recovered":
                     log.info("destinations_recovered")
                 case "expired":
-                    log.unbind("destinations").info("deliveries_expired", deliveries=destinations.total())
+                    log.info("deliveries_expired", deliveries=destinations.total())
                 case "dead":
                     log.warning("deliveries_dead", deliveries=destinations.total(), codes=codes)
         self._destinations.clear()
