@@ -4,6 +4,7 @@ import asyncio
 import json
 import secrets
 import stat
+import sys
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -366,12 +367,16 @@ def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
     ]
 
 
-def test_one_command_deletes_several_destinations(outbound: Cli, access: Access) -> None:
+def test_one_command_deletes_several_destinations(
+    outbound: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An invalid name stops the command before it deletes anything."""
     for name in ("a", "b", "c"):
         new_destination(access, name)
     delete = ("destination", "delete", "acme", "apollo")
     assert outbound(*delete, "c", "NO NAME", "--yes").code != 0
+    monkeypatch.setattr("postseal.cli.operations.confirm", lambda _: sys.exit(1))
+    assert "not tried: b c" in outbound(*delete, "a", "b", "c").err
     assert outbound(*delete, "a", "b", "--yes").text == "destination a is deleted\ndestination b is deleted\n"
     left = {each["destination"] for each in outbound("destination", "list", "--json").document["items"]}
     assert left & {"a", "b", "c"} == {"c"}
