@@ -276,14 +276,17 @@ class Lookups:
 
 
 class Cache(Generic[K, V]):
-    """Holds up to `entries` values for `ttl_s` seconds each, and evicts the oldest first."""
+    """Holds up to `entries` values for `ttl_s` seconds each, and evicts the oldest first.
+
+    If a caller chooses the size of the values, give each a `weight`: the number of entries that it counts as.
+    """
 
     def __init__(self, *, entries: int, ttl_s: float, clock: Callable[[], float]) -> None:
         self.lookups = Lookups()
-        self._entries = entries
+        self._free_entries = entries
         self._ttl_s = ttl_s
         self._clock = clock
-        self._values: OrderedDict[K, tuple[float, V]] = OrderedDict()
+        self._values: OrderedDict[K, tuple[float, V, int]] = OrderedDict()
 
     def get(self, key: K) -> V | None:
         """Return the value, or None if it is missing or expired. Counts a hit or a miss."""
@@ -299,19 +302,21 @@ class Cache(Generic[K, V]):
         found = self._values.get(key)
         if found is None:
             return None
-        until_s, value = found
+        until_s, value, _ = found
         if self._clock() >= until_s:
-            del self._values[key]
+            self.discard(key)
             return None
         return value
 
     def discard(self, key: K) -> None:
         """Remove `key` if it is present."""
-        self._values.pop(key, None)
+        if found := self._values.pop(key, None):
+            self._free_entries += found[2]
 
-    def put(self, key: K, value: V) -> None:
+    def put(self, key: K, value: V, *, weight: int = 1) -> None:
         """Store `value` and restart its lifetime."""
-        self._values.pop(key, None)
-        self._values[key] = (self._clock() + self._ttl_s, value)
-        if len(self._values) > self._entries:
-            self._values.popitem(last=False)
+        self.discard(key)
+        self._values[key] = (self._clock() + self._ttl_s, value, weight)
+        self._free_entries -= weight
+        while self._free_entries < 0:
+            self.discard(next(iter(self._values)))

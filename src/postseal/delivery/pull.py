@@ -175,7 +175,7 @@ class PullQueue:
         if destinations is None:
             destinations = await self._database.transact(read, tenant=caller.tenant)
             if destinations.streams:
-                self._destinations.put(key, destinations)
+                self._destinations.put(key, destinations, weight=1 + len(caller.projects) // 4)
         return destinations
 
     async def find_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[Lease, float]]:

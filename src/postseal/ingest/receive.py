@@ -13,6 +13,7 @@ A refusal is returned after its audit event is committed, except for the refusal
 """
 
 import asyncio
+import dataclasses
 import hashlib
 import time
 from collections.abc import Callable
@@ -330,7 +331,11 @@ class RefusalAudit:
         """Note one refusal, unless it is `unavailable`. `project` is recorded only if it is one of the caller's."""
         if reason is Reason.UNAVAILABLE:
             return
-        subject = _Subject(caller, caller_key(caller), reason, action, project if project in caller.projects else None)
+        project = project if project in caller.projects else None
+        # A subject is kept for WINDOW_S, and a caller can have 1,000 projects.
+        subject = _Subject(
+            dataclasses.replace(caller, projects=frozenset()), caller_key(caller), reason, action, project
+        )
         if subject in self._unaudited:
             self._add(subject, 1)
         else:

@@ -228,7 +228,8 @@ class Resolver:
     def _on_done(self, query: _Query, started_s: float) -> None:
         lookup = self._running.pop(query)
         self._is_slow.put(query, time.monotonic() - started_s >= min(SLOW_LOOKUP_S, self._timeout_s))
-        self._recent.put(query, [] if lookup.cancelled() or lookup.exception() else lookup.result())
+        addresses = [] if lookup.cancelled() or lookup.exception() else lookup.result()
+        self._recent.put(query, addresses, weight=1 + len(addresses) // 16)
 
 
 def _getaddrinfo(host: str) -> list[str]:
