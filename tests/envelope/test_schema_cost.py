@@ -103,3 +103,13 @@ def test_extreme_floats_are_not_compared_where_they_cannot_match(member: Schema,
     data, started_s = json.loads(json.dumps({"kind": kind.name, "x": value})), time.thread_time()
     assert (kind.fault(data) or "").startswith("$.data.x.")
     assert time.thread_time() - started_s < 0.1
+
+
+def test_a_schema_that_compiles_to_25_megabytes_is_refused():
+    """The validator stores the whole path of every keyword."""
+    closed: Schema = {"type": "object", "additionalProperties": False}
+    member = closed | {"properties": {str(number): {"const": 1} for number in range(960)}}
+    for _ in range(29):
+        member = closed | {"properties": {"n" * 64: member}}
+    with pytest.raises(SchemaError, match="memory"):
+        check_tenant_schema(json.dumps(schema_with(member)).encode())

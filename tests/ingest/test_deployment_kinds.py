@@ -1,6 +1,7 @@
 """Custom event kinds, from the schema file to the database."""
 
 import asyncio
+import gc
 import json
 from pathlib import Path
 from typing import Any
@@ -10,11 +11,12 @@ from msgspec.structs import replace
 
 from fleet import Device, as_owner, enrol, local_operator, stored
 from postseal.database.access import Access
-from postseal.errors import Outcome, Reason, Receipt, Refusal, StartupError
+from postseal.errors import AdminError, Outcome, Reason, Receipt, Refusal, StartupError
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import KindName, NewKind, TenantKinds, put_kind, remove_kind
 from postseal.service.compose import running_service
 from postseal.settings import Settings
+from postseal.wire.payload import Kind
 
 pytestmark = pytest.mark.anyio
 
@@ -79,6 +81,34 @@ async def test_a_running_service_follows_changes_of_a_tenants_kind(access: Acces
         await remove_kind(operator, KindName("acme.note"))
         now_s += 4
         assert await send(device, 2) == "kind_unknown"
+
+
+def large_kind(name: str) -> NewKind:
+    """A kind whose estimated size is between a seventh and a sixth of a tenant's limit."""
+    return NewKind(
+        SCHEMA
+        | {"properties": {"kind": {"const": name}, "note": {"type": "string", "pattern": "^a{3900}$", "maxLength": 9}}}
+    )
+
+
+async def test_a_tenants_kinds_have_a_total_size(access: Access, device: Device):
+    async with running_service(Settings(), access) as service:
+        operator = local_operator(service.admin, device.tenant)
+        for number in (*range(6), 0):
+            await put_kind(operator, large_kind(f"large.k{number}"))
+        with pytest.raises(AdminError, match="memory"):
+            await put_kind(operator, large_kind("large.k6"))
+
+
+async def test_removed_kinds_do_not_pile_up_in_memory(access: Access, device: Device):
+    async with running_service(Settings(), access) as service:
+        operator = local_operator(service.admin, device.tenant)
+        for number in range(8):
+            name = f"removed.k{number}"
+            await put_kind(operator, large_kind(name))
+            assert await service.inbox._find_kind(device.inbound(b"").caller, name, set())
+            await remove_kind(operator, KindName(name))
+        assert sum(type(each) is Kind and each.name.startswith("removed.") for each in gc.get_objects()) <= 6
 
 
 async def test_groups_of_large_payloads_are_bounded_in_bytes(access: Access, device: Device, tmp_path: Path):

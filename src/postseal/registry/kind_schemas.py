@@ -39,6 +39,7 @@ MAX_CLASSES: Final = 80
 MAX_PATTERN_SIZE: Final = 4_000
 """For all patterns of a schema together, with repetitions written out."""
 REGEX_CACHE_BYTES: Final = 65_536
+MAX_COMPILED_BYTES: Final = 16_000_000
 ANNOTATIONS: Final = ("title", "description", "$comment")
 META: Final[dict[str, Any]] = json.loads(read_schema("kind.meta.json"))
 
@@ -116,6 +117,10 @@ def check_tenant_schema(raw: bytes) -> str:
         case {"properties": {"kind": {"const": str(name)}}} if CUSTOM_KIND.fullmatch(name):
             _check_schema(name, schema)
             _check_cost(schema)
+            if estimate_bytes(schema) > MAX_COMPILED_BYTES:
+                raise SchemaError(
+                    (), "the schema needs too much memory: use less nesting, or fewer members or patterns"
+                )
             return compile_kind(name, schema).name
         case _:
             raise SchemaError(("properties", "kind"), 'must be a name with a dot, such as {"const": "acme.reading"}')
@@ -239,6 +244,20 @@ def _check_cost(root: dict[str, Any]) -> None:
             visit(child, child_path, count, keywords | {keyword for keyword in schema if schema[keyword]})
 
     visit(root, (), 1, set())
+
+
+def estimate_bytes(root: dict[str, Any]) -> int:
+    """Return a generous estimate of the memory that a valid schema needs once compiled. The factors are measured."""
+    patterns: dict[_Pointer, int] = {}
+
+    def visit(schema: dict[str, Any], path: _Pointer) -> int:
+        if "pattern" in schema:
+            patterns[path] = 2 * REGEX_CACHE_BYTES + 2_500 * _measure_pattern(schema["pattern"])[0]
+        # The validator stores the whole path of every keyword.
+        own = 2_000 + 16 * sum(len(str(part)) + 8 for part in path)
+        return own + sum(visit(*child) for child in _children(schema, path, root.get("$defs", {})))
+
+    return visit(root, ()) + sum(patterns.values()) + 40 * len(json.dumps(root))
 
 
 def _count_steps(schema: dict[str, Any], *, is_branch: bool) -> int:

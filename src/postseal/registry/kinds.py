@@ -4,11 +4,12 @@ A new kind applies at once. A replaced or removed kind applies for up to CACHE_T
 belong to all tenants and take precedence.
 """
 
+import hashlib
 import json
+import math
 import sys
 import time
 from collections.abc import Callable, Iterable
-from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any, Final, LiteralString
 
@@ -23,6 +24,7 @@ from postseal.registry.kind_schemas import (
     SchemaError,
     check_tenant_schema,
     compile_kind,
+    estimate_bytes,
     infer_schema,
     parse_schema,
 )
@@ -31,19 +33,27 @@ from postseal.wire.payload import CUSTOM_KIND, Kind
 
 CACHE_TTL_S: Final = 2.0
 CACHE_ENTRIES: Final = 1_000
+MAX_TENANT_BYTES: Final = 64_000_000
+"""For a tenant's compiled kinds together, because one request can use them all."""
 PATH: Final = "/v1/admin/kinds"
 DEFAULT_KIND: Final = "app.event"
+
+_compiled = Cache[str, tuple[dict[bytes, Kind], int]](
+    entries=2 * MAX_TENANT_BYTES, ttl_s=math.inf, clock=time.monotonic
+)
+"""By tenant: its kinds by the digest of their schema, and their size in bytes. No other cache refers to a Kind."""
 
 
 class TenantKinds:
     """Reads and caches the kinds of all tenants. The absence of a kind is not cached."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._cache = Cache[tuple[str, str], Kind](entries=CACHE_ENTRIES, ttl_s=CACHE_TTL_S, clock=clock)
+        self._digests = Cache[tuple[str, str], bytes](entries=CACHE_ENTRIES, ttl_s=CACHE_TTL_S, clock=clock)
 
     def peek(self, tenant: str, name: str) -> Kind | None:
         """Return a kind if it is cached."""
-        return self._cache.peek((tenant, name))
+        digest, compiled = self._digests.peek((tenant, name)), _compiled.peek(tenant)
+        return compiled[0].get(digest) if digest and compiled else None
 
     async def find(self, connection: Connection, tenant: str, names: Iterable[object]) -> dict[str, Kind]:
         """Return the tenant's kinds among `names`, which may be unvalidated. Queries only if one is not cached."""
@@ -54,14 +64,22 @@ class TenantKinds:
             rows = await (await connection.execute(query, [tenant, list(missing)])).fetchall()
             for name, text in rows:
                 await pause_if_busy(tenant)
-                found[name] = _compile(name, text)
-                self._cache.put((tenant, name), found[name])
+                digest = hashlib.sha256(text.encode()).digest()
+                found[name] = _compile(tenant, name, text, digest)
+                self._digests.put((tenant, name), digest)
         return found
 
 
-@lru_cache(CACHE_ENTRIES)
-def _compile(name: str, text: str) -> Kind:
-    return compile_kind(name, json.loads(text))
+def _compile(tenant: str, name: str, text: str, digest: bytes) -> Kind:
+    kinds, used_bytes = _compiled.peek(tenant) or ({}, 0)
+    if digest not in kinds:
+        schema = json.loads(text)
+        size_bytes = estimate_bytes(schema)
+        if used_bytes + size_bytes > MAX_TENANT_BYTES:  # Some of the kinds have been replaced or removed.
+            kinds, used_bytes = dict[bytes, Kind](), 0
+        kinds[digest] = compile_kind(name, schema)
+        _compiled.put(tenant, (kinds, used_bytes + size_bytes), weight=used_bytes + size_bytes)
+    return kinds[digest]
 
 
 async def read_kind_names(connection: Connection, tenant: str) -> list[str]:
@@ -116,7 +134,7 @@ RETURNING kind, account, changed_at
 )
 async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
     """Add a kind, or replace its schema. Every process applies it within 5 seconds."""
-    # The lock makes the count exact, and lets a tenant check only one schema at a time.
+    # The lock makes the count and the total size exact, and lets a tenant check only one schema at a time.
     await operator.execute("SELECT FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE")
     text = json.dumps(request.schema, ensure_ascii=False, separators=(",", ":"))
     try:
@@ -130,6 +148,9 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
     )
     if not rows:
         raise AdminError(Reason.CONFLICT, f"the tenant has {MAX_KINDS} kinds: remove one with `postseal kind remove`")
+    stored = await operator.fetch(KindSchema, "SELECT schema FROM kinds WHERE tenant = %(tenant)s")
+    if sum(estimate_bytes(each.schema) for each in stored) > MAX_TENANT_BYTES:
+        raise AdminError(Reason.CONFLICT, "the tenant's kinds would need too much memory: remove or simplify one")
     await operator.audit("kind.put", kind=name)
     return rows[0]
 
