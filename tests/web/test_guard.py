@@ -97,6 +97,25 @@ def test_one_tenant_cannot_keep_all_connections(site: Site, monkeypatch: pytest.
         assert small.ask(get("/healthz")).status == 503
 
 
+@pytest.mark.parametrize("has_same_address", [False, True])
+def test_a_greedy_caller_loses_its_own_connections(
+    site: Site, monkeypatch: pytest.MonkeyPatch, has_same_address: bool
+) -> None:
+    """Each new connection of a thief closed the newest connection of the tenant's other devices."""
+    monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
+    sibling = enrol(site.access, f"sibling-{has_same_address:d}")
+    stolen, own = (get("/v1/keys", each.token.reveal()) for each in (site.device, sibling))
+    source = "127.0.0.1" if has_same_address else "127.0.0.2"
+    with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
+        greedy = [stack.enter_context(Client(small.port, source=source)) for _ in range(3)]
+        assert [client.ask(stolen).status for client in greedy] == [200] * 3
+        modest = stack.enter_context(small.client())
+        assert modest.ask(own).status == 200
+        assert stack.enter_context(Client(small.port, source=source)).ask(stolen).status == 200
+        assert modest.ask(own).status == 200
+        assert greedy[-1].is_closed()
+
+
 def test_full_process_evicts_the_oldest_anonymous_connection(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """An anonymous client's busy connections blocked every other client at the same address."""
     monkeypatch.setattr(server, "EVICTABLE_S", 600.0)

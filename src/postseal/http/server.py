@@ -36,6 +36,7 @@ from postseal.http.request import UNKNOWN_PEER, InvalidRequest, Request
 from postseal.http.routing import Route
 from postseal.limits import peer_key, wait_in_line
 from postseal.process import SPARE_DESCRIPTORS, file_share
+from postseal.registry.authentication import caller_key
 from postseal.service.compose import Service
 from postseal.service.worker import worker_files
 from postseal.settings import Settings
@@ -62,6 +63,7 @@ MIN_READ_AHEAD_BYTES = 16 * 1024  # Must exceed the line ends of MAX_CHUNKS chun
 MAX_UNREAD = 128  # Connections per process with an unread response, which may be large.
 MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
 SHARES = 16  # A peer, a tenant or all anonymous clients may keep 1/SHARES of the connections of a full process.
+SAMPLED_CONNECTIONS = 32  # Enough to find a caller that has a large part of an owner's connections.
 WRITE_BUFFER_BYTES = 16 * 1024
 WRITE_PART_BYTES = 64 * 1024
 IDLE_S = 20
@@ -250,10 +252,16 @@ class _Owners:
         return next(iter(most if len(most) * SHARES > len(self._owners) else self._owners))
 
     def find_greedy(self, owner: str) -> "Connection | None":
-        """Return the newest connection of the largest owner, if that owner has far more than `owner`."""
+        """Return a connection of the largest owner's largest user, if that owner has far more than `owner`."""
         most = max(self._connections.values(), key=len)
         is_greedy = len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1))
-        return next(reversed(most)) if is_greedy else None
+        return _find_largest_user(list(most)[:: -1 - len(most) // SAMPLED_CONNECTIONS]) if is_greedy else None
+
+
+def _find_largest_user(rivals: Sequence["Connection"]) -> "Connection":
+    """Return the first connection of the tenant that has the most, and within it of the caller, then of the peer."""
+    counts = Counter(name for each in rivals for name in each.users)
+    return max(rivals, key=lambda each: [counts[name] for name in each.users])
 
 
 class Guard:
@@ -298,13 +306,10 @@ class Guard:
         self.idle_since.pop(connection, None)
 
     def add_unread(self, connection: "Connection") -> None:
-        """Start the write timeout. Above MAX_UNREAD, close the oldest of the tenant and peer that have the most."""
+        """Start the write timeout. Above MAX_UNREAD, close the oldest connection of the largest user."""
         self.unread[connection] = asyncio.get_running_loop().call_later(UNREAD_S, connection.transport.abort)
         if len(self.unread) > MAX_UNREAD:
-            rivals = [each for each in self.unread if each.tenant is None] or self.unread
-            tenants = Counter(each.tenant for each in rivals)
-            peers = Counter((each.tenant, each.network) for each in rivals)
-            oldest = max(rivals, key=lambda each: (tenants[each.tenant], peers[each.tenant, each.network]))
+            oldest = _find_largest_user([each for each in self.unread if each.tenant is None] or list(self.unread))
             self.unread.pop(oldest).cancel()
             oldest.transport.abort()
 
@@ -569,6 +574,9 @@ class Connection(asyncio.BufferedProtocol):
         if self._is_closed:
             return
         self.tenant = tenant
+        caller = tenant and self._handler and self._handler[1].caller
+        key = caller_key(caller) if caller else None
+        self.users = (tenant,), (tenant, key), (tenant, key, self.network)
         self._guard.by_tenant.assign(self, tenant or UNKNOWN_TENANT)
         if tenant is None:
             self._guard.anonymous.assign(self, self.network)
