@@ -64,8 +64,14 @@ def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -
         assert not fault(site)
 
 
+def test_row_level_security_that_hides_a_table_fails_readiness(site: Site) -> None:
+    with as_owner(site.access) as owner:
+        owner.execute("ALTER TABLE credentials ENABLE ROW LEVEL SECURITY")
+        assert "postseal verify" in fault(site)
+
+
 def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> None:
-    """An empty mount point counts too. One tenant's missing file does not."""
+    """An empty mount point counts too. One tenant's missing file does not, while another tenant's key works."""
     folder = tmp_path / "signing"
     signing_key(site.access, folder)
     assert not fault(site)
@@ -74,6 +80,8 @@ def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> N
     folder.mkdir()
     assert "signing_keys_dir" in fault(site)
     (folder / "acme").mkdir()
+    assert "signing_keys_dir" in fault(site)
+    signing_key(site.access, folder, enrol(site.access, tenant="other").tenant)
     assert not fault(site)
 
 

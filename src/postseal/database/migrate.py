@@ -301,6 +301,10 @@ ORDER BY r.rolname
 """
 
 
+# Row-level security hides every row from a role that has no policy.
+RESTRICTED: LiteralString = """
+SELECT relname FROM pg_class WHERE relnamespace = 'postseal'::regnamespace AND relrowsecurity ORDER BY relname
+"""
 MISSING_GRANT = "missing grant: "
 
 
@@ -314,7 +318,10 @@ async def compare_grants(connection: Connection) -> list[str]:
     expected = listed_grants(prefix)
     roles = {"groups": [owner, f"{prefix}_enqueue"], "logins": [f"{prefix}_{part}" for part in Part]}
     special = await connection.execute(SPECIAL, roles)
+    restricted = await (await connection.execute(RESTRICTED)).fetchall()
+    hidden = [table for (table,) in restricted if not any(each.startswith(f"policy {table}.") for each in expected)]
     return [
+        *(f"{MISSING_GRANT}the rows of table {table}: disable its row-level security" for table in hidden),
         *(f"unexpected grant: {grant}" for grant in sorted(actual - expected)),
         *(f"{MISSING_GRANT}{grant}" for grant in sorted(expected - actual)),
         *(f"the role {role} has privileges beyond its grants" for (role,) in await special.fetchall()),

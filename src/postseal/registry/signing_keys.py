@@ -13,7 +13,7 @@ which must be regular files and private to the service's user. A deleted key can
 import asyncio
 import time
 from collections.abc import Callable, Generator, Iterable
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -122,17 +122,10 @@ class PemFolder:
         return self._keys.peek((tenant, keyid))
 
     def is_usable(self, keyids: Iterable[tuple[str, str]]) -> bool:
-        """Whether the folder works for at least one (tenant, key id).
-
-        A file missing from its tenant's folder is not a fault: operators remove it to stop that tenant's signing.
-        """
+        """Whether the key of at least one (tenant, key id) can be read."""
         for tenant, keyid in keyids:
-            try:
-                self._read(tenant, keyid)
-            except SigningFailed as failed:
-                if failed.code is not EnqueueCode.SIGNING_KEY_MISSING or not (self._folder / tenant).is_dir():
-                    continue
-            return True
+            with suppress(SigningFailed):
+                return bool(self._read(tenant, keyid))
         return False
 
     def _read(self, tenant: str, keyid: str) -> bytes:
