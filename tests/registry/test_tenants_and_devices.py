@@ -7,6 +7,7 @@ import pytest
 from effects import counts, execute, scalar, trail
 
 from fleet import as_owner, enrol, local_operator
+from postseal.console.sessions import NewLink, create_link
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError, Reason
@@ -23,6 +24,7 @@ from postseal.registry.credentials import (
     revoke_credential,
 )
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, retire_device
+from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.operation import Operator, Request
 from postseal.registry.streams import NewFloor, StreamName, StreamQuery, list_streams, raise_floor, show_stream
@@ -132,6 +134,10 @@ REFUSALS = [
     (create_credential, "acme", NewCredential("device", APOLLO), INVALID, "role: "),
     (create_credential, "acme", NewCredential("sender", ["x"]), NOT_FOUND, "no project 'x'"),
     (create_credential, "acme", NewCredential("sender", APOLLO, "-"), INVALID, "account: expected"),
+    (create_credential, "acme", NewCredential("sender", APOLLO, "controlplane"), INVALID, "the service's own name"),
+    (invite_device, "acme", NewInvitation("d9", APOLLO, "controlplane"), INVALID, "the service's own name"),
+    (create_fleet_code, "acme", NewFleetCode("controlplane", APOLLO, 1, None, 60), INVALID, "the service's own name"),
+    (create_link, "acme", NewLink(account="controlplane"), INVALID, "the service's own name"),
     (list_credentials, "acme", CredentialQuery("d9"), NOT_FOUND, "has no device 'd9'"),
     (revoke_credential, "acme", CredentialName(str(UUID(int=0))), NOT_FOUND, "has no such credential"),
     (list_streams, "acme", StreamQuery("x"), NOT_FOUND, "no project 'x'"),

@@ -17,6 +17,7 @@ from nacl.secret import SecretBox
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity, require_role
+from postseal.registry.devices import refuse_reserved
 from postseal.registry.operation import (
     Id,
     Operator,
@@ -178,6 +179,7 @@ class Link(SecretResult):
 @operation("POST", command="console login [TENANT]", show="{link}")
 async def create_link(operator: Operator, request: NewLink) -> Link:
     """Print a sign-in link. It works once, within 15 minutes. Without a tenant, it opens all tenants."""
+    refuse_reserved(request.account)
     settings = operator.settings
     if not (settings.console_url or settings.console_port):
         advice = "set POSTSEAL_CONSOLE_URL for this command to the `url` of `console_started` in the service's log"

@@ -14,7 +14,7 @@ from msgspec import Meta
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Role, VerifiedIdentity
-from postseal.registry.devices import require_visible
+from postseal.registry.devices import refuse_reserved, require_visible
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     DeviceFilter,
@@ -96,6 +96,7 @@ class CreatedCredential(SecretResult):
 async def create_credential(operator: Operator, request: NewCredential) -> CreatedCredential:
     """Create a credential. It is shown only once."""
     role, account, projects = Role(request.role), request.account or request.role, sorted(set(request.projects))
+    refuse_reserved(account)
     # Otherwise a stolen operator credential could create a successor that survives its revocation.
     if role is Role.OPERATOR and not operator.is_local:
         raise AdminError(Reason.REQUEST_INVALID, "role: this role can only be given with direct access to the database")

@@ -28,7 +28,13 @@ from postseal.registry.operation import (
 from postseal.registry.streams import COLUMNS, stream_of
 
 RESERVED_DEVICE = "controlplane"
-"""The producer of the service's own envelopes (protocol section 1)."""
+"""The producer of the service's own envelopes (protocol section 1), and the account of its own audit events."""
+
+
+def refuse_reserved(*names: str | None) -> None:
+    """Raise `request_invalid` for the service's name. Its other accounts contain a colon, which no id can have."""
+    if RESERVED_DEVICE in names:
+        raise AdminError(Reason.REQUEST_INVALID, f"{RESERVED_DEVICE!r} is the service's own name: choose another")
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,8 +161,7 @@ def _with_next_step(invitation: Document) -> Document:
 async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInvitation:
     """Create a one-time code with which a device enrols itself."""
     device, projects = request.device, sorted(set(request.projects))
-    if device == RESERVED_DEVICE:
-        raise AdminError(Reason.REQUEST_INVALID, f"{device!r} is the service's own name: choose another")
+    refuse_reserved(device, request.account)
     if request.adds_key:
         existing = await require_owned(operator, device)
         account = existing.account

@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
-from postseal.registry.devices import RESERVED_DEVICE, code_hash
+from postseal.registry.devices import RESERVED_DEVICE, code_hash, refuse_reserved
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     Document,
@@ -84,6 +84,7 @@ def _with_next_step(created: Document) -> Document:
 async def create_fleet_code(operator: Operator, request: NewFleetCode) -> CreatedFleetCode:
     """Create a code with which many new devices enrol themselves. It is shown only once."""
     fleet, projects = request.fleet, sorted(set(request.projects))
+    refuse_reserved(fleet)
     if request.expires_at_ms is None:
         request.expires_at_ms = round(1000 * (time.time() + (request.expires_in_s or 0)))
     if not await operator.execute("SELECT 1 WHERE clock_timestamp() < %(expires_at)s", request):
