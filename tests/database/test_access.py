@@ -148,6 +148,9 @@ async def test_unusual_defaults_do_not_reach_a_session(access: Access, monkeypat
         "host=u:{}@host",
         "host=host user= password={}",
         "host=host;Password={}",
+        "host=host;pwd={}",
+        "host=host user= pwd={}",
+        "postgresql://host/name;secret={}",
     ],
 )
 def test_no_part_of_a_password_becomes_a_parameter_that_errors_quote(template: str):

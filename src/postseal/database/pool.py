@@ -145,7 +145,8 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
         raise StartupError("the database URL cannot be read; write postgresql://user@host/name") from None
     # Errors quote every parameter but the passwords. A missing escape or separator can move a password into another.
     is_split = re.match(r"postgres(ql)?://[^@/?]*[@/?][^@]*@", base)
-    is_moved = any(re.search(r"(?is)password\s*=|:.*@", parameters[n]) for n in parameters if "password" not in n)
+    moved = r"(?is)(pass|pwd)\w*\s*=|[;&?].*=|:.*@"
+    is_moved = any(re.search(moved, parameters[name]) for name in parameters if "password" not in name)
     if is_split or is_moved or not re.fullmatch(r"[\d, ]*", parameters.get("port", "")):
         raise StartupError(
             "the database URL cannot be read; check the port and the separators, "
