@@ -257,3 +257,18 @@ async def test_a_full_data_volume_is_noticed(access: Access, device: Device):
             assert "DiskFull" in str(service.admin.failing())
         await service.inbox.receive(inbound)
         await service.committer.probe()
+
+
+@pytest.mark.anyio
+async def test_identities_with_many_projects_take_more_of_the_cache():
+    """20,000 credentials with 1,000 projects each took 3 GB."""
+    projects = frozenset(map(str, range(1000)))
+
+    class Wide:
+        async def verify(self, credential: str) -> VerifiedIdentity:
+            return VerifiedIdentity("acme", "a", None, Role.SENDER, credential, projects)
+
+    authenticator = Authenticator(Wide(), Rate(per_s=1, burst=3), lambda: 0.0)
+    for number in range(300):
+        await authenticator.identify("192.0.2.1", str(number))
+    assert 100 < sum(bool(authenticator.peek(str(number))) for number in range(300)) < 200

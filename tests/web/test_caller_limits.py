@@ -71,7 +71,7 @@ def test_device_reads_are_limited_separately_from_envelopes(site: Site) -> None:
 
 @pytest.mark.parametrize("first", ["envelope", "claim"])
 def test_a_credential_without_its_key_cannot_use_up_the_permits_of_the_device(site: Site, first: str) -> None:
-    """The thief has one set of limits, however many addresses it uses."""
+    """The thief comes first, as after a restart. Later, more addresses gain it only one more set of limits."""
     device, path, numbers = enrol(site.access, f"robbed-{first}"), "/v1/deliveries/claim", itertools.count(1)
     token, events = device.token.reveal(), itertools.count(1)
     settings = Settings(trusted_proxies=("127.0.0.1/32",), sync_burst=100, sync_permits_per_s=0.001)
@@ -84,9 +84,14 @@ def test_a_credential_without_its_key_cannot_use_up_the_permits_of_the_device(si
             headers = {"content_type": "application/json", **device.sign(path, body)}
             return own.ask(request("POST", path, body, credential=token, **headers)).status
 
+        def exhaust(addresses: list[str]) -> None:
+            for forge in (partial(post, token, b"{}"), partial(request, "POST", path, b"{}", credential=token)):
+                assert any(own.ask(forge(x_forwarded_for=address)).status == 429 for address in addresses)
+
+        exhaust(["198.51.100.1"] * 101)
         assert send(first) < 300
-        for forge in (partial(post, token, b"{}"), partial(request, "POST", path, b"{}", credential=token)):
-            assert any(own.ask(forge(x_forwarded_for=f"192.0.2.{host}")).status == 429 for host in range(102))
+        assert own.ask(post(token, device.envelope(next(events)), x_forwarded_for="203.0.113.1")).status == 201
+        exhaust([f"192.0.2.{host}" for host in range(101)])
         assert (send("envelope"), send("claim")) == (201, 200)
 
 

@@ -9,8 +9,9 @@ only if too many of its requests wait. A credential takes one of the peer's perm
 
 Envelopes and claims have their own limits per caller. All other calls share CALLS, weighted by cost.
 
-These limits apply before a signature is verified. So that a stolen credential cannot use up a device's limits, all
-peers from which the device has not signed share a second set.
+These limits apply before a signature is verified. So that a stolen credential cannot use up a device's limits, a device
+has LIMIT_SETS of them. One set is for the peers from which it has signed. Any other peer reserves a free set, or
+shares the last one.
 """
 
 import asyncio
@@ -38,6 +39,10 @@ ONCE_VALID_TTL_S = 86_400.0
 """How long a credential that was valid is exempt from the peer limit."""
 PROVEN_PEERS = 4
 """How many peers are remembered for each device."""
+LIMIT_SETS = 3
+"""The fewest with which a device at a new peer gets past a thief. Each set adds to the load that a thief can cause."""
+RESERVED_S = 60.0
+"""How long a set stays reserved for a peer after its last request."""
 PEER_WAIT_S = 3.0
 """How long a request waits for a permit of its peer."""
 REFUSED_WAIT_S = 0.5
@@ -70,8 +75,8 @@ class VerifiedIdentity:
     role: Role
     credential_id: str
     projects: frozenset[str]
-    is_peer_unproven: bool = False
-    """Whether the device has proven its key only from other peers. `Authenticator` sets this."""
+    limit_set: int = 0
+    """Which of a device's LIMIT_SETS applies to the request. `Authenticator` sets this."""
 
 
 class CredentialVerifier(Protocol):
@@ -148,7 +153,9 @@ class Authenticator:
         self._once_valid: Cache[bytes, str] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
         """The tenants of the credentials that are exempt from the peer limit."""
         self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
-        self._proven: Cache[str, tuple[str, ...]] = Cache(entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)
+        self._proven = Cache[str, tuple[int, tuple[str, ...]]](entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)
+        """By device: the set of limits with which it first signed, and the peers that use this set."""
+        self._reserved = Cache[tuple[str, int], str](entries=ONCE_VALID_SIZE, ttl_s=RESERVED_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
 
     async def charge(self, peer: str, *, was_refused: bool = False, proven: str = "") -> str:
@@ -190,8 +197,10 @@ class Authenticator:
     def on_key_proven(self, caller: VerifiedIdentity, peer: str) -> None:
         """Remember that a device's valid signature came from `peer`."""
         device = f"{caller.tenant}/{caller.device}"
-        if peer not in (peers := self._proven.peek(device) or ()):
-            self._proven.put(device, (peer, *peers)[:PROVEN_PEERS])
+        proven_set, peers = self._proven.peek(device) or (caller.limit_set, ())
+        if peer not in peers:
+            self._proven.put(device, (proven_set, (peer, *peers)[:PROVEN_PEERS]))
+            self._reserved.discard((device, caller.limit_set))
 
     def peek(self, credential: str | None) -> VerifiedIdentity | None:
         """Return a cached identity, without verifying or charging."""
@@ -215,8 +224,20 @@ class Authenticator:
         """Return the caller's identity. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
         digest = _digest(credential)
         identity = self._verified.get(digest) or await self._identify_anew(peer, credential, digest)
-        peers = identity.device and self._proven.peek(f"{identity.tenant}/{identity.device}")
-        return replace(identity, is_peer_unproven=True) if peers and peer not in peers else identity
+        limit_set = self._choose_limit_set(f"{identity.tenant}/{identity.device}", peer) if identity.device else 0
+        return replace(identity, limit_set=limit_set) if limit_set else identity
+
+    def _choose_limit_set(self, device: str, peer: str) -> int:
+        proven_set, peers = self._proven.peek(device) or (-1, ())
+        if peer in peers:
+            return proven_set
+        network = peer_key(peer)
+        *reservable, shared = (number for number in range(LIMIT_SETS) if number != proven_set)
+        for number in reservable:
+            if self._reserved.peek((device, number)) in (None, network):
+                self._reserved.put((device, number), network)
+                return number
+        return shared
 
     async def _identify_anew(self, peer: str, credential: str | None, digest: bytes) -> VerifiedIdentity:
         was_refused = bool(self._refused.peek(digest))
@@ -241,7 +262,7 @@ class Authenticator:
         self._on_verified(identity)
         # Within the cache's lifetime, a revoked operator could create credentials and keys that outlast it.
         if identity.role is not Role.OPERATOR:
-            self._verified.put(digest, identity)
+            self._verified.put(digest, identity, weight=1 + len(identity.projects) // 8)
         return identity
 
     async def _verify(self, credential: str, digest: bytes) -> VerifiedIdentity | None:
@@ -273,7 +294,7 @@ def _digest(credential: str | None) -> bytes:
 def caller_key(caller: VerifiedIdentity) -> str:
     """Return the caller's rate-limit key. A device keeps its key when it renews its credential."""
     key = "/".join((caller.tenant, caller.account, caller.device or caller.credential_id))
-    return f"{key}/unproven" if caller.is_peer_unproven else key
+    return f"{key}/{caller.limit_set}" if caller.limit_set else key
 
 
 def require_role(identity: VerifiedIdentity, *roles: Role) -> None:
