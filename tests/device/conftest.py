@@ -9,7 +9,7 @@ from plane import Opened, Plane, running_plane
 
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Device, client, http, sync
+from postseal.device import Device, batches, client, http, sync
 from postseal.http import device as web_device
 from postseal.limits import Rate
 from postseal.registry import enrolment
@@ -35,7 +35,7 @@ def plane(service: Plane) -> Plane:
 def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make devices retry immediately after a failure, and keep a slow machine from changing their behaviour."""
     monkeypatch.setattr(client, "MAX_SKEW_S", 600)
-    monkeypatch.setattr(sync, "FAST_BATCH_S", 600.0)
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 600.0)
     monkeypatch.setattr(sync, "ROUND_S", 600.0)
     monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.002)
 

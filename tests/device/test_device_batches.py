@@ -14,7 +14,7 @@ import pytest
 from hostile import answer, between, listening, problem
 from plane import Opened, Plane, beat, send, set_url
 
-from postseal.device import Command, Device, Event, Unreachable, client, http, sync
+from postseal.device import Command, Device, Event, Unreachable, batches, client, http, sync
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -226,7 +226,7 @@ def test_a_small_event_passes_many_stuck_ones(plane: Plane, tmp_path: Path, open
 def test_a_probe_is_found_beyond_the_first_events(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, later: int, syncs: int
 ):
-    monkeypatch.setattr(sync, "PROBE_WINDOW", 5)
+    monkeypatch.setattr(batches, "PROBE_WINDOW", 5)
     large = Event("acme.note", {"text": "x" * 2000})
     device.send_all([*[large] * 12, Event("heartbeat", beat(1)), *[large] * later])
     with through(device, plane, refusing(2000, answer("413 Too Large", PAGE))):
@@ -356,13 +356,13 @@ def test_a_failed_project_is_retried_after_a_short_round(
 
 def test_batches_grow_again_on_a_link_with_high_latency(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: after one outage, every request carried a single event."""
-    monkeypatch.setattr(sync, "FAST_BATCH_S", 0.0)
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 0.0)
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 61)])
     with through(device, plane, lambda _body: answer("502 X", PAGE)), pytest.raises(Unreachable):
         device.sync(retry_for_s=0)
     with through(device, plane, lambda _body: None) as sizes:
         device.sync(retry_for_s=0)
-    assert sync.FIRST_BATCH_BYTES // 4 < max(sizes) <= sync.FIRST_BATCH_BYTES
+    assert batches.FIRST_BATCH_BYTES // 4 < max(sizes) <= batches.FIRST_BATCH_BYTES
 
 
 @pytest.mark.usefixtures("unordered")

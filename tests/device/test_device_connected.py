@@ -15,7 +15,7 @@ import pytest
 from hostile import answer, listening, problem, recording
 from plane import Plane, beat, program, run_program, send, set_url
 
-from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, client, http, sync
+from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, batches, client, http
 from postseal.device.http import Backoff
 from postseal.device.receive import Receiver
 from until import until
@@ -123,7 +123,7 @@ def test_shutdown_deadline_leaves_the_backlog_in_the_outbox(
 ):
     """The deadline also applies when there is no request in flight to abort."""
     monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.0)
-    monkeypatch.setattr(sync, "BATCH_EVENTS", 1)
+    monkeypatch.setattr(batches, "BATCH_EVENTS", 1)
     settles, is_over = threading.Event(), threading.Event()
     [http] = device._workers.syncer._idle
     settle, cut = device.outbox.settle, http.abort

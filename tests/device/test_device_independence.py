@@ -14,7 +14,7 @@ from hostile import answer, between, forward, listening
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Command, Device, Unreachable, client, receive, sync
+from postseal.device import Command, Device, Unreachable, batches, client, receive, sync
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -244,8 +244,10 @@ def test_timeouts_do_not_add_up_and_starve_no_project(
     for project in stuck:
         send(device, *range(1, 21), project=project)
     send(device, 1, project="zeus")
-    monkeypatch.setattr(sync, "FAST_BATCH_S", 5.0)
-    monkeypatch.setattr(sync, "time", SimpleNamespace(monotonic=lambda: 30.0 * len(timeouts), time_ns=time.time_ns))
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+    clock = SimpleNamespace(monotonic=lambda: 30.0 * len(timeouts), time_ns=time.time_ns)
+    for module in (sync, batches):
+        monkeypatch.setattr(module, "time", clock)
 
     def time_out(request: bytes) -> bytes | None:
         return timeouts.append(request) or b"" if projects_in(request) & {*stuck} else None

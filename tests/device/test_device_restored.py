@@ -14,7 +14,7 @@ from plane import PROJECT, Opened, Plane, require_once, running_plane, send
 from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.device import Command, Device, DeviceError, client, http, outbox, sync
+from postseal.device import Command, Device, DeviceError, batches, client, http, outbox, sync
 from postseal.errors import Unreachable
 from postseal.wire.identity import generate_credential
 from until import until
@@ -255,7 +255,7 @@ def test_a_trial_sends_nothing_to_production(
 def test_sync_waits_for_the_pause_of_a_project(device: Device):
     device.sync()
     syncer = device._workers.syncer
-    syncer._senders[PROJECT].pause = sync._Pause(Unreachable("deferred"), http.Backoff(), time.monotonic() + 0.05)
+    syncer._senders[PROJECT].pause = batches.Pause(Unreachable("deferred"), http.Backoff(), time.monotonic() + 0.05)
     syncer._failed_alone.add(PROJECT)
     send(device, 1)
     assert device.sync().acknowledged == 1

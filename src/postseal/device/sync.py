@@ -28,6 +28,7 @@ from typing import Final
 
 import msgspec
 
+from postseal.device.batches import Batcher, Pause, Verdict, post_batch
 from postseal.device.home import Condition, Home, condition_log
 from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned, start_timer
 from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
@@ -43,27 +44,19 @@ from postseal.errors import (
     Unreachable,
 )
 from postseal.rules.sending import RefusalAction
-from postseal.wire.envelope import MAX_INTEGER, unwrap
+from postseal.wire.envelope import MAX_INTEGER
 
 POLL_S: Final = 0.2  # How long a project waits for a slow job of another project before it starts its own.
 ROUND_S: Final = 2.0  # How often a long sync updates the status and starts the upkeep.
-BATCH_EVENTS: Final = 100
-PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe, at the front and further back.
-FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
-MAX_BATCH_BYTES: Final = 1 << 20
-FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
-MAX_EVENT_PAUSE_S: Final = 600.0
 MAX_GAP_S: Final = 3_600.0  # How long an event that never gets through may hold back later events.
 MIN_LOSSES: Final = 5  # Losses that must depend on the event itself before it is rejected.
 MAX_CONTROLS: Final = 16  # The most control requests before each of these losses.
-SMALLEST_BATCH_BYTES: Final = 512
 TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
 RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
 KINDS_RETRY_S: Final = 300.0  # A failed request may have delayed the other upkeep for its whole timeout.
 MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothing.
-MAX_DETAIL_CHARS: Final = 200
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
 EVENTS_LOST: Final = "%d events are lost: neither the service nor this device has them. Heartbeats fill the gaps"
@@ -136,30 +129,6 @@ class _Kinds(msgspec.Struct, frozen=True):
     kinds: set[str]
 
 
-class _Verdict(msgspec.Struct, frozen=True, rename="camel"):
-    outcome: str = ""
-    event_identity: str = ""
-    reason: str = ""
-    retryable: bool = False
-    detail: str = ""
-    contiguous_through: Unsigned = 0
-    highest: Unsigned = 0
-    type: str = ""
-
-    def __post_init__(self) -> None:
-        if not (self.event_identity if self.outcome else self.type == f"/problems/{self.reason}"):
-            raise ValueError("neither an acknowledgement nor a problem of the service")
-
-    def refusal(self) -> Refused | None:
-        if self.outcome:
-            return None
-        try:
-            reason = Reason(self.reason)
-        except ValueError:  # A newer service may have more reasons.
-            reason = Reason.UNAVAILABLE if self.retryable else Reason.REQUEST_INVALID
-        return Refused(reason, "".join(filter(str.isprintable, self.detail[:MAX_DETAIL_CHARS])))
-
-
 class _Step(Enum):
     PROGRESS = auto()
     LOST = auto()  # The request was lost: send a smaller batch, or a probe.
@@ -167,16 +136,6 @@ class _Step(Enum):
     RETRY = auto()  # Nothing was settled, but the cause of the refusal was fixed.
     DEFER = auto()
     DONE = auto()
-
-
-@dataclass(slots=True)
-class _Pause:
-    error: Unreachable
-    backoff: Backoff
-    until_s: float = 0.0
-
-    def restart(self) -> None:
-        self.until_s = time.monotonic() + self.backoff.pause_s(self.error.retry_after_s)
 
 
 @dataclass(slots=True)
@@ -222,106 +181,13 @@ def _abandon(jobs: Collection[_Job]) -> None:
             job.thread.join(POLL_S)
 
 
-def _active(pause: _Pause | None) -> bool:
-    return pause is not None and pause.until_s > time.monotonic()
-
-
-class Batcher:
-    """Chooses the events of one project for the next request.
-
-    A batch that is lost in transit is resent in smaller parts. If a single event is lost, the smallest other event is
-    sent as a probe. If the probe arrives, the first event is paused with backoff and the others continue.
-    """
-
-    def __init__(self, outbox: Outbox, project: str) -> None:
-        self.project = project
-        self.failure: Unreachable | None = None  # Why the project's last request failed.
-        self.paused: dict[int, _Pause] = {}  # By event number.
-        self.suspects: dict[int, _Pause] = {}  # Events that were lost on their own in this attempt, and are not paused.
-        self.evidence = Counter[int]()  # By event number, the losses that count towards MIN_LOSSES.
-        self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
-        self.is_probing = False
-        self._outbox = outbox
-        self._lost_probes = 0
-        self._max_bytes = FIRST_BATCH_BYTES
-        self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
-        self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
-
-    def next(self, after: int = 0) -> list[PendingEvent]:
-        """Return the next batch of events above sequence `after`."""
-        limit = (PROBE_WINDOW if self.is_probing else BATCH_EVENTS) + len(self.paused)
-        sizes = self._outbox.pending_sizes(self.project, limit, after)
-        self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Others were sent.
-        if self.beyond_window and self.paused and not self.is_probing:
-            return self._outbox.load([*self.paused][:1])  # The whole stream waits for this event.
-        if self.is_probing and len(sizes) == limit:
-            # Searching a whole backlog takes too long. Each lost probe moves a second window from the end to the front.
-            stream = _read_stream(self._outbox, self.project)
-            windows = 1 + max(stream.next - stream.contiguous, 0) // PROBE_WINDOW
-            start = stream.next - 1 - (1 + self._lost_probes % windows) * PROBE_WINDOW
-            sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
-        due = [number for number in sizes if number not in self.suspects and not _active(self.paused.get(number))]
-        if self.is_probing:
-            self.is_probing = bool(due)
-            return self._outbox.load(sorted(due, key=lambda number: (self._losses[number], sizes[number]))[:1])
-        if due and due[0] in self.paused:
-            return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
-        batch, size_bytes = list[int](), 0
-        for number in due[:BATCH_EVENTS]:
-            size_bytes += sizes[number] + 1
-            if batch and (size_bytes > self._max_bytes or number in self.paused):
-                break
-            batch.append(number)
-        return self._outbox.load(batch)
-
-    def on_delivered(self, events: Sequence[PendingEvent], elapsed_s: float) -> None:
-        """Grow the batch size, and pause the suspects: the network works for other events."""
-        may_grow = elapsed_s < FAST_BATCH_S or self._max_bytes < FIRST_BATCH_BYTES // 2  # Latency slows any batch.
-        if may_grow and _size_bytes(events) > self._max_bytes // 2:  # A small batch proves nothing.
-            grown_bytes = max(min(self._max_bytes * 2, self._threshold_bytes), self._max_bytes * 9 // 8)
-            self._max_bytes = min(grown_bytes, MAX_BATCH_BYTES)
-        self.failure, self.is_probing = None, False
-        self.forget(events)
-        self.pause_suspects()
-
-    def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost) -> None:
-        """Shrink the batch size, or suspect a single event. Raises `error` if the lost request was a probe."""
-        self.failure = error
-        if len(events) > 1:
-            self._threshold_bytes, self._max_bytes = _size_bytes(events) // 2, _size_bytes(events) // 4
-            if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
-                self._max_bytes = min(self._max_bytes, SMALLEST_BATCH_BYTES)
-            return
-        [event] = events
-        self._losses[event.number] += 1
-        if self.is_probing:
-            self._threshold_bytes, self.is_probing = MAX_BATCH_BYTES, False  # The size was not the cause.
-            self._lost_probes += 1
-            raise error
-        problem = f"event {event.sequence} of {event.project}: {error.problem}"
-        named = Unreachable(problem, None, error.advice, code=error.code)
-        self.suspects[event.number], self.is_probing = _Pause(named, Backoff(MAX_EVENT_PAUSE_S)), True
-
-    def forget(self, events: Sequence[PendingEvent]) -> None:
-        """Discard the record of these events' losses."""
-        for event in events:
-            for record in (self.paused, self.evidence, self._losses):
-                record.pop(event.number, None)
-
-    def pause_suspects(self) -> None:
-        """Start or extend the pauses of the events that were lost on their own."""
-        for number, pause in self.suspects.items():
-            self.paused.setdefault(number, pause).restart()
-        self.suspects.clear()
-
-
 class Sender:
     """Sends the events of one project, in one thread at a time."""
 
     def __init__(self, home: Home, store: Store, outbox: Outbox, project: str) -> None:
         self._home, self._store, self._outbox, self.project = home, store, outbox, project
         self.batcher = Batcher(outbox, project)
-        self.pause: _Pause | None = None  # Set from a failed attempt until the next progress.
+        self.pause: Pause | None = None  # Set from a failed attempt until the next progress.
         self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
         self._is_reconcile_due = False
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
@@ -348,8 +214,8 @@ class Sender:
     def has_due(self, stream: Stream) -> bool:
         """Whether this project is a reason to start a sync now."""
         if pause := self.pause:
-            return not _active(pause)
-        paused = sum(map(_active, list(self.batcher.paused.values())))
+            return not pause.is_active
+        paused = sum(pause.is_active for pause in list(self.batcher.paused.values()))
         return self._is_reconcile_due or (stream.pending > paused and stream.blocked is None)
 
     def send(self, job: _Job, retry_for_s: float, newest: int) -> None:
@@ -364,7 +230,7 @@ class Sender:
                 self.pause = None
             except Unreachable as error:
                 if not job.stop.is_set():
-                    self.pause = _Pause(error, self.pause.backoff if self.pause else Backoff())
+                    self.pause = Pause(error, self.pause.backoff if self.pause else Backoff())
                     self.pause.restart()
             if not self.error or job.idle_s >= retry_for_s or job.stop.is_set():
                 return
@@ -375,7 +241,7 @@ class Sender:
         """Send what can be sent without waiting. Raises Unreachable if the whole project must pause."""
         batcher, stalled, deadline_s = self.batcher, 0, time.monotonic() + ROUND_S
         batcher.suspects, batcher.failure, self._is_reconcile_due = {}, None, False
-        if not self._reconcile(job, _read_stream(self._outbox, self.project)):
+        if not self._reconcile(job, self.batcher.read_stream()):
             batcher.paused = {}
             return
         try:
@@ -403,7 +269,7 @@ class Sender:
         """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
         self.batcher.suspects = {}
         with suppress(DeviceError):  # The disk is the problem to report.
-            stream = _read_stream(self._outbox, self.project)
+            stream = self.batcher.read_stream()
             if stream.blocked or not self.batcher.next(self._unrecorded):
                 return
             if not self.is_reconciled:
@@ -484,7 +350,7 @@ class Sender:
             return _Step.RETRY if beyond and batcher.paused else _Step.DEFER
         return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
 
-    def _deliver(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int] | None:
+    def _deliver(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int] | None:
         """Post a batch and tell the batcher the result. Return None if the request was lost."""
         started_s = time.monotonic()
         try:
@@ -499,17 +365,11 @@ class Sender:
         self.batcher.on_delivered(events, time.monotonic() - started_s)
         return result
 
-    def _post(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int]:
+    def _post(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int]:
         """Return the verdicts and the service's time."""
-        body = b"\n".join(event.envelope for event in events)
-        response = job.http.send("/v1/envelopes/batch", body, "application/x-ndjson")
-        verdicts = response.read_lines(_Verdict, len(events))
-        for event, verdict in zip(events, verdicts, strict=True):
-            if verdict.outcome and verdict.event_identity != unwrap(event.envelope).identity.hex():
-                problem = "the response does not match the events that were sent"
-                raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
+        result = post_batch(job.http, events)
         job.has_delivered = True
-        return verdicts, response.now_ms or 0
+        return result
 
     def _send_controls(self, job: _Job, event: PendingEvent) -> bool:
         """Test the link by repeatedly sending an event that `event` has delayed too long. Return whether all arrived.
@@ -764,22 +624,10 @@ class Syncer:
         return has_changed
 
 
-def _read_stream(outbox: Outbox, project: str) -> Stream:
-    """Raises Unreachable if a repair has just removed the stream."""
-    for stream in outbox.streams():
-        if stream.project == project:
-            return stream
-    raise Unreachable(f"this device has left project {project}")
-
-
 def _fetch_stream(http: HttpClient, store: Store, project: str) -> _RemoteStream | None:
     response = http.get(f"/v1/projects/{project}/streams/{read_identity(store).device}")
     is_missing = response.reason == Reason.NOT_FOUND and not response.is_path_unknown
     return None if is_missing else response.read(_RemoteStream)
-
-
-def _size_bytes(events: Sequence[PendingEvent]) -> int:
-    return sum(len(event.envelope) + 1 for event in events)
 
 
 def _count(actions: list[RefusalAction | None], report: SyncReport) -> None:

@@ -1,0 +1,181 @@
+"""Batches of events: choosing the next batch by what the network lets through, and posting it."""
+
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from postseal.device.http import Backoff, HttpClient, Unsigned
+from postseal.device.outbox import Outbox, PendingEvent, Stream
+from postseal.errors import Reason, Refused, RequestLost, Unreachable
+from postseal.wire.envelope import unwrap
+
+BATCH_EVENTS: Final = 100
+PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe, at the front and further back.
+FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
+MAX_BATCH_BYTES: Final = 1 << 20
+FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
+MAX_EVENT_PAUSE_S: Final = 600.0
+SMALLEST_BATCH_BYTES: Final = 512
+MAX_DETAIL_CHARS: Final = 200
+
+
+class Verdict(msgspec.Struct, frozen=True, rename="camel"):
+    """The service's acknowledgement or refusal of one event."""
+
+    outcome: str = ""
+    event_identity: str = ""
+    reason: str = ""
+    retryable: bool = False
+    detail: str = ""
+    contiguous_through: Unsigned = 0
+    highest: Unsigned = 0
+    type: str = ""
+
+    def __post_init__(self) -> None:
+        if not (self.event_identity if self.outcome else self.type == f"/problems/{self.reason}"):
+            raise ValueError("neither an acknowledgement nor a problem of the service")
+
+    def refusal(self) -> Refused | None:
+        """Return the refusal, or None for an acknowledgement."""
+        if self.outcome:
+            return None
+        try:
+            reason = Reason(self.reason)
+        except ValueError:  # A newer service may have more reasons.
+            reason = Reason.UNAVAILABLE if self.retryable else Reason.REQUEST_INVALID
+        return Refused(reason, "".join(filter(str.isprintable, self.detail[:MAX_DETAIL_CHARS])))
+
+
+def post_batch(http: HttpClient, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int]:
+    """Return the verdicts and the service's time. Raises Unreachable and NotEnrolled."""
+    body = b"\n".join(event.envelope for event in events)
+    response = http.send("/v1/envelopes/batch", body, "application/x-ndjson")
+    verdicts = response.read_lines(Verdict, len(events))
+    for event, verdict in zip(events, verdicts, strict=True):
+        if verdict.outcome and verdict.event_identity != unwrap(event.envelope).identity.hex():
+            problem = "the response does not match the events that were sent"
+            raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
+    return verdicts, response.now_ms or 0
+
+
+@dataclass(slots=True)
+class Pause:
+    """The wait of a project or an event after a failure."""
+
+    error: Unreachable
+    backoff: Backoff
+    until_s: float = 0.0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the pause still lasts."""
+        return self.until_s > time.monotonic()
+
+    def restart(self) -> None:
+        """Pause for the next backoff interval."""
+        self.until_s = time.monotonic() + self.backoff.pause_s(self.error.retry_after_s)
+
+
+class Batcher:
+    """Chooses the events of one project for the next request.
+
+    A batch that is lost in transit is resent in smaller parts. If a single event is lost, the smallest other event is
+    sent as a probe. If the probe arrives, the first event is paused with backoff and the others continue.
+    """
+
+    def __init__(self, outbox: Outbox, project: str) -> None:
+        self.project = project
+        self.failure: Unreachable | None = None  # Why the project's last request failed.
+        self.paused: dict[int, Pause] = {}  # By event number.
+        self.suspects: dict[int, Pause] = {}  # Events that were lost on their own in this attempt, and are not paused.
+        self.evidence = Counter[int]()  # By event number, the losses that count towards MIN_LOSSES.
+        self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
+        self.is_probing = False
+        self._outbox = outbox
+        self._lost_probes = 0
+        self._max_bytes = FIRST_BATCH_BYTES
+        self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
+        self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
+
+    def read_stream(self) -> Stream:
+        """Return the project's stream. Raises Unreachable if a repair has just removed it."""
+        for stream in self._outbox.streams():
+            if stream.project == self.project:
+                return stream
+        raise Unreachable(f"this device has left project {self.project}")
+
+    def next(self, after: int = 0) -> list[PendingEvent]:
+        """Return the next batch of events above sequence `after`."""
+        limit = (PROBE_WINDOW if self.is_probing else BATCH_EVENTS) + len(self.paused)
+        sizes = self._outbox.pending_sizes(self.project, limit, after)
+        self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Others were sent.
+        if self.beyond_window and self.paused and not self.is_probing:
+            return self._outbox.load([*self.paused][:1])  # The whole stream waits for this event.
+        if self.is_probing and len(sizes) == limit:
+            # Searching a whole backlog takes too long. Each lost probe moves a second window from the end to the front.
+            stream = self.read_stream()
+            windows = 1 + max(stream.next - stream.contiguous, 0) // PROBE_WINDOW
+            start = stream.next - 1 - (1 + self._lost_probes % windows) * PROBE_WINDOW
+            sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
+        waiting = self.suspects.keys() | {number for number, pause in self.paused.items() if pause.is_active}
+        due = [number for number in sizes if number not in waiting]
+        if self.is_probing:
+            self.is_probing = bool(due)
+            return self._outbox.load(sorted(due, key=lambda number: (self._losses[number], sizes[number]))[:1])
+        if due and due[0] in self.paused:
+            return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
+        batch, size_bytes = list[int](), 0
+        for number in due[:BATCH_EVENTS]:
+            size_bytes += sizes[number] + 1
+            if batch and (size_bytes > self._max_bytes or number in self.paused):
+                break
+            batch.append(number)
+        return self._outbox.load(batch)
+
+    def on_delivered(self, events: Sequence[PendingEvent], elapsed_s: float) -> None:
+        """Grow the batch size, and pause the suspects: the network works for other events."""
+        may_grow = elapsed_s < FAST_BATCH_S or self._max_bytes < FIRST_BATCH_BYTES // 2  # Latency slows any batch.
+        if may_grow and _size_bytes(events) > self._max_bytes // 2:  # A small batch proves nothing.
+            grown_bytes = max(min(self._max_bytes * 2, self._threshold_bytes), self._max_bytes * 9 // 8)
+            self._max_bytes = min(grown_bytes, MAX_BATCH_BYTES)
+        self.failure, self.is_probing = None, False
+        self.forget(events)
+        self.pause_suspects()
+
+    def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost) -> None:
+        """Shrink the batch size, or suspect a single event. Raises `error` if the lost request was a probe."""
+        self.failure = error
+        if len(events) > 1:
+            self._threshold_bytes, self._max_bytes = _size_bytes(events) // 2, _size_bytes(events) // 4
+            if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
+                self._max_bytes = min(self._max_bytes, SMALLEST_BATCH_BYTES)
+            return
+        [event] = events
+        self._losses[event.number] += 1
+        if self.is_probing:
+            self._threshold_bytes, self.is_probing = MAX_BATCH_BYTES, False  # The size was not the cause.
+            self._lost_probes += 1
+            raise error
+        problem = f"event {event.sequence} of {event.project}: {error.problem}"
+        named = Unreachable(problem, None, error.advice, code=error.code)
+        self.suspects[event.number], self.is_probing = Pause(named, Backoff(MAX_EVENT_PAUSE_S)), True
+
+    def forget(self, events: Sequence[PendingEvent]) -> None:
+        """Discard the record of these events' losses."""
+        for event in events:
+            for record in (self.paused, self.evidence, self._losses):
+                record.pop(event.number, None)
+
+    def pause_suspects(self) -> None:
+        """Start or extend the pauses of the events that were lost on their own."""
+        for number, pause in self.suspects.items():
+            self.paused.setdefault(number, pause).restart()
+        self.suspects.clear()
+
+
+def _size_bytes(events: Sequence[PendingEvent]) -> int:
+    return sum(len(event.envelope) + 1 for event in events)
