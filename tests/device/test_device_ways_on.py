@@ -219,6 +219,15 @@ def compress(response: bytes, padding: int = 0) -> bytes:
     return b"\r\n".join([*fields, b"Content-Encoding: gzip", b"Content-Length: %d" % len(content), b"", content])
 
 
+@pytest.mark.parametrize("header", [b"Signature", b"Content-Type"])
+def test_a_proxy_that_strips_a_header_is_suspected(plane: Plane, device: Device, header: bytes):
+    with (
+        proxy(plane, device, lambda request: forward(plane.url, request.replace(b"\n" + header, b"\nX-" + header))),
+        pytest.raises(Unreachable, match=f"proxy.*{header.decode()}"),
+    ):
+        device.receive(print)
+
+
 def test_a_proxy_that_compresses_responses_stops_nothing(plane: Plane, device: Device):
     send(device, 1)
     plane.deliver("sensor")

@@ -49,6 +49,10 @@ SLOW_UPKEEP_S: Final = 5.0
 UPKEEP_PAUSE_FACTOR: Final = 10
 RETRIES: Final = "The device retries automatically. If this persists,"
 NEW_CODE: Final = "Ask an operator for a code, and run `postseal device init`."
+CHANGED_HEADERS: Final[dict[str, str]] = {  # The client always sends these headers correctly.
+    Reason.SIGNATURE_INVALID: "Signature, Signature-Input or Content-Digest header",
+    Reason.UNSUPPORTED_MEDIA_TYPE: "Content-Type header",
+}
 
 T = TypeVar("T")
 Unsigned = Annotated[int, msgspec.Meta(ge=0, le=MAX_INTEGER)]
@@ -170,7 +174,10 @@ class Response:
             raise Unreachable("the service does not know the request's path", advice=advice, code="path_unknown")
         if self.problem:
             action = "asks the device to retry later" if self.problem.retryable else "refused the request"
-            advice = f"{RETRIES} ask the service's operator."
+            remedy = "ask the service's operator"
+            if headers := CHANGED_HEADERS.get(self.reason):
+                remedy = f"look for a proxy that changes the request's body or removes its {headers}"
+            advice = f"{RETRIES} {remedy}."
             raise Unreachable(f"the service {action}: {self.reason}", self.retry_after_s, advice, code="refused")
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
