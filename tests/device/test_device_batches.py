@@ -97,6 +97,28 @@ def test_batches_grow_again_after_a_limit_is_lifted(plane: Plane, device: Device
     assert max(sizes) > 30_000
 
 
+def test_batches_stay_below_a_size_that_hangs(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: behind a path MTU black hole, batches grew to that size again within a second of each timeout."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
+    for module in (sync, batches):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+
+    def hang(body: bytes) -> bytes | None:
+        clock.now_s += 30 * (len(body) > 4_000)
+        return b"" if len(body) > 4_000 else None
+
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
+    with through(device, plane, hang):
+        assert device.sync().acknowledged == 100
+    assert clock.now_s <= 60
+    clock.now_s += 600
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 61)])
+    with through(device, plane, lambda _body: None) as sizes:
+        device.sync()
+    assert max(sizes) > 5_000
+
+
 def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
     """The event is reported with a remedy, and is sent once it can get through."""
     for number in range(1, 30):
@@ -328,7 +350,7 @@ def test_upkeep_that_timed_out_is_not_repeated_at_once(
     device.sync()
     device._store.write("UPDATE device SET credential_renews_ms = 0")
     clock = SimpleNamespace(monotonic=lambda: 1e9, time_ns=time.time_ns)
-    for module in ("sync", "identity"):
+    for module in ("sync", "identity", "http"):
         monkeypatch.setattr(f"postseal.device.{module}.time", clock)
 
     def time_out(_body: bytes) -> bytes:

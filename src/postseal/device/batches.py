@@ -18,6 +18,7 @@ PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe,
 FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
 MAX_BATCH_BYTES: Final = 1 << 20
 FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
+CEILING_FACTOR: Final = 10  # After a timeout, batches keep a size that worked for this many times as long.
 MAX_EVENT_PAUSE_S: Final = 600.0
 SMALLEST_BATCH_BYTES: Final = 512
 MAX_DETAIL_CHARS: Final = 200
@@ -99,6 +100,8 @@ class Batcher:
         self._lost_probes = 0
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
+        self._worked_bytes = 0  # The largest batch that arrived since the last timeout.
+        self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
 
     def read_stream(self) -> Stream:
@@ -141,7 +144,9 @@ class Batcher:
         may_grow = elapsed_s < FAST_BATCH_S or self._max_bytes < FIRST_BATCH_BYTES // 2  # Latency slows any batch.
         if may_grow and _size_bytes(events) > self._max_bytes // 2:  # A small batch proves nothing.
             grown_bytes = max(min(self._max_bytes * 2, self._threshold_bytes), self._max_bytes * 9 // 8)
-            self._max_bytes = min(grown_bytes, MAX_BATCH_BYTES)
+            has_ceiling = time.monotonic() < self._ceiling_until_s
+            self._max_bytes = min(grown_bytes, self._ceiling_bytes if has_ceiling else MAX_BATCH_BYTES)
+        self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
         self.failure, self.is_probing = None, False
         self.forget(events)
         self.pause_suspects()
@@ -153,11 +158,16 @@ class Batcher:
             self._threshold_bytes, self._max_bytes = _size_bytes(events) // 2, _size_bytes(events) // 4
             if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
                 self._max_bytes = min(self._max_bytes, SMALLEST_BATCH_BYTES)
+                if 0 < self._worked_bytes < _size_bytes(events):  # The size may be the cause.
+                    self._ceiling_bytes = min(self._worked_bytes, MAX_BATCH_BYTES)
+                    self._ceiling_until_s = time.monotonic() + CEILING_FACTOR * elapsed_s
+                self._worked_bytes = 0
             return
         [event] = events
         self._losses[event.number] += 1
         if self.is_probing:
-            self._threshold_bytes, self.is_probing = MAX_BATCH_BYTES, False  # The size was not the cause.
+            self._threshold_bytes, self._ceiling_until_s = MAX_BATCH_BYTES, 0.0  # The size was not the cause.
+            self.is_probing = False
             self._lost_probes += 1
             raise error
         problem = f"event {event.sequence} of {event.project}: {error.problem}"
