@@ -321,6 +321,101 @@ def test_a_sync_does_not_wait_for_a_later_event_that_hangs(
     assert device.sync().acknowledged == 1
 
 
+@pytest.mark.parametrize("fault", ["event", "check", "slow check"])
+def test_a_stuck_project_stops_no_upkeep_of_an_idle_project(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, fault: str
+):
+    """Regression: the idle project never resent the events that a restored service had lost."""
+    send(device, 1, project="zeus")
+    device.send("acme.unknown", {}, project="venus")
+    monkeypatch.setattr(sync, "KINDS_INTERVAL_S", 0.0)
+    device.sync()
+    monkeypatch.setattr(sync, "RECHECK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(sync, "RECONCILE_INTERVAL_S", 0.0)
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0.0)
+    monkeypatch.setattr("postseal.device.http.SLOW_UPKEEP_S", 0 if fault == "slow check" else 600)
+    paths = list[str]()
+
+    def refuse(request: bytes) -> bytes | None:
+        paths.append(request.split()[1].decode().partition("?")[0])
+        is_refused = "apollo" in projects_in(request) if fault == "event" else "/apollo/" in paths[-1]
+        return FORBIDDEN if is_refused else None
+
+    if fault == "event":
+        send(device, 1, project="apollo")
+    with listening(between(plane.url, refuse)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for _ in range(2 if fault == "slow check" else 1):
+            assert "/v1/projects/zeus/streams/sensor" not in paths  # The timeouts of one upkeep do not add up.
+            with suppress(Unreachable):
+                device.sync(retry_for_s=0)
+    assert {"/v1/projects/zeus/streams/sensor", "/v1/device/report", "/v1/device/kinds"} <= {*paths}
+    [condition, _rejected] = device.status().conditions
+    assert "apollo" in condition.text
+
+
+def test_an_outage_does_not_multiply_the_upkeep(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(sync, "KINDS_INTERVAL_S", 600.0)
+    monkeypatch.setattr(sync, "RECHECK_INTERVAL_S", 600.0)
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 600.0)
+    device.send("acme.unknown", {}, project="venus")
+    device.sync()
+    syncer, requests = device._workers.syncer, list[bytes]()
+    syncer._kinds_due_s = device._workers._reporter._sent_s = -1e9
+    for sender in syncer._senders.values():
+        sender.checked_s -= 600
+    send(device, 1, project="apollo")
+    with listening(between(plane.url, lambda request: requests.append(request) or FORBIDDEN)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for _ in range(3):
+            with pytest.raises(Unreachable):
+                device.sync(retry_for_s=0)
+    assert len([request for request in requests if b"/envelopes" not in request]) == 2 + len(PROJECTS)
+    assert [condition.subject for condition in device.status().conditions] == ["sending", "outbox"]
+
+
+def test_events_are_pruned_by_age_only_after_a_check_of_their_stream(
+    plane: Plane, home: Path, device: Device, opened: Opened
+):
+    for project in ("apollo", "zeus"):
+        send(device, 1, project=project)
+    device.sync()
+    device._store.write("UPDATE events SET ended_ms = ended_ms - 8 * 86400000")
+    with listening(between(plane.url, lambda request: FORBIDDEN if b"/apollo/" in request else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            opened(home).sync(retry_for_s=0)
+    assert [entry.project for entry in device.outbox.entries("acknowledged")] == ["apollo"]
+
+
+def test_receive_does_not_wait_for_the_upload_of_another_project(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    monkeypatch.setattr(sync, "POLL_S", 0.02)
+    may_end, timeouts = threading.Event(), list[bytes]()
+
+    def hang(request: bytes) -> bytes | None:
+        if "apollo" not in projects_in(request):
+            return None
+        if not may_end.wait(20):
+            timeouts.append(request)
+        return b""
+
+    send(device, 1, project="apollo")
+    device._home.conditions.report("sending", "unreachable", "an earlier sync of apollo timed out")
+    plane.deliver("sensor", project="zeus")
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        try:
+            assert device.receive(print).handled == 1
+        finally:
+            may_end.set()
+    assert (timeouts, plane.cursor("sensor", "zeus")) == ([], (1, 1))
+    assert [condition.subject for condition in device.status().conditions] == ["sending"]
+
+
 def test_the_status_names_every_stuck_project(plane: Plane, device: Device):
     refusals = {"apollo": FORBIDDEN, "hermes": FORBIDDEN, "mars": answer("413 X", b"<html>")}
     for project in (*refusals, "zeus"):

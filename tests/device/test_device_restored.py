@@ -252,11 +252,11 @@ def test_a_trial_sends_nothing_to_production(
         assert production.retained("sensor") == {}
 
 
-def test_sync_waits_for_the_pause_of_a_project(device: Device):
+def test_sync_waits_for_the_pause_of_a_project(device: Device, monkeypatch: pytest.MonkeyPatch):
     device.sync()
     syncer = device._workers.syncer
     syncer._senders[PROJECT].pause = batches.Pause(Unreachable("deferred"), http.Backoff(), time.monotonic() + 0.05)
-    syncer._failed_alone.add(PROJECT)
+    monkeypatch.setattr(syncer, "end_pauses", lambda: None)
     send(device, 1)
     assert device.sync().acknowledged == 1
 

@@ -38,6 +38,7 @@ SHUTDOWN_GRACE_S: Final = 3.0
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
 MAX_SKEW_S: Final = 10
+UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds")
 
 T = TypeVar("T")
 
@@ -80,30 +81,36 @@ class _Workers:
         for resource in (self.syncer, self.down, self.upkeep.http):
             resource.close()
 
-    def sync(self, retry_for_s: float, stop: threading.Event, *, waits: bool) -> SyncReport:
-        """Send the events, and start the upkeep. With `waits`, also wait for the upkeep."""
+    def sync(self, retry_for_s: float, stop: threading.Event, needed: set[str] | None, *, waits: bool) -> SyncReport:
+        """Send the events, and start the upkeep. With `waits`, also wait for the upkeep.
+
+        Every step runs whatever else fails. Each step limits its own rate, which also bounds the cost of an outage.
+        """
         syncer, upkeep = self.syncer, self.upkeep
         upkeep.has_found_work = False
-        failed_s = max(each.failed_s for each in (syncer, self.down, upkeep.http))
         steps = [
             partial(self.renewer.renew_if_due, stop),
             partial(syncer.retry_known_kinds, upkeep.http, stop),
             partial(self._report, stop),
-            partial(syncer.check_streams, upkeep.http, failed_s, stop),
+            partial(self._check_streams, stop),
         ]
+        start_upkeep = partial(upkeep.start, steps, stop)
+        stop_sending = stop if needed is None else threading.Event()  # The upkeep outlasts a sync that ends early.
         try:
             with tracing.span("sync", "CLIENT"):
-                result = syncer.sync(retry_for_s=retry_for_s, stop=stop, upkeep=partial(upkeep.start, steps, stop))
+                result = syncer.sync(retry_for_s=retry_for_s, stop=stop_sending, upkeep=start_upkeep, needed=needed)
                 tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
         except NotEnrolled:
             raise
-        except DeviceError as error:
-            # A small report may get through where the events did not. During an outage, only a renewal is worth trying.
-            is_reachable = isinstance(error, OutboxFull | HomeUnusable) or error.code == "request_too_large"
-            upkeep.start(steps if is_reachable or syncer.is_partial else steps[:1], stop, waits=waits)
+        except DeviceError:
+            start_upkeep(waits=waits)
             raise
-        upkeep.start(steps, stop, waits=waits)
+        start_upkeep(waits=waits)
         return result
+
+    def _check_streams(self, stop: threading.Event) -> bool:
+        failed_s = max(each.failed_s for each in (self.syncer, self.down, self.upkeep.http))
+        return self.syncer.check_streams(self.upkeep.http, failed_s, stop)
 
     def _report(self, stop: threading.Event) -> bool:
         """Send a report if one is due. Return whether its response led to a built-in command."""
@@ -199,20 +206,25 @@ class Device:
         If requests time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
         An attempt times out within 40 s. The call then waits up to 50 s for a due renewal or report.
         """
+        return self._sync_now(retry_for_s)
+
+    def _sync_now(self, retry_for_s: float, needed: set[str] | None = None) -> SyncReport:
         stop = threading.Event()
         self._workers.syncer.end_pauses()
-        result = self._sync(retry_for_s, stop, waits=True)
+        result = self._sync(retry_for_s, stop, needed, waits=True)
         if self._workers.upkeep.has_found_work:
             with suppress(DeviceError):  # The next sync continues.
-                result.add(retried := self._sync(0.0, stop, waits=True))
+                result.add(retried := self._sync(0.0, stop, needed, waits=True))
                 result.pending, result.blocked = retried.pending, retried.blocked
         return result
 
-    def _sync(self, retry_for_s: float, stop: threading.Event, *, waits: bool = False) -> SyncReport:
+    def _sync(
+        self, retry_for_s: float, stop: threading.Event, needed: set[str] | None = None, *, waits: bool = False
+    ) -> SyncReport:
         if self._results.waiting():
             with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
                 self._results.resume(read_identity(self._store))
-        return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, waits=waits))
+        return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits))
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
         return self._with_workers(lambda workers: workers.receiver.receive(handler, **options))
@@ -237,7 +249,7 @@ class Device:
         renew()
         if report.claimed > report.deferred:
             with suppress(DeviceError):  # The results stay in the outbox.
-                self.sync(retry_for_s=0.0)
+                self._sync_now(0.0, report.projects)
         return report
 
     def connected(self, handler: Handlers | None = None) -> AbstractContextManager[object]:
@@ -508,6 +520,8 @@ def _status(
     has_key_problem = any(each.code in KEY_PROBLEMS and each.subject != "reporting" for each in conditions)
     if has_key_problem or home.conditions.get("sending"):  # An outage or a refused key needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
+    if sending := home.conditions.get("sending"):
+        conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]
     if failure and failure.code not in {condition.code for condition in conditions}:
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
     if identity:

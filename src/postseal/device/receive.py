@@ -69,6 +69,7 @@ class ReceiveReport:
     duplicates: int = 0
     deferred: int = 0
     rejected: int = 0
+    projects: set[str] = field(default_factory=set[str], compare=False, repr=False)  # The projects of these commands.
 
     @property
     def claimed(self) -> int:
@@ -405,6 +406,7 @@ class Receiver:
         self, claim: _Claim, received_s: float, handler: Handlers | None, report: ReceiveReport, stop: threading.Event
     ) -> None:
         last_start_s = received_s + max(claim.lease_s - LEASE_MARGIN_S, claim.lease_s / 2)
+        report.projects.update(delivery.project for delivery in claim.items)
 
         def handle_all(deliveries: list[_Delivery], settlements: _Settlements) -> None:
             released = 0

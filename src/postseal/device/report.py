@@ -58,7 +58,7 @@ class Reporter:
                     receipt = response.read(ReportReceipt)
                 except Unreachable as error:
                     self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
-                    if not stop.is_set():
+                    if not stop.is_set() and not self._home.conditions.get("sending"):  # It would outlast an outage.
                         text = f"the device's status report fails: {error.problem}"
                         self._home.conditions.report("reporting", "report_failed", text, error.advice)
                     return False

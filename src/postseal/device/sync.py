@@ -23,6 +23,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
+from operator import attrgetter
 from queue import Empty, SimpleQueue
 from typing import Final
 
@@ -30,7 +31,7 @@ import msgspec
 
 from postseal.device.batches import Batcher, Pause, Verdict, post_batch
 from postseal.device.home import Condition, Home, condition_log
-from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned, start_timer
+from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
 from postseal.device.outbox import Outbox, PendingEvent, Stream
 from postseal.device.store import Inode, Store, retry_repaired
@@ -55,7 +56,6 @@ TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time 
 RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
-KINDS_RETRY_S: Final = 300.0  # A failed request may have delayed the other upkeep for its whole timeout.
 MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothing.
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
@@ -184,10 +184,13 @@ def _abandon(jobs: Collection[_Job]) -> None:
 class Sender:
     """Sends the events of one project, in one thread at a time."""
 
-    def __init__(self, home: Home, store: Store, outbox: Outbox, project: str) -> None:
-        self._home, self._store, self._outbox, self.project = home, store, outbox, project
+    def __init__(self, store: Store, outbox: Outbox, project: str) -> None:
+        self._store, self._outbox, self.project = store, outbox, project
         self.batcher = Batcher(outbox, project)
         self.pause: Pause | None = None  # Set from a failed attempt until the next progress.
+        self.checked_s = time.monotonic()  # The start of the last routine check of the stream.
+        self.check_error: Unreachable | None = None
+        self.compared_ms = 0  # When the stream was last compared with the service's.
         self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
         self._is_reconcile_due = False
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
@@ -206,6 +209,25 @@ class Sender:
     def request_reconcile(self) -> None:
         """Compare the stream with the service's again, even if no event is pending."""
         self._reconciled_inode, self._is_reconcile_due = None, True
+
+    def check(self, http: HttpClient) -> None:
+        """Request a reconciliation if the service's stream differs. An idle stream gets no verdicts that show this."""
+        self.checked_s = time.monotonic()
+        try:
+            remote = _fetch_stream(http, self._store, self.project)
+        except DeviceError as error:
+            self.check_error = Unreachable(error.problem, advice=error.advice, code=error.code)
+            return
+        if remote and remote.contiguous_through == remote.highest == self.batcher.read_stream().next - 1:
+            self._on_compared()
+        else:
+            self.check_error = None
+            self.request_reconcile()
+
+    def _on_compared(self) -> None:
+        # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
+        self.compared_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
+        self.check_error = None
 
     def needs_sync(self, stream: Stream) -> bool:
         """Whether a sync that starts now includes this project."""
@@ -299,7 +321,6 @@ class Sender:
             raise RequestLost(
                 problem, None, f"{error.advice} A proxy must allow GET {path}.", code=error.code
             ) from None
-        self._home.conditions.clear("checking streams")
         if remote is None:
             self._outbox.block(project, Reason.ROUTE_MISMATCH)
             return False
@@ -316,6 +337,7 @@ class Sender:
         with suppress(OutboxFull):
             self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
         self._reconciled_inode = self._store.inode
+        self._on_compared()
         return True
 
     def _send_batch(self, job: _Job) -> _Step:
@@ -418,21 +440,13 @@ class Syncer:
         self._home, self._store, self._keys, self._outbox, self._connect = home, store, keys, outbox, connect
         self._senders: dict[str, Sender] = {}  # By project.
         self._idle = [connect()]  # The connections that no job uses.
-        self._kinds_due_s, self._checked_s = 0.0, time.monotonic()
-        self._has_delivered = False  # A batch reached the service in this sync.
-        self._failed_alone: set[str] = set()  # The projects that failed in a sync in which a batch reached the service.
+        self._kinds_due_s = 0.0
         self.failed_s = -math.inf  # When a request last got no response from the service.
 
     def close(self) -> None:
         """Close the connections."""
         for http in self._idle:
             http.close()
-
-    @property
-    def is_partial(self) -> bool:
-        """Whether the failure is limited to some events or projects, so the service is probably reachable."""
-        errors = self._errors()
-        return bool(errors) and errors.keys() <= self._failed_alone
 
     def has_due(self) -> bool:
         """Whether any project has something to do now."""
@@ -444,21 +458,34 @@ class Syncer:
         return max(min(ends_s, default=math.inf) - time.monotonic(), 0.0)
 
     def end_pauses(self) -> None:
-        """Let the next sync try again at once after an outage. A project that failed on its own stays paused."""
-        for project, sender in self._senders.items():
-            if (pause := sender.pause) and project not in self._failed_alone:
+        """Let the next sync try every project at once."""
+        for sender in self._senders.values():
+            if pause := sender.pause:
                 pause.until_s = 0.0
 
-    def sync(self, *, retry_for_s: float, stop: threading.Event, upkeep: Callable[[], object]) -> SyncReport:
-        """Send the pending events unless `stop` is set. A project gives up after `retry_for_s` without progress."""
+    def sync(
+        self, *, retry_for_s: float, stop: threading.Event, upkeep: Callable[[], object], needed: set[str] | None = None
+    ) -> SyncReport:
+        """Send the pending events unless `stop` is set. A project gives up after `retry_for_s` without progress.
+
+        With `needed`, the sync sets `stop` after a round that leaves only other projects unfinished.
+        """
         report = SyncReport()
+
+        def on_round(unfinished: set[Sender], is_delivering: bool) -> None:
+            self._show_progress(report, is_delivering=is_delivering)
+            upkeep()
+            if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
+                stop.set()
+
         try:
             with self._home.conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
                     send = partial(Sender.send, retry_for_s=retry_for_s, newest=self._outbox.newest_number())
-                    self._run_jobs(send, report, stop, partial(self._show_progress, report, upkeep))
+                    self._run_jobs(send, report, stop, on_round)
                     self._record(report)
-                    self._raise_errors()
+                    if error := self._find_error():
+                        raise error
         except (OutboxFull, HomeUnusable) as error:
             with suppress(DeviceError):  # The disk is the problem to report.
                 self._run_jobs(Sender.send_unrecorded, report := SyncReport(), stop)
@@ -471,7 +498,8 @@ class Syncer:
     def flush(self) -> None:
         """Send until no event is pending, and abandon no request. The caller holds the `syncing` lock."""
         self._run_jobs(partial(Sender.send, retry_for_s=0.0, newest=MAX_INTEGER), SyncReport(), threading.Event())
-        self._raise_errors()
+        if error := self._find_error():
+            raise error
 
     def resume_streams(self, http: HttpClient) -> None:
         """Unblock every stream and continue after the service's highest sequence."""
@@ -486,7 +514,7 @@ class Syncer:
         work: Callable[[Sender, _Job], None],
         report: SyncReport,
         stop: threading.Event,
-        on_round: Callable[[], None] | None = None,
+        on_round: Callable[[set[Sender], bool], None] | None = None,
     ) -> None:
         """Run `work` once for each project that needs it, and wait for these jobs.
 
@@ -494,7 +522,7 @@ class Syncer:
         """
         waiting = [sender for sender, stream in self._streams() if sender.needs_sync(stream)]
         awaited, jobs, ended = set(waiting), dict[Sender, _Job](), SimpleQueue[Sender]()
-        self._has_delivered, round_ends_s = False, time.monotonic() + ROUND_S
+        round_ends_s = time.monotonic() + ROUND_S
 
         def start(sender: Sender) -> None:
             http = self._idle.pop() if self._idle else self._connect()
@@ -512,9 +540,8 @@ class Syncer:
                     for sender, stream in self._streams() if on_round else ():
                         if sender not in jobs and sender not in awaited and sender.has_due(stream):
                             start(sender)
-                self._has_delivered |= any(job.has_delivered for job in jobs.values())
                 if on_round and awaited and time.monotonic() >= round_ends_s:
-                    on_round()
+                    on_round(awaited, not waiting and all(job.has_delivered for job in jobs.values()))
                     round_ends_s = time.monotonic() + ROUND_S
         finally:
             _abandon(jobs.values())
@@ -523,7 +550,6 @@ class Syncer:
 
     def _end_job(self, job: _Job, report: SyncReport) -> None:
         self._idle.append(job.http)
-        self._has_delivered |= job.has_delivered
         self.failed_s = max(self.failed_s, job.http.failed_s)
         report.add(job.report)
         if job.error:
@@ -533,33 +559,28 @@ class Syncer:
         """Return the current streams with their senders."""
         streams = self._outbox.streams()
         senders = self._senders = {
-            each.project: self._senders.get(each.project) or Sender(self._home, self._store, self._outbox, each.project)
+            each.project: self._senders.get(each.project) or Sender(self._store, self._outbox, each.project)
             for each in streams
         }
         return [(senders[stream.project], stream) for stream in streams]
 
-    def _show_progress(self, report: SyncReport, upkeep: Callable[[], object]) -> None:
-        """Keep the status current and the upkeep running during a long sync."""
+    def _show_progress(self, report: SyncReport, *, is_delivering: bool) -> None:
+        """Keep the status current during a long sync."""
         self._record(report)
         with suppress(OSError):
             os.utime(self._home.root / "syncing")  # See `Home.idle_s`.
-        if errors := self._errors():
-            error = self._combine(errors)
+        if error := self._find_error():
             self._home.conditions.report("sending", error.code, f"sending: {error.problem}", error.advice)
-        elif self._has_delivered:
+        elif is_delivering:
             self._home.conditions.clear("sending")
-        if self._has_delivered:
-            upkeep()
 
     @retry_repaired
     def _record(self, report: SyncReport) -> None:
         """Prune the outbox, and put the state of the streams into `report` and the conditions."""
         conditions = self._home.conditions
-        # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
-        now_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
         report.pending, report.blocked = 0, {}
-        for stream in self._outbox.streams():
-            self._outbox.prune(stream.project, now_ms)
+        for sender, stream in self._streams():
+            self._outbox.prune(stream.project, sender.compared_ms)  # The service may have been restored since then.
             report.pending += stream.pending
             if reason := stream.blocked:
                 report.blocked[stream.project] = reason
@@ -569,17 +590,10 @@ class Syncer:
         if report.settled and not self._outbox.is_full():
             conditions.clear("outbox")  # The database is writable and has room.
 
-    def _errors(self) -> dict[str, Unreachable]:
-        return {project: error for project, sender in self._senders.items() if (error := sender.error)}
-
-    def _raise_errors(self) -> None:
-        errors = self._errors()
-        self._failed_alone = {project for project in errors if self._has_delivered or project in self._failed_alone}
-        if errors:
-            raise self._combine(errors)
-
-    def _combine(self, errors: dict[str, Unreachable]) -> Unreachable:
-        """Return one error for several projects. Projects with the same problem share its text."""
+    def _find_error(self, read: Callable[[Sender], Unreachable | None] = attrgetter("error")) -> Unreachable | None:
+        """Return one error for all projects. Projects with the same problem share its text."""
+        if not (errors := {project: error for project, sender in self._senders.items() if (error := read(sender))}):
+            return None
         first, projects = errors[min(errors)], dict[str, list[str]]()
         if len(self._senders) == 1:
             return first
@@ -602,25 +616,33 @@ class Syncer:
         if not (awaited := self._outbox.unknown_kinds()):
             conditions.clear(subject)
             return False
-        self._kinds_due_s = time.monotonic() + KINDS_RETRY_S
-        with conditions.watch(subject, stop):
-            for kind in sorted(known := awaited & http.get("/v1/device/kinds").read(_Kinds).kinds):
-                self._outbox.retry_kind(kind)
-        self._kinds_due_s = time.monotonic() + KINDS_INTERVAL_S
+        started_s = time.monotonic()
+        try:
+            with conditions.watch(subject, stop):
+                for kind in sorted(known := awaited & http.get("/v1/device/kinds").read(_Kinds).kinds):
+                    self._outbox.retry_kind(kind)
+        finally:
+            self._kinds_due_s = time.monotonic() + max(KINDS_INTERVAL_S, upkeep_pause_s(started_s))
         return bool(known)
 
     def check_streams(self, http: HttpClient, failed_s: float, stop: threading.Event) -> bool:
-        """Return whether a stream must be reconciled again. An idle device gets no verdicts that reveal a restore."""
-        interval_s = RECHECK_INTERVAL_S if failed_s >= self._checked_s else RECONCILE_INTERVAL_S
-        if time.monotonic() - self._checked_s < interval_s:
-            return False
-        self._checked_s, has_changed = time.monotonic(), False
-        with self._home.conditions.watch("checking streams", stop):
-            for sender, stream in self._streams():
-                remote = _fetch_stream(http, self._store, stream.project)
-                if remote is None or not remote.contiguous_through == remote.highest == stream.next - 1:
-                    sender.request_reconcile()
-                    has_changed = True
+        """Check the streams that are due, and return whether one must be reconciled again."""
+        conditions, subject, has_changed = self._home.conditions, "checking streams", False
+        reconciled = [
+            sender for sender in self._senders.values() if sender.is_reconciled
+        ]  # A sync compares the others.
+        for sender in sorted(reconciled, key=attrgetter("checked_s")):
+            is_suspect = sender.check_error or failed_s >= sender.checked_s
+            interval_s = RECHECK_INTERVAL_S if is_suspect else RECONCILE_INTERVAL_S
+            if time.monotonic() - sender.checked_s >= interval_s and not stop.is_set():
+                sender.check(http)
+                has_changed |= not sender.is_reconciled
+                if sender.check_error and upkeep_pause_s(sender.checked_s):
+                    break  # Timeouts must not add up. The next upkeep starts with the other streams.
+        if not (error := self._find_error(attrgetter("check_error"))):
+            conditions.clear(subject)
+        elif not stop.is_set():
+            conditions.report(subject, error.code, f"{subject}: {error.problem}", error.advice)
         return has_changed
 
 
