@@ -553,7 +553,8 @@ def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition
     if abs(skew_s := round((identity.skew_ms or 0) / 1_000)) >= MAX_SKEW_S:
         offset = f"{_format_duration(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'}"
         text = f"at the last contact, this machine's clock was {offset} the service's"
-        yield Condition("clock", "clock_off", text, "Check the clock. It affects only the timestamps in events.")
+        advice = "Check this clock, and that of any proxy before the service. It affects only the timestamps in events."
+        yield Condition("clock", "clock_off", text, advice)
 
 
 def _format_duration(seconds: int) -> str:
