@@ -26,10 +26,10 @@ int fdatasync(int descriptor) { return sync_by("fdatasync", descriptor); }
 
 
 @contextmanager
-def mounted(folder: Path, mib: int) -> Generator[Path]:
+def mounted(folder: Path, mib: int, inodes: int = 0) -> Generator[Path]:
     """A file system of `mib` MiB in memory, mounted on `folder` until the block ends. Needs root or its namespace."""
     folder.mkdir()
-    _mount(folder, 0, f"size={mib}m,mode=711")
+    _mount(folder, 0, f"size={mib}m,nr_inodes={inodes},mode=711")
     try:
         yield folder
     finally:

@@ -402,6 +402,19 @@ def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Ope
         require_once(plane, device, "sensor", sent)
 
 
+def test_status_says_that_a_disk_without_inodes_hides_problems(plane: Plane, tmp_path: Path):
+    if in_own_namespace(f"{__file__}::test_status_says_that_a_disk_without_inodes_hides_problems"):
+        return
+    with mounted(tmp_path / "disk", 8, inodes=50) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            with suppress(OSError):
+                for number in range(50):
+                    (disk / str(number)).touch()
+            [condition] = device.status().conditions
+            assert (condition.code, "cannot be recorded" in condition.text) == ("disk_full", True)
+
+
 def fill(file: Path) -> None:
     """Write until the disk is full."""
     with file.open("wb", buffering=0) as opened, suppress(OSError):

@@ -5,6 +5,7 @@ import logging
 import math
 import os
 import sys
+import tempfile
 import threading
 import time
 import weakref
@@ -326,10 +327,16 @@ class Conditions:
 
     def current(self) -> list[Condition]:
         """Return all conditions, ordered by subject."""
-        with suppress(OSError):
+        conditions: list[Condition] = []
+        try:
             subjects = sorted(file.name.removeprefix("condition.") for file in self._folder.glob("condition.*"))
-            return [condition for subject in subjects if (condition := self.get(subject))]
-        return []
+            conditions += filter(None, map(self.get, subjects))
+            tempfile.TemporaryFile(dir=self._folder).close()  # Without a free inode, `report` leaves no trace.
+        except OSError as error:
+            if error.errno in NO_SPACE and all(condition.code != "disk_full" for condition in conditions):
+                text = f"no file can be created in {self._folder}, so problems cannot be recorded"
+                conditions.append(Condition("disk", "disk_full", text, "Delete files on this disk: see `df -i`."))
+        return conditions
 
     def clear(self, subject: str) -> None:
         """Remove the subject's condition and log the recovery."""
