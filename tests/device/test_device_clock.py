@@ -130,3 +130,22 @@ def test_clock_before_1970_does_not_prevent_sending(device: Device):
         patched.setattr("postseal.correlation.time", SimpleNamespace(time_ns=lambda: -1))
         send(device, 1)
     assert device.sync().acknowledged == 1
+
+
+def test_events_that_were_acknowledged_by_a_fast_clock_are_kept_for_a_week(device: Device):
+    send(device, 1)
+    for days, kept in ((0, 1), (-365, 1), (6, 1), (2, 0)):
+        device._store.write("UPDATE events SET ended_ms = ended_ms - ?", days * 86_400_000)
+        device.sync()
+        assert len(device.outbox.entries("acknowledged")) == kept
+
+
+def test_a_clock_that_was_reset_does_not_shorten_the_retention(device: Device, monkeypatch: pytest.MonkeyPatch):
+    send(device, 1)
+    device.sync()
+    device._store.write("UPDATE device SET contact_ms = 0")  # A gateway has dropped the Date header.
+    with monkeypatch.context() as patched:
+        patched.setattr("postseal.device.outbox.time", SimpleNamespace(time_ns=lambda: 0))
+        device.outbox.prune("apollo", 0)
+    device.outbox.prune("apollo", time.time_ns() // 1_000_000)
+    assert device.outbox.entries("acknowledged")

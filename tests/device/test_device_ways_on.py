@@ -41,14 +41,16 @@ def body(request: bytes) -> bytes:
 
 @pytest.mark.parametrize("shift_s", [0, -86_400], ids=["right clock", "slow clock"])
 @pytest.mark.parametrize(
-    ("hours", "is_down", "numbers"), [(2, False, [0, 2]), (0, False, [2]), (2, True, [2])], ids=["old", "new", "outage"]
+    ("hours", "is_down", "numbers"),
+    [([2], False, [0, 2]), ([0], False, [2]), ([2], True, [2]), ([-9_000], False, [2]), ([-9_000, 2], False, [0, 2])],
+    ids=["old", "new", "outage", "new after a fast clock", "old after a fast clock"],
 )
 def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
     plane: Plane,
     device: Device,
     monkeypatch: pytest.MonkeyPatch,
     *,
-    hours: int,
+    hours: list[int],
     is_down: bool,
     numbers: list[int],
     shift_s: int,
@@ -68,9 +70,9 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
     with firewall(plane, device, refuses):
         with pytest.raises(Unreachable):
             device.sync(retry_for_s=0)
-        device._store.write("UPDATE events SET ended_ms = ended_ms - ?", hours * 3_600_000)
         has_failed = is_down
-        for _ in range(sync.MIN_LOSSES + 1):
+        for passed in hours + [0] * sync.MIN_LOSSES:
+            device._store.write("UPDATE events SET ended_ms = ended_ms - ?", passed * 3_600_000)
             for pause in device._workers.syncer._senders[PROJECT].batcher.paused.values():
                 pause.until_s = 0
             with suppress(Unreachable):

@@ -54,6 +54,8 @@ MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project: about
 RETENTION_S: Final = 7 * 86_400
 RETAINED_EVENTS: Final = 100_000  # Acknowledged events per project.
 RETAINED_BYTES: Final = 1 << 30  # Acknowledged events are deleted early while the database is larger.
+MAX_CREDENTIAL_MS: Final = 3_650 * 86_400_000  # The longest lifetime that a service can give a credential.
+CLOCK_SLACK_MS: Final = 60_000
 PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory or in one transaction.
 CHUNK_ROWS: Final = 1_000
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
@@ -356,6 +358,7 @@ class Outbox:
                     SELECT id, sequence, ended_ms FROM events
                     WHERE project = ?1 AND state = 'acknowledged' ORDER BY sequence LIMIT ?2)
                 WHERE ended_ms < ?3 OR sequence < (SELECT next FROM streams WHERE project = ?1) - ?4)"""
+        self._correct_future_times(project, 0)
         cutoff_ms = now_ms - RETENTION_S * 1_000
         while self._store.write(delete, project, CHUNK_ROWS, cutoff_ms, RETAINED_EVENTS, durable=False):
             pass
@@ -384,8 +387,23 @@ class Outbox:
                 SELECT id FROM events WHERE project = ?1 AND state = 'acknowledged' AND sequence > ?2 AND ended_ms < ?3
                 UNION ALL SELECT id FROM events WHERE id = ?4 AND sequence > ?2
             ) AND NOT (SELECT is_filler FROM events WHERE id = ?5) ORDER BY length(payload) LIMIT 1"""
+        self._correct_future_times(event.project, event.sequence)
         rows = self._store.query(select, event.project, event.sequence, before_ms, number, event.number)
         return self.load([row[0] for row in rows], or_state="acknowledged")
+
+    def _correct_future_times(self, project: str, after: int) -> None:
+        """Let events that a fast clock stamped age from now on. Only the first ones above `after` are checked."""
+        acknowledged = "project = ?1 AND state = 'acknowledged'"
+        select = f"""
+            SELECT now FROM (SELECT max(?2, ifnull(contact_ms, 0)) AS now, credential_expires_ms AS expires FROM device)
+            WHERE now > expires - ?3  -- Otherwise the clock is certainly slow, and events would be pruned early.
+                AND now + ?4 < (SELECT max(ended_ms) FROM (
+                    SELECT ended_ms FROM events WHERE {acknowledged} AND sequence > ?5 ORDER BY sequence LIMIT ?6))
+        """  # noqa: S608 - a constant
+        update = f"UPDATE events SET ended_ms = ?2 WHERE {acknowledged} AND ended_ms > ?2"  # noqa: S608 - a constant
+        values = (project, time.time_ns() // 1_000_000, MAX_CREDENTIAL_MS, CLOCK_SLACK_MS, after, CHUNK_ROWS)
+        for [now_ms] in self._store.query(select, *values):
+            self._store.write(update, project, now_ms, durable=False)
 
     def is_full(self) -> bool:
         """Whether any project has reached `max_pending`."""
