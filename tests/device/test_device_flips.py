@@ -68,6 +68,31 @@ def test_a_flipped_counter_is_repaired(plane: Plane, home: Path, opened: Opened,
     assert plane.numbers("sensor") == [1, 2]
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        "events SET keyid = 'é' || substr(keyid, 3) WHERE state = 'pending'",
+        "events SET keyid = char(10) || substr(keyid, 2) WHERE state = 'pending'",
+        "events SET project = 'apollm' WHERE state = 'rejected'",
+        "events SET reason = CAST(reason AS blob), detail = CAST(detail AS blob) WHERE state = 'rejected'",
+        "streams SET blocked = x'ff'",
+    ],
+)
+def test_a_damaged_value_stops_nothing(plane: Plane, home: Path, opened: Opened, change: str):
+    with Device(home) as device:
+        device.send("acme.unknown", {})
+        device.sync()
+        send(device, 1)
+    with closing(sqlite3.connect(home / "device.db")) as database, database:
+        database.execute(f"UPDATE {change}")
+    device = opened(home)
+    assert device.status().streams[0].blocked is None
+    assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
+    device.outbox.retry_kind("acme.unknown")
+    require_working(plane, device, 2)
+    assert list(filter(None, plane.numbers("sensor"))) == [1, 2]
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("case", range(60))
 def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int, case: int):

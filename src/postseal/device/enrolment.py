@@ -25,7 +25,7 @@ from postseal.device.identity import (
 )
 from postseal.device.outbox import Outbox, readdress
 from postseal.device.receive import Settlements, fetch_keyset
-from postseal.device.repair import can_repair
+from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.results import Results, write_waiting
 from postseal.device.store import Store, create, retry_repaired
 from postseal.device.sync import Syncer
@@ -93,8 +93,10 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
                 _save(database, identity, next_sequences, reset=is_replacement)
                 if is_replacement:
                     readdress(database, keys)
-                if previous is None:
-                    write_waiting(home, [])  # Results that outlived their database may belong to another tenant.
+                if previous is None or is_replacement:
+                    write_waiting(home, [])  # Any remaining results may belong to another service.
+                discard_snapshot(home.database)  # It is rewritten after the commit, but that can fail.
+            store.finish_enrolment()
             home.enrolling.unlink(missing_ok=True)
             for condition in home.conditions.current():
                 home.conditions.clear(condition.subject)
@@ -242,7 +244,9 @@ def _is_same_tenant(store: Store, keys: KeyStore, new: Identity) -> bool:
 
 
 def _save(database: sqlite3.Connection, identity: Identity, next_sequences: dict[str, int], *, reset: bool) -> None:
-    row = asdict(identity) | {"one": 1, "trusted": msgspec.json.encode(identity.trusted).decode()}
+    [generation] = database.execute("SELECT coalesce(max(generation) + ?, 1) FROM device", [reset]).fetchone()
+    trusted = msgspec.json.encode(identity.trusted).decode()
+    row = asdict(identity) | {"one": 1, "generation": generation, "trusted": trusted}
     replace = f"REPLACE INTO device ({', '.join(row)}) VALUES ({', '.join('?' * len(row))})"  # noqa: S608 - field names
     database.execute(replace, list(row.values()))
     for [project] in database.execute("SELECT project FROM streams WHERE open").fetchall():

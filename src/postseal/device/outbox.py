@@ -38,7 +38,7 @@ from postseal.errors import (
     Refused,
 )
 from postseal.rules.sending import RefusalAction, choose_action
-from postseal.wire.envelope import MAX_PAYLOAD_BYTES, canonical_json, is_canonical, wrap
+from postseal.wire.envelope import KEYID, MAX_PAYLOAD_BYTES, canonical_json, is_canonical, wrap
 from postseal.wire.payload import (
     CUSTOM_KIND,
     IDEMPOTENCY_KEY,
@@ -179,7 +179,8 @@ class Outbox:
         if state not in get_args(State):
             raise ValueError(f"state must be one of {get_args(State)}")
         select = f"""
-            SELECT id, project, iif(state = 'rejected', NULL, sequence), state, reason, detail, idempotency_key, payload
+            SELECT id, CAST(project AS text), iif(state = 'rejected', NULL, sequence), state,  -- A type may be damaged.
+                CAST(reason AS text), CAST(detail AS text), CAST(idempotency_key AS text), payload
             FROM events WHERE state = '{state}' AND id > ? ORDER BY id LIMIT ?
         """  # noqa: S608 - SQLite needs the literal to use the partial index
         rows = self._store.query(select, after, limit)
@@ -289,7 +290,8 @@ class Outbox:
             WHERE id = ? AND state IN ('pending', ?)"""
         with self._store.reading() as database:
             rows = [row for number in numbers for row in database.execute(select, [number, or_state])]
-            if any(list(map(type, row)) != [int, str, int, str, bytes, bytes] for row in rows):
+            types = [int, str, int, str, bytes, bytes]
+            if any(list(map(type, row)) != types or not KEYID.fullmatch(row[3]) for row in rows):
                 raise Damaged
         return [
             PendingEvent(number, project, sequence, keyid, wrap(payload, keyid, signature))
@@ -502,9 +504,11 @@ class _Writer:
         self._insert(project, sequence, Event("heartbeat", data), is_filler=True)
 
     def is_damaged(self, number: int) -> bool:
-        """Whether an event no longer matches its signature. False if its key is missing."""
-        payload, keyid, signature = self.row("SELECT payload, keyid, signature FROM events WHERE id = ?", number)
-        if not isinstance(payload, bytes):
+        """Whether an event is not for this tenant and its project, or fails the check of its key, if that exists."""
+        select = "SELECT project, payload, keyid, signature FROM events WHERE id = ?"
+        project, payload, keyid, signature = self.row(select, number)
+        route = _read_member(payload, "route") if isinstance(payload, bytes) else None
+        if not isinstance(route, dict) or route | {"tenant": self._tenant, "project": project} != route:
             return True
         with suppress(HomeUnusable):
             return self._keys.find(keyid).sign(payload) != signature

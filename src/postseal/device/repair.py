@@ -7,6 +7,9 @@
 
 The next repair resumes an interrupted one. The tables `device` and `streams` also have a snapshot in a separate file,
 so the device keeps its identity and never assigns a sequence twice. Format: https://www.sqlite.org/fileformat2.html
+
+An enrolment removes the previous identity from all three files. If one of them is outdated anyway, the identity with
+the higher generation wins.
 """
 
 import os
@@ -20,8 +23,9 @@ from typing import Any, Final
 
 import msgspec
 
-from postseal.device.home import Condition
+from postseal.device.home import Condition, file_error
 from postseal.private_files import make_private_folder, open_private, replace_private, sync_folder
+from postseal.wire.envelope import KEYID
 
 SIDECARS: Final = ("-wal", "-shm", "-journal")  # Leftovers would corrupt a new database of the same name.
 PAGE: Final = 4096
@@ -92,6 +96,15 @@ def write_snapshot(copy: Path, snapshot: Snapshot) -> None:
     content = msgspec.msgpack.encode(snapshot)
     with os.fdopen(open_private(copy), "wb", buffering=0) as output:
         output.write(struct.pack("<II", len(content), zlib.crc32(content)) + content)
+
+
+def discard_snapshot(file: Path) -> None:
+    """Empty the snapshot durably. Raises HomeUnusable."""
+    try:
+        with os.fdopen(open_private(Path(f"{file}-copy"), os.O_TRUNC), "wb") as copy:
+            os.fsync(copy.fileno())
+    except OSError as error:
+        raise file_error(file, "written", error) from None
 
 
 def read_snapshot(file: Path) -> Snapshot | None:
@@ -205,6 +218,7 @@ def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot) 
                         conflicting.append(row)
     for row in conflicting:  # On a damaged page, SQLite can give two events the same id.
         _insert(database, "events", row | {"id": None}, "IGNORE")
+    snapshot = _drop_older_identity(database, snapshot)
     next_sequences = dict(database.execute("SELECT project, next FROM streams").fetchall())
     for table, rows in snapshot.items():
         for row in rows:
@@ -215,6 +229,20 @@ def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot) 
         unknown = next_sequences.keys() - {row["project"] for row in snapshot["streams"]}
         database.executemany("DELETE FROM streams WHERE project = ?", [[project] for project in unknown])
     database.execute("UPDATE device SET checksum = 0")
+
+
+def _drop_older_identity(database: sqlite3.Connection, snapshot: Snapshot) -> Snapshot:
+    """If the saved rows and the snapshot describe two devices, drop the older one. Return the snapshot to use."""
+    for stored, saved in zip(select_all(database, "device"), snapshot.get("device", []), strict=False):
+        # Each enrolment has a new key. With the same key, the generation is only damaged.
+        if stored["keyid"] != saved["keyid"] and stored["generation"] > saved["generation"]:
+            return {}
+        if stored["keyid"] != saved["keyid"] and stored["generation"] < saved["generation"]:
+            database.execute("DELETE FROM streams")
+            database.execute("DELETE FROM received")
+            keyids = f"{saved['keyid']} {saved['keyid_before']}"  # Two services may use the same names.
+            database.execute("DELETE FROM events WHERE NOT instr(?, keyid)", [keyids])
+    return snapshot
 
 
 def _match_row(columns: list[Any], rowid: int, values: list[Any]) -> Row | None:
@@ -249,14 +277,27 @@ def _is_intact(event: Row) -> bool:
     return signed == stored and payload.keys() >= {"data", "eventId"}
 
 
+def _read_route(payload: bytes, member: str) -> str:
+    return str(msgspec.json.decode(payload, type=Row)["route"].get(member))
+
+
 def _reconcile(database: sqlite3.Connection) -> _Report:
-    """Make the streams consistent with their events, and count the missing events."""
+    """Make the events consistent with the identity and the streams, and count the missing events."""
     if database.execute("SELECT 1 FROM device").fetchone() is None:
         # The tenant of these events is unknown, and they must not reach another one.
         [lost] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged'").fetchone()
         for table in ("events", "streams", "received"):
             database.execute(f"DELETE FROM {table}")  # noqa: S608 - constants
         return _Report(saved=0, lost=lost)
+    # A rename moves only the pending events, so a rejected event may still have the previous name.
+    database.create_function("route", 2, _read_route)
+    database.execute("""
+        DELETE FROM events WHERE route(payload, 'tenant') <> (SELECT tenant FROM device)
+            OR (route(payload, 'producer') <> (SELECT device FROM device) AND state <> 'rejected')""")
+    # The service checks the signature, so a wrong guess only rejects the event.
+    for [keyid] in database.execute("SELECT DISTINCT keyid FROM events").fetchall():
+        if not KEYID.fullmatch(keyid):
+            database.execute("UPDATE events SET keyid = (SELECT keyid FROM device) WHERE keyid = ?", [keyid])
     database.execute("INSERT OR IGNORE INTO streams (project) SELECT DISTINCT project FROM events")
     database.execute("""
         UPDATE streams SET

@@ -33,6 +33,7 @@ class Result(msgspec.Struct, frozen=True):
     event_identity: bytes
     fingerprint: bytes
     event: Event
+    tenant: str = ""  # Set by `Results.store`. The file may outlive a change of tenant.
 
     @property
     def is_rejected(self) -> bool:
@@ -96,7 +97,11 @@ class Results:
     def store(self, *new: Result) -> bool:
         """Put the waiting and the new results into the outbox if possible. Return whether all of them are on disk."""
         waiting, left = self.waiting(), list[Result]()
-        results = [*waiting, *(result for result in new if result not in waiting)]
+        tenant = self._owner.tenant if self._owner else ""
+        results = [result for result in waiting if result.tenant == tenant]
+        if len(results) < len(waiting):
+            _log.warning("%d results are dropped, because they belong to another tenant", len(waiting) - len(results))
+        results += [own for result in new if (own := msgspec.structs.replace(result, tenant=tenant)) not in waiting]
         for index, result in enumerate(results):
             try:
                 self._insert(result)

@@ -24,7 +24,7 @@ from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
-VERSION: Final = 5  # Change it only together with SCHEMA: another version with this schema counts as damage.
+VERSION: Final = 6  # Change it only together with SCHEMA: another version with this schema counts as damage.
 BUSY_TIMEOUT_S: Final = 30.0
 STOPPING_TIMEOUT_S: Final = 3.0  # Applies instead during a shutdown, to all waits together.
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
@@ -45,6 +45,7 @@ MESSAGES: Final = {
 SCHEMA: Final = """
 CREATE TABLE device (
     one integer PRIMARY KEY CHECK (one = 1),
+    generation integer NOT NULL,  -- Increases when the home becomes another device.
     url text NOT NULL,
     tenant text NOT NULL,
     device text NOT NULL,
@@ -264,6 +265,13 @@ class Store:
         with suppress(Repaired):
             self.write(f"PRAGMA user_version = {VERSION}", durable=False)  # A no-op UPDATE would write nothing.
 
+    def finish_enrolment(self) -> None:
+        """Move the WAL into the database, so that neither of them keeps a page of the previous identity."""
+        with self._repair_on_damage(), self._write_lock(), self._connected() as connection:
+            if connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
+                problem = f"the enrolment is not complete, because another process keeps reading {self._file}"
+                raise HomeUnusable(problem, "Stop it, and run this command again with the same code.")
+
     def _write_lock(self, *, ignores_shutdown: bool = True) -> AbstractContextManager[bool]:
         """Poll at a short random interval. SQLite's own backoff lets busy writers starve others for seconds."""
         self._require_usable()
@@ -445,6 +453,7 @@ def _connect(file: Path, options: str = "") -> sqlite3.Connection:
     connection = sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
     connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
     connection.execute("PRAGMA cell_size_check = ON")  # Otherwise a write to a damaged page can destroy other rows.
+    connection.execute("PRAGMA secure_delete = ON")  # Otherwise a repair can bring back deleted rows.
     return connection
 
 
@@ -459,10 +468,10 @@ def _inode(file: Path) -> Inode:
 
 
 def _contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
-    """Whether the database lacks assigned sequences, or is far ahead. SQLite silently ignores a damaged WAL."""
-    names = [(row["tenant"], row["device"]) for row in snapshot["device"]]
-    if (stored := database.execute("SELECT tenant, device FROM device").fetchall()) != names:
-        return not stored
+    """Whether the database is older than the snapshot, or far ahead. SQLite silently ignores a damaged WAL."""
+    [generation] = database.execute("SELECT total(generation) FROM device").fetchone()
+    if generation != (saved := sum(row.get("generation", 0) for row in snapshot["device"])):
+        return generation < saved
     next_sequences = dict(database.execute("SELECT project, CAST(ifnull(next, 0) AS integer) FROM streams").fetchall())
     return any(
         row["next"] > next_sequences.get(row["project"], 0) or not repair.is_next_plausible(database, row)
@@ -477,7 +486,7 @@ def _read_checksums(database: sqlite3.Connection, snapshot: repair.Snapshot) -> 
     """
     *identity, stored = next((row.values() for row in snapshot["device"]), [0])
     streams = (row.values() for row in snapshot["streams"])
-    projects = [(project, is_open, [type(n) is int for n in counters]) for project, *counters, _, is_open in streams]
+    projects = [(name, blocked, is_open, [type(n) is int for n in rest]) for name, *rest, blocked, is_open in streams]
     index = database.execute("SELECT project, rowid FROM streams ORDER BY project").fetchall()
     return stored, zlib.crc32(msgspec.msgpack.encode([identity, projects, index]))
 

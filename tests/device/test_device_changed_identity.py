@@ -1,0 +1,145 @@
+"""After a home has become another device, no damage brings back the previous device or its data."""
+
+import os
+import shutil
+import sqlite3
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from plane import PROJECT, Opened, Plane, beat, send
+
+from postseal.device import Device, Event, repair
+from postseal.device.home import Home
+from postseal.device.results import Result, Results
+from postseal.errors import HomeUnusable, NotEnrolled
+
+
+def overwrite(file: Path, offset: int, content: bytes) -> None:
+    with file.open("r+b") as opened:
+        opened.seek(offset)
+        opened.write(content)
+
+
+def codes(device: Device) -> list[str]:
+    return [condition.code for condition in device.status().conditions]
+
+
+@pytest.mark.parametrize(
+    ("damage", "numbers"),
+    [(lambda wal: overwrite(wal, 2_000, b"\xff"), [1, 2, 3]), (Path.unlink, [0, 0, 3])],
+    ids=["flipped", "deleted"],
+)
+def test_a_damaged_log_does_not_undo_a_change_of_tenant(
+    plane: Plane, home: Path, device: Device, opened: Opened, damage: Callable[[Path], None], numbers: list[int]
+):
+    (other := plane.with_tenant()).enrol(home, "sensor")
+    send(device, 1, 2)
+    killed = shutil.copytree(home, home.with_name("killed"))
+    (killed / "device.db-shm").unlink()
+    damage(killed / "device.db-wal")
+    send(device := opened(killed), 3)
+    device.sync()
+    assert (plane.numbers("sensor"), other.numbers("sensor"), codes(device)) == ([], numbers, ["database_repaired"])
+
+
+def test_no_file_keeps_data_of_the_previous_tenant(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """A repair that could not read the list of free pages took their deleted events."""
+    connect = sqlite3.connect
+
+    def connect_with_upstream_default(*args: Any, **options: Any) -> sqlite3.Connection:
+        (connection := connect(*args, **options)).execute("PRAGMA secure_delete = OFF")
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", connect_with_upstream_default)
+    device = opened(home)
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
+    device.sync()
+    plane.with_tenant().enrol(home, "sensor")
+    assert [file for file in home.glob("device.db*") if b'"uptimeMs"' in file.read_bytes()] == []
+
+
+@pytest.mark.parametrize("is_damaged", [False, True], ids=["intact", "damaged"])
+@pytest.mark.parametrize("name", ["device.db", "device.db-copy"])
+def test_the_newer_identity_wins_over_an_outdated_file(
+    plane: Plane, home: Path, opened: Opened, name: str, *, is_damaged: bool
+):
+    plane.deliver("sensor")
+    with Device(home) as device:
+        device.receive(lambda _: None)
+        send(device, 1)
+    outdated = (home / name).read_bytes()
+    (other := plane.with_tenant()).enrol(home, "sensor")
+    (home / name).write_bytes(outdated)
+    if is_damaged:
+        overwrite(home / "device.db", 0, bytes(512))
+    send(device := opened(home), 2)
+    device.sync()
+    assert (plane.numbers("sensor"), other.numbers("sensor")) == ([1], [2])
+    assert device._store.query("SELECT * FROM received") == []
+    assert codes(device) == ["database_repaired"] * (is_damaged or name == "device.db")
+
+
+def test_a_snapshot_that_was_not_replaced_does_not_undo_a_change_of_tenant(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    with monkeypatch.context() as patched:
+        patched.setattr(repair, "write_snapshot", lambda *_: None)
+        plane.with_tenant().enrol(home, "sensor")
+    os.truncate(home / "device.db", 0)
+    with pytest.raises(NotEnrolled):
+        send(opened(home), 1)
+
+
+def test_an_enrolment_fails_until_the_previous_identity_is_erased(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.store.BUSY_TIMEOUT_S", 0.1)
+    other = plane.with_tenant()
+    code = other.invite("sensor")
+    monkeypatch.setattr(Plane, "invite", lambda *_, **__: code)
+    with device._store.reading(), pytest.raises(HomeUnusable, match="enrolment is not complete"):
+        other.enrol(home, "sensor")
+    other.enrol(home, "sensor")
+
+
+@pytest.mark.parametrize("is_repaired", [False, True], ids=["renamed", "repaired"])
+def test_an_event_of_another_tenant_is_neither_saved_nor_signed_again(
+    plane: Plane, home: Path, opened: Opened, *, is_repaired: bool
+):
+    with Device(home) as device:
+        send(device, 1)
+        [row] = device._store.query("SELECT * FROM events")
+    (other := plane.with_tenant()).enrol(home, "sensor")
+    with Device(home) as device:
+        device._store.write(f"INSERT INTO events VALUES ({', '.join('?' * len(row))})", *row)  # noqa: S608
+    if is_repaired:
+        overwrite(home / "device.db", 0, bytes(512))
+        assert opened(home).outbox.entries("pending") == []
+    other.enrol(home, "renamed")
+    opened(home).sync()
+    assert other.numbers("renamed") == []
+
+
+def test_a_waiting_result_does_not_reach_another_tenant(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """The enrolment could not read the file, or the file was restored."""
+
+    def refuse(*_: object) -> None:
+        raise HomeUnusable("the disk is read-only")
+
+    results = Results(Home(home), device.outbox, lambda: None)
+    results.resume(device._workers.session._read_own())
+    with monkeypatch.context() as patched:
+        patched.setattr(device.outbox, "adding_result", refuse)
+        results.store(Result(1, b"", b"", Event("acme.result", {"status": "succeeded"}, project=PROJECT)))
+    outdated = (home / "results").read_bytes()
+    (home / "results").unlink()
+    plane.with_tenant().enrol(home, "sensor")
+    (home / "results").write_bytes(outdated)
+    device.sync()
+    assert (device.status().streams[0].next, results.waiting()) == (1, [])
