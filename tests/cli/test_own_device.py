@@ -269,7 +269,8 @@ def test_signals_end_the_receiver_and_a_program_that_hangs(
     device: Machine, decide: Decide, number: int, options: list[str]
 ):
     decide()
-    words = ["--exec", "sh -c 'sleep 60 & echo $!; wait'", "--home", str(device.home), *options]
+    # The program reads its input first. Before that, the receiver may not know its process id yet.
+    words = ["--exec", "sh -c 'read line; sleep 60 & echo $!; wait'", "--home", str(device.home), *options]
     with started("device", "receive", *words) as (running, out, _):
         stat = Path(f"/proc/{int(out.next())}/stat")
 
