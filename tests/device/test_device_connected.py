@@ -18,6 +18,7 @@ from plane import Plane, beat, program, run_program, send, set_url
 from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, batches, client, http
 from postseal.device.http import Backoff
 from postseal.device.receive import Receiver
+from postseal.errors import HomeUnusable, NotEnrolled
 from until import until
 
 
@@ -185,9 +186,46 @@ def test_error_in_a_round_is_logged_and_the_next_round_runs(
         arrived(plane, 1)
 
 
-def test_receiving_resumes_soon_after_a_full_disk(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+def test_a_short_disk_outage_is_logged_and_sending_resumes_soon(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    """Regression: an idle device paused for a minute, and logged nothing."""
+    for name, value in (("ERROR_PAUSE_S", 3_600.0), ("IDLE_SYNC_S", 3_600.0), ("POLL_S", 0.02)):
+        monkeypatch.setattr(client, name, value)
+    syncer, is_idle = device._workers.syncer, threading.Event()
+    monkeypatch.setattr(syncer, "pause_left_s", lambda: is_idle.set() or 1.0)
+    with device.connected():
+        until(is_idle.is_set)
+        away = home.rename(home.with_name("away"))
+        until(lambda: f"sending: {home}" in caplog.text)
+        away.rename(home)
+        send(device, 1)
+        arrived(plane, 1)
+
+
+@pytest.mark.parametrize("error", [OutboxFull, HomeUnusable, NotEnrolled])
+def test_sending_resumes_soon_without_a_new_event(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+):
+    for name in ("ERROR_PAUSE_S", "IDLE_SYNC_S"):
+        monkeypatch.setattr(client, name, 3_600.0)
+    sync, faults = device._workers.syncer.sync, [error("a short fault")]
+
+    def fail_first(**options: Any) -> object:
+        if faults:
+            raise faults.pop()
+        return sync(**options)
+
+    monkeypatch.setattr(device._workers.syncer, "sync", fail_first)
+    send(device, 1)
+    with device.connected():
+        arrived(plane, 1)
+
+
+@pytest.mark.parametrize("error", [OutboxFull, HomeUnusable, NotEnrolled])
+def test_receiving_resumes_soon(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, error: type[Exception]):
     monkeypatch.setattr(client, "ERROR_PAUSE_S", 3_600.0)
-    receive, faults = Receiver.receive, [OutboxFull("the disk is full")]
+    receive, faults = Receiver.receive, [error("a short fault")]
 
     def fail_first(*arguments: Any, **options: Any) -> object:
         if faults:
@@ -201,8 +239,7 @@ def test_receiving_resumes_soon_after_a_full_disk(plane: Plane, device: Device, 
 
 
 def test_a_new_event_ends_the_pause_after_a_full_disk(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    for name in ("ERROR_PAUSE_S", "IDLE_SYNC_S"):
-        monkeypatch.setattr(client, name, 3_600.0)
+    monkeypatch.setattr(Backoff, "pause_s", lambda *_: 3_600.0)
     sync, faults = device._workers.syncer.sync, [OutboxFull("the disk is full")]
 
     def fail_first(**options: object) -> object:

@@ -32,7 +32,7 @@ from postseal.private_files import close_to_group
 
 POLL_S: Final = 1.0  # How often a connected device looks for events from other processes.
 IDLE_SYNC_S: Final = 60.0
-ERROR_PAUSE_S: Final = 60.0  # After an error that only a person can fix.
+ERROR_PAUSE_S: Final = 60.0  # The longest pause after an error that may need a person.
 DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
 SHUTDOWN_GRACE_S: Final = 3.0
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
@@ -422,7 +422,7 @@ class _Background:
     """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
 
     def __init__(self, wakeup: threading.Lock) -> None:
-        self._wakeup = wakeup
+        self._wakeup, self._disk_backoff = wakeup, Backoff()
         self.draining = threading.Event()  # Start no new work.
         self.flushing = threading.Event()  # No handler is running, so no more results follow.
         self.aborting = threading.Event()  # Abandon the work in flight.
@@ -433,16 +433,16 @@ class _Background:
         return thread
 
     def _run(self, step: Callable[[], bool]) -> None:
-        backoff, has_work = Backoff(), True
+        backoff, failures, has_work = Backoff(), 0, True
         while not self.aborting.is_set() and (has_work or not self.draining.is_set()):
             try:
                 has_work = step()
-                backoff = Backoff()
+                backoff, failures = Backoff(), 0
             except BaseException as error:  # noqa: BLE001 - a dead thread would go unnoticed
                 if self.draining.is_set():
                     return
-                has_work = False
-                self.draining.wait(_pause_after(error, backoff))
+                has_work, failures = False, failures + 1
+                self.draining.wait(_pause_after(error, backoff, failures))
 
     def send(
         self, sync: Callable[[float, threading.Event], object], syncer: Callable[[], Syncer], outbox: Outbox
@@ -452,7 +452,9 @@ class _Background:
             newest = outbox.newest_number()
 
         def has_work() -> bool:  # A new event shows that the disk is writable again.
-            return outbox.newest_number() != newest if is_unwritable else syncer().has_due()
+            with suppress(DeviceError):
+                return outbox.newest_number() != newest if is_unwritable else syncer().has_due()
+            return not is_unwritable  # A sync must report the error.
 
         try:
             sync(0.0, self.aborting)
@@ -462,7 +464,8 @@ class _Background:
             may_retry = not error.retry_after_s  # Each project has its own pause, which must not delay the others.
         except (OutboxFull, HomeUnusable):
             is_unwritable = True
-        until_s = time.monotonic() + IDLE_SYNC_S
+        self._disk_backoff = self._disk_backoff if is_unwritable else Backoff()
+        until_s = time.monotonic() + (self._disk_backoff.pause_s(None) if is_unwritable else IDLE_SYNC_S)
         while not (self.flushing.is_set() or has_work() or time.monotonic() > until_s):
             self._wakeup.acquire(timeout=POLL_S if is_unwritable else min(POLL_S, syncer().pause_left_s()))
         if may_retry and self.flushing.is_set():
@@ -485,13 +488,11 @@ class _Background:
         return False
 
 
-def _pause_after(error: BaseException, backoff: Backoff) -> float:
+def _pause_after(error: BaseException, backoff: Backoff, failures: int) -> float:
     if isinstance(error, Unreachable):
         return backoff.pause_s(error.retry_after_s)
-    if isinstance(error, OutboxFull):
-        return min(backoff.pause_s(None), DISK_PAUSE_S)
     _log_internal(error)
-    return ERROR_PAUSE_S
+    return min(failures * backoff.pause_s(None), DISK_PAUSE_S if isinstance(error, OutboxFull) else ERROR_PAUSE_S)
 
 
 def _log_internal(error: BaseException) -> None:
