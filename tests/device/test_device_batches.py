@@ -1,5 +1,6 @@
 """Batch sizes adapt to the network, and a stuck event blocks no other events."""
 
+import base64
 import itertools
 import json
 import threading
@@ -11,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from hostile import answer, between, listening, problem
+from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, beat, send, set_url
 
 from postseal.device import Command, Device, Event, Unreachable, batches, client, http, sync
@@ -152,6 +153,57 @@ def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, de
     assert (rejected.reason, rejected.data["uptimeMs"]) == ("body_too_large", 1)
     device.outbox.retry(rejected.number)
     assert device.sync().acknowledged == 1
+
+
+@contextmanager
+def damaging(device: Device, plane: Plane, damage: Callable[[bytes], bytes]) -> Generator[None]:
+    """Route the device through a proxy that changes each envelope, but not its length."""
+
+    def change(request: bytes) -> bytes | None:
+        head, separator, body = request.partition(b"\r\n\r\n")
+        if not head.startswith(BATCH):
+            return None
+        return forward(plane.url, head + separator + b"\n".join(map(damage, body.split(b"\n"))))
+
+    with listening(between(plane.url, change)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        yield
+        set_url(device, plane.url)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [lambda line: line[:-1] + b" ", lambda line: line.replace(base64.b64encode(unwrap(line).signature)[:8], b"A" * 8)],
+    ids=["syntax", "signature"],
+)
+def test_events_that_a_proxy_damages_stay_pending(plane: Plane, device: Device, damage: Callable[[bytes], bytes]):
+    """Regression: they were rejected after one repeat, and lost their order."""
+    send(device, 1, 2, 3)
+    with damaging(device, plane, damage), pytest.raises(Unreachable, match=r"damaged in transit.*proxy"):
+        device.sync(retry_for_s=0)
+    assert device.sync().acknowledged == 3
+    assert plane.numbers("sensor") == [1, 2, 3]
+
+
+def test_event_that_is_always_damaged_is_rejected_only_while_others_arrive(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(sync, "MAX_CONTROLS", 1)
+    monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.0)
+    send(device, 1, idempotency_key=LONG_KEY)
+    send(device, 2)
+
+    def damage_first(line: bytes) -> bytes:
+        return line[:-1] + b" " if LONG_KEY.encode() in unwrap(line).payload else line
+
+    with damaging(device, plane, damage_first), pytest.raises(Unreachable, match="event 1 of apollo"):
+        device.sync(retry_for_s=0)
+    monkeypatch.setattr(sync, "MAX_GAP_S", -60.0)
+    with damaging(device, plane, lambda line: line[:-1] + b" "), pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    with damaging(device, plane, damage_first):
+        assert device.sync().rejected == 1
+    assert plane.cursor("sensor") == (2, 2)
 
 
 @pytest.mark.parametrize("pattern", ["x.", "xxxxxxx.", "x" * 12 + "." * 20], ids=["every second", "most", "bursts"])

@@ -298,6 +298,12 @@ class Outbox:
             for number, project, sequence, keyid, payload, signature in rows
         ]
 
+    def is_damaged(self, number: int) -> bool:
+        """Whether an event was damaged on the disk. False if it has been deleted."""
+        with self._store.reading() as database:
+            writer = _Writer(database, self._keys)
+            return bool(writer.row("SELECT 1 FROM events WHERE id = ?", number)) and writer.is_damaged(number)
+
     def settle(
         self, verdicts: Sequence[tuple[PendingEvent, Refused | None]], now_ms: int
     ) -> list[RefusalAction | None]:

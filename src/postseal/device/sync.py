@@ -31,7 +31,7 @@ import msgspec
 
 from postseal.device.batches import Batcher, Pause, Verdict, post_batch
 from postseal.device.home import Condition, Home, condition_log
-from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned, start_timer, upkeep_pause_s
+from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Unsigned, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
 from postseal.device.outbox import Outbox, PendingEvent, Stream
 from postseal.device.store import Inode, Store, retry_repaired
@@ -377,8 +377,6 @@ class Sender:
         started_s = time.monotonic()
         try:
             result = self._post(job, events)
-            if any(verdict.reason in UNVERIFIED for verdict in result[0]):
-                result = self._post(job, events)
         except RequestLost as error:
             if job.stop.is_set():  # An abandoned request says nothing about the events.
                 raise
@@ -388,8 +386,12 @@ class Sender:
         return result
 
     def _post(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int]:
-        """Return the verdicts and the service's time."""
+        """Return the verdicts and the service's time. A batch that was damaged in transit counts as lost."""
         result = post_batch(job.http, events)
+        for event, verdict in zip(events, result[0], strict=True):
+            if verdict.reason in UNVERIFIED and not self._outbox.is_damaged(event.number):
+                advice = f"{RETRIES} look for a proxy that changes or truncates request bodies."
+                raise RequestLost(f"an event was damaged in transit ({verdict.reason})", advice=advice)
         job.has_delivered = True
         return result
 
