@@ -126,6 +126,7 @@ FOREIGN = "Content-Type: application/json"
     ("response", "message", "after_s"),
     [
         (answer("503 X", problem("unavailable", retryable=True), "Retry-After: 7"), "retry later: unavailable", 7),
+        (answer("503 X", problem("unavailable"), "Retry-After: 3600"), "retries automatically", 30),  # No nonce.
         (answer("429 X", problem("sync_rate_limited", retryable=True)), "retry later: sync_rate_limited", None),
         (answer("403 X", problem("stream_retired")), "refused the request: stream_retired", None),
         (answer("403 X", problem("all\nis well")), r"not from the service \(status 403\)", None),

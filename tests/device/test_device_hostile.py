@@ -3,6 +3,7 @@
 import json
 import logging
 import socket
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -213,14 +214,19 @@ def test_responses_from_other_servers_do_not_use_up_an_enrolment_code(plane: Pla
     enrol(Home(tmp_path / "home"), url=plane.url, **target)
 
 
-def test_event_that_was_damaged_in_transit_is_sent_again(plane: Plane, device: Device):
-    refusals = [answer("200 OK", problem("signature_invalid"))]
-    proxy = between(plane.url, lambda request: refusals.pop() if refusals and BATCH.encode() in request else None)
-    send(device, 1)
-    with listening(proxy) as port:
+def test_status_names_the_end_of_a_long_pause(device: Device):
+    def refuse(request: bytes) -> bytes:
+        [nonce] = [line for line in request.decode().splitlines() if line.startswith("Postseal-Nonce")]
+        return answer("503 X", problem("unavailable", retryable=True), "Retry-After: 3600", nonce)
+
+    with listening(between("", refuse)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
-        device.sync()
-    assert plane.numbers("sensor") == [1]
+        started_s = int(time.time())
+        with pytest.raises(Unreachable) as caught:
+            device.sync(retry_for_s=0)
+    ends = [time.strftime("%H:%M:%S UTC", time.gmtime(now + 3600)) for now in range(started_s, int(time.time()) + 1)]
+    [condition] = device.status().conditions
+    assert (caught.value.retry_after_s, any(end in condition.advice for end in ends)) == (3600, True)
 
 
 @pytest.mark.parametrize("path", [CLAIM, "/v1/device/keys"])

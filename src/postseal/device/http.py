@@ -19,7 +19,7 @@ import time
 import zlib
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from typing import Annotated, Any, Final, TypeVar
@@ -178,6 +178,10 @@ class Response:
             if headers := CHANGED_HEADERS.get(self.reason):
                 remedy = f"look for a proxy that changes the request's body or removes its {headers}"
             advice = f"{RETRIES} {remedy}."
+            if (pause_s := min(self.retry_after_s or 0, MAX_RETRY_AFTER_S)) > LONGEST_PAUSE_S:
+                advice = (
+                    f"The pause lasts until {time.strftime('%T', time.gmtime(time.time() + pause_s))} UTC. {advice}"
+                )
             raise Unreachable(f"the service {action}: {self.reason}", self.retry_after_s, advice, code="refused")
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
@@ -326,7 +330,9 @@ class HttpClient:
                     raise RequestLost("a proxy drops the query of the request", advice=advice, code="not_the_service")
                 advice = "Look for a caching proxy, and turn its cache off for the service."
                 raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
-            return self._parse(response.status, response.headers, _decompress(response, raw), received_s)
+            parsed = self._parse(response.status, response.headers, _decompress(response, raw), received_s)
+            limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
+            return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s))
         except BaseException as error:
             self.failed_s = time.monotonic()
             self._disconnect()  # Also after a signal: the next request would read this request's response.
