@@ -603,6 +603,19 @@ def test_repeated_command_with_a_damaged_result_is_settled(
     assert (plane.states("sensor"), device._results.waiting()) == (["dead"], [])
 
 
+@pytest.mark.parametrize("damaged", ["text", 7])
+def test_repeated_command_with_a_damaged_record_is_not_run_again(
+    plane: Plane, device: Device, commands: Commands, damaged: object
+):
+    send(commands)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        device.receive({})
+    device._store.write("UPDATE received SET event_identity = ?", damaged)
+    plane.make_due()
+    assert device.receive(echo).duplicates == 1
+
+
 def test_command_signed_again_gets_the_value_of_a_waiting_result(plane: Plane, device: Device, commands: Commands):
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)

@@ -98,10 +98,12 @@ def test_a_command_that_a_firewall_refuses_holds_up_only_its_project(
     assert (opened(home).receive(print).handled, device.status().conditions) == (1, [])
 
 
-def test_a_lost_claim_costs_no_attempt(plane: Plane, device: Device):
-    losses = [b""]
+def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Device):
+    losses, reported = [b""], list[str]()
 
     def lose(request: bytes) -> bytes:
+        if b"/claim" in request:
+            reported.extend(condition.text for condition in device.status().conditions)
         response = forward(plane.url, request)
         return losses.pop() if losses and b"/claim" in request else response
 
@@ -109,6 +111,7 @@ def test_a_lost_claim_costs_no_attempt(plane: Plane, device: Device):
     with listening(between(plane.url, lose)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         assert device.receive(print).handled == 1
+    assert "commands of apollo were lost in transit" in reported[0]
     assert (plane.query("SELECT attempt FROM settlements WHERE tenant = %s"), device.status().conditions) == (
         [(1,)],
         [],

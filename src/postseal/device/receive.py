@@ -25,7 +25,7 @@ import msgspec
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.home import FileLock, Home, IdentityChanged
-from postseal.device.http import NEW_CODE, Backoff, HttpClient, Response, start_timer, upkeep_pause_s
+from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Response, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, Identity, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, Outbox, decode_payload
 from postseal.device.results import Result, Results
@@ -377,6 +377,9 @@ class Receiver:
         projects = {stream.project for stream in self._outbox.streams()}
         listing, _ = repeat(projects)
         first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
+        if first:  # Each of the next requests may hang.
+            text = f"receiving: commands of {', '.join(sorted(first))} were lost in transit, and all projects wait"
+            self._conditions.report("receiving", "unreachable", text, f"{RETRIES} look for a firewall or proxy.")
         # A project that failed before goes last, because its request may take until the other leases end.
         for project in sorted(first, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
             if stop.is_set():
@@ -395,6 +398,7 @@ class Receiver:
         return bool(first)
 
     def _post(self, path: str, document: dict[str, Any], wait_s: float = 0.0) -> Response:
+        wait_s /= 3  # This only extends the timeout. A lost long poll ends after 40 s, well before its leases do.
         response = self._http.post(path, document, wait_s=wait_s)
         if self._renewer.replace_refused_key(response.reason, self._handlers.stop):
             response = self._http.post(path, document, wait_s=wait_s)
@@ -549,11 +553,12 @@ class Receiver:
         if waiting:
             return waiting[0]
         query = retry_repaired(self._store.query)
-        if not (rows := query("SELECT event_identity, is_rejected FROM received WHERE fingerprint = ?", digest)):
+        select = "SELECT lower(hex(event_identity)), is_rejected FROM received WHERE fingerprint = ?"
+        if not (rows := query(select, digest)):  # SQLite's `hex` also accepts a value whose type is damaged.
             return None
         original, status = rows[0][0], {"status": "rejected" if rows[0][1] else "succeeded"}
         select = "SELECT payload FROM events WHERE project = ? AND idempotency_key = ?"
-        if rows := query(select, command.project, RESULT_KEY_PREFIX + original.hex()):
+        if rows := query(select, command.project, RESULT_KEY_PREFIX + original):
             with suppress(ValueError, KeyError, TypeError):  # The payload may be damaged.
                 return decode_payload(rows[0][0])["data"] | status
         return status | {"code": "result_lost"}
