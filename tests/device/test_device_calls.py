@@ -14,8 +14,10 @@ from hostile import Script, answer, listening, problem, read_request, recording,
 from plane import Plane, set_url
 
 from certificates import make_authority
+from postseal.delivery.push.http import classify_response
 from postseal.device import Device, NotEnrolled, Unreachable, http
 from postseal.device.http import HttpClient, Session
+from postseal.errors import UNKNOWN_PATH, RequestLost
 
 SECRET = "ps_secret"
 
@@ -261,3 +263,28 @@ def test_proxy_gets_an_ipv6_address_in_brackets(monkeypatch: pytest.MonkeyPatch)
         with closing(HttpClient(Session("https://[2001:db8::1]"))) as client, pytest.raises(Unreachable):
             client.get("/")
     assert requests[0].startswith(b"CONNECT [2001:db8::1]:443 ")
+
+
+@pytest.mark.parametrize(
+    ("response", "advice"),
+    [
+        (answer("504 X", problem("conflict", status=409)), "gateway"),
+        (answer("404 X", problem("not_found", status=404, detail=UNKNOWN_PATH)), "error page"),
+        (answer("403 X", b"<html>"), "allow list"),
+    ],
+)
+def test_a_proxys_error_page_leaves_the_outcome_unknown(response: bytes, advice: str):
+    with calling(responding(response)) as client, pytest.raises(RequestLost, match=advice):
+        client.post("/v1/credentials", {})
+
+
+@pytest.mark.parametrize("date", ["Thu Jan  1 00:01:00 1970", "Thu, 01 Jan 1970 00:01:00 -0000"])
+def test_a_date_without_a_zone_is_not_local_time(date: str, monkeypatch: pytest.MonkeyPatch):
+    try:
+        with monkeypatch.context() as patch, calling(responding(answer("200 OK", b"{}", f"Date: {date}"))) as client:
+            patch.setenv("TZ", "EST5")
+            time.tzset()
+            assert client.get("/").now_ms == 60_000
+            assert classify_response(429, {"retry-after": date}, 0).retry_after_s == 60
+    finally:
+        time.tzset()

@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 from uuid import uuid4
 
 import pytest
+from hostile import between, forward, listening
 from plane import PROJECT, Opened, Plane, beat, run_program, running_plane, set_url
 
 from disks import in_own_namespace, mounted
@@ -754,3 +755,41 @@ def test_odd_classes_and_waits_cause_no_retry(device: Device, commands: Commands
         command = send(commands)
         device.receive(handler, wait_s=wait_s)
         assert commands.status(command).code == code
+
+
+@pytest.mark.usefixtures("device")
+@pytest.mark.parametrize(
+    ("path", "status"), [(b"/50x.html", b"504"), (b"/50x.html", b"404"), (b"/v1/enrolments", b"504")]
+)
+def test_an_error_page_that_a_proxy_fetches_from_the_service_is_no_refusal(plane: Plane, path: bytes, status: bytes):
+    """With `error_page`, nginx requests another path after a timeout, with the headers of the original request."""
+    statuses = [status]
+
+    def time_out_once(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if not statuses:
+            return response
+        page = forward(plane.url, re.sub(rb"^POST \S+", b"GET " + path, request))
+        return page[:9] + statuses.pop() + page[12:]
+
+    with (
+        listening(between(plane.url, time_out_once)) as port,
+        Commands(f"http://127.0.0.1:{port}", credential(plane), PROJECT) as commands,
+    ):
+        send(commands)
+    assert states(plane) == ["pending"]
+
+
+@pytest.mark.usefixtures("device")
+def test_a_refused_wait_names_the_stored_command(plane: Plane):
+    def refuse_reads(request: bytes) -> bytes | None:
+        return forward(plane.url, request.replace(b"Authorization:", b"Other:")) if request.startswith(b"GET") else None
+
+    with (
+        listening(between(plane.url, refuse_reads)) as port,
+        Commands(f"http://127.0.0.1:{port}", credential(plane), PROJECT) as commands,
+        pytest.raises(Refused, match="do not send it again") as refused,
+    ):
+        commands.call("sensor", "heartbeat", beat(1))
+    [stored] = plane.operate(list_commands, CommandsQuery(project=PROJECT)).items
+    assert (refused.value.reason, stored.command in refused.value.detail) == ("unauthenticated", True)

@@ -127,12 +127,14 @@ def test_a_proxys_success_is_not_believed(plane: Plane):
             commands.cancel_all(broadcast)
 
 
-@pytest.mark.parametrize(("old", "new"), [(b"Authorization:", b"Other:"), (b"/v1/", b"/")])
-def test_a_refusal_that_a_proxy_can_cause_says_so(plane: Plane, old: bytes, new: bytes):
+@pytest.mark.parametrize(
+    ("old", "new", "error"), [(b"Authorization:", b"Other:", Refused), (b"/v1/", b"/", Unavailable)]
+)
+def test_a_refusal_that_a_proxy_can_cause_says_so(plane: Plane, old: bytes, new: bytes, error: type[Exception]):
     with (
         proxy(plane, lambda request: forward(plane.url, request.replace(old, new))) as url,
-        Feed(url, credential(plane, "consumer"), project=PROJECT) as feed,
-        pytest.raises(Refused, match="proxy"),
+        Feed(url, credential(plane, "consumer"), project=PROJECT, retry_for_s=0) as feed,
+        pytest.raises(error, match="proxy"),
     ):
         next(feed)
 

@@ -84,7 +84,7 @@ def test_url_of_the_console_is_reported(home: Path):
 
 def test_url_with_a_wrong_path_is_reported(plane: Plane, home: Path):
     url = f"{plane.url}/wrong"
-    with pytest.raises(DeviceError, match=f"the service is not at {url}"):
+    with pytest.raises(DeviceError, match="Check the URL"):
         enrol(Home(home), url=url, tenant=plane.tenant, device="sensor", code="x")
 
 

@@ -11,7 +11,7 @@ from uuid import uuid4
 from msgspec import Struct, structs
 
 from postseal.consumer.transport import Transport, run_in_thread
-from postseal.errors import PATTERNS, PostsealError, Unavailable
+from postseal.errors import PATTERNS, PostsealError, Refused, Unavailable
 from postseal.wire.payload import IDEMPOTENCY_KEY
 
 MAX_WAIT_S: Final = 25
@@ -140,11 +140,13 @@ class Commands:
     ) -> dict[str, Any] | None:
         """Send a command and return the value of the device's handler. See `result` for the errors."""
         command = self.send(device, kind, data, **options)
+        advice = f"The command is stored, so do not send it again: call result({command!r}). The wait failed:"
         try:
             return self.result(command, wait_s=wait_s)
         except Unavailable as error:
-            advice = f"The command is stored, so do not send it again: call result({command!r})."
-            raise Unavailable(f"{advice} The wait failed: {error}") from None
+            raise Unavailable(f"{advice} {error}") from None
+        except Refused as error:
+            raise Refused(error.reason, f"{advice} {error.detail or error.reason}") from None
 
     def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
         """Store a command durably on the service, and return its id."""

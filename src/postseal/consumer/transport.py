@@ -19,7 +19,7 @@ from urllib.parse import quote, urlencode, urlsplit
 import msgspec
 
 from postseal.device.http import RETRIES, Backoff, HttpClient, Response, Session, is_allowed_url
-from postseal.errors import UNKNOWN_PATH, Reason, Refused, RequestLost, Unavailable, Unreachable
+from postseal.errors import Reason, Refused, RequestLost, Unavailable, Unreachable
 from postseal.wire.payload import ID
 
 T = TypeVar("T")
@@ -149,8 +149,6 @@ def require_names(**names: str | None) -> None:
 def _refusal(reason: str, detail: str, doubt: str) -> Refused:
     if reason == Reason.UNAUTHENTICATED:
         detail += ". If the credential is valid, look for a proxy that removes that header"
-    elif detail == UNKNOWN_PATH:
-        detail += ". Check the URL, and look for a proxy that rewrites paths"
     if doubt:
         detail = f"{detail.rstrip('.')}. An earlier attempt has an unknown outcome. {doubt}"
     try:

@@ -188,9 +188,6 @@ def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> t
                 "the code is wrong, expired, already used, or not for this tenant and device:"
                 " ask an operator for a new one. If that fails too, the device may be retired or have too many keys"
             )
-        if response.reason == Reason.NOT_FOUND:
-            advice = "Remove the path, unless an operator gave you one. Otherwise look for a proxy that rewrites paths."
-            raise DeviceError(f"the service is not at {url}", advice)
         if response.reason == Reason.METHOD_NOT_ALLOWED:
             raise DeviceError(f"the service is not at {url}", "Use the API's URL, not the console's.")
         enrolment = response.read(_Enrolment)

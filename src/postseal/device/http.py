@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 import zlib
+from calendar import timegm
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -127,6 +128,7 @@ class Session:
 class _Problem(msgspec.Struct, frozen=True):
     type: str
     reason: Annotated[str, msgspec.Meta(pattern=r"^[a-z_]{1,64}\Z")]
+    status: int | None = None
     retryable: bool = False
     highest: Unsigned = 0
     detail: str = ""
@@ -148,11 +150,6 @@ class Response:
         """The reason for a refusal, or an empty string."""
         return self.problem.reason if self.problem else ""
 
-    @property
-    def is_path_unknown(self) -> bool:
-        """Whether the request matched no route of the service. A missing object has the same reason."""
-        return self.problem is not None and self.problem.detail == UNKNOWN_PATH
-
     def read(self, schema: type[T]) -> T:
         """Decode one JSON document. Raises Unreachable for a refusal or an unexpected body."""
         return self._decode([self.body], schema)[0]
@@ -169,9 +166,6 @@ class Response:
             setting = "receive_deadline_s" if self.reason == Reason.REQUEST_TIMEOUT else "max_payload_bytes"
             advice = f"{RETRIES} ask the service's operator to raise {setting}."
             raise RequestLost(f"the service does not accept a request of this size: {self.reason}", advice=advice)
-        if self.is_path_unknown:
-            advice = "Look for a proxy that rewrites paths: the service must receive them unchanged from /v1/ onwards."
-            raise Unreachable("the service does not know the request's path", advice=advice, code="path_unknown")
         if self.problem:
             action = "asks the device to retry later" if self.problem.retryable else "refused the request"
             remedy = "ask the service's operator"
@@ -197,6 +191,8 @@ def _foreign_response(status: int) -> RequestLost:
         problem = "a proxy refuses a request of this size (status 413)"
         return RequestLost(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
     advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
+    if status == HTTPStatus.FORBIDDEN:
+        advice += " Check that its allow list has this machine's address."
     return RequestLost(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
 
 
@@ -324,15 +320,13 @@ class HttpClient:
                     raise http.client.IncompleteRead(b"")
             if response.will_close:
                 self._disconnect()
+            parsed = self._parse(response.status, response.headers, _decompress(response, raw), received_s)
             if (echoed := response.headers.get("postseal-nonce", echo)) != echo:
                 if echoed == nonce:
                     advice = "Make the proxy pass query strings to the service."
                     raise RequestLost("a proxy drops the query of the request", advice=advice, code="not_the_service")
                 advice = "Look for a caching proxy, and turn its cache off for the service."
                 raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
-            parsed = self._parse(response.status, response.headers, _decompress(response, raw), received_s)
-            limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
-            return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s))
         except BaseException as error:
             self.failed_s = time.monotonic()
             self._disconnect()  # Also after a signal: the next request would read this request's response.
@@ -353,6 +347,8 @@ class HttpClient:
             raise failure(problem, advice=f"{RETRIES} {remedy}.") from None
         finally:
             self._is_long_poll = False
+        limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
+        return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s))
 
     def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes, received_s: float) -> Response:
         now_ms = _date_ms(headers.get("date"))
@@ -367,7 +363,12 @@ class HttpClient:
             return Response(None, raw, None, now_ms, received_s, on_verified)
         with suppress(ValueError, RecursionError):
             problem = msgspec.json.decode(raw, type=_Problem)
-            if not is_ok and media_type == "application/problem+json" and problem.type == f"/problems/{problem.reason}":
+            is_problem = media_type == "application/problem+json" and problem.type == f"/problems/{problem.reason}"
+            # After a timeout, a proxy may request its error page from the service, with this request's nonce.
+            if is_problem and not is_ok and problem.status in (None, status):
+                if problem.detail == UNKNOWN_PATH:
+                    advice = "Check the URL, and look for a proxy that rewrites paths or requests an error page."
+                    raise RequestLost("the service does not know the path", advice=advice, code="path_unknown")
                 seconds = headers.get("retry-after", "")
                 retry_after_s = float(seconds) if seconds.isascii() and seconds.isdigit() else None
                 return Response(problem, raw, retry_after_s, now_ms, received_s, on_verified)
@@ -488,5 +489,5 @@ def _describe(error: Exception) -> str:
 
 def _date_ms(text: str | None) -> int | None:
     with suppress(ValueError, OverflowError):
-        return int(parsedate_to_datetime(text or "").timestamp() * 1_000)
+        return timegm(parsedate_to_datetime(text or "").utctimetuple()) * 1_000  # A date without a zone is in UTC.
     return None

@@ -650,8 +650,7 @@ class Syncer:
 
 def _fetch_stream(http: HttpClient, store: Store, project: str) -> _RemoteStream | None:
     response = http.get(f"/v1/projects/{project}/streams/{read_identity(store).device}")
-    is_missing = response.reason == Reason.NOT_FOUND and not response.is_path_unknown
-    return None if is_missing else response.read(_RemoteStream)
+    return None if response.reason == Reason.NOT_FOUND else response.read(_RemoteStream)
 
 
 def _count(actions: list[RefusalAction | None], report: SyncReport) -> None:

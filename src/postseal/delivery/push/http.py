@@ -10,6 +10,7 @@ import re
 import socket
 import ssl
 import time
+from calendar import timegm
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from email.utils import parsedate_to_datetime
@@ -298,7 +299,7 @@ def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: f
 
 def _parse_date(date: str) -> float | None:
     try:
-        return parsedate_to_datetime(date).timestamp()
+        return timegm(parsedate_to_datetime(date).utctimetuple())  # A date without a zone is in UTC.
     except (ValueError, TypeError, OverflowError):
         return None
 
