@@ -8,6 +8,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -253,6 +254,32 @@ def test_a_failing_wait_is_retried_and_prints_the_command(cli: Cli, url: str, se
     assert len(polls) == 2
     assert (ran.code, json.loads(ran.out)["sequence"]) == (1, 1)
     assert "do not repeat it" in ran.err
+
+
+def test_an_interrupted_wait_prints_the_command(
+    remote: Cli, send: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.cli.operations.sleep", Mock(side_effect=KeyboardInterrupt))
+    ran = remote(*send, "--wait", 600, "--json")
+    assert "do not repeat it" in ran.err
+    assert (ran.code, json.loads(ran.out)["sequence"]) == (130, 1)
+
+
+def test_an_interrupted_request_prints_its_idempotency_key(
+    remote: Cli, send: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.device.http.HttpClient.request", Mock(side_effect=KeyboardInterrupt))
+    assert "only with --idempotency-key" in remote(*send).err
+
+
+def test_large_data_and_long_lists_reach_the_operation(local: Cli, remote: Cli, send: tuple[str, ...]) -> None:
+    _, _, tenant, project, _, kind, data = send
+    large = (*send[:-1], json.dumps({"text": "x" * 200_000}))
+    assert remote(*large).why == local(*large).why
+    devices = [f"--device={number:063}" for number in range(10_000)]
+    assert remote("broadcast", "send", tenant, project, kind, data, *devices, "--json").document["devices"] == 10_000
+    invite = ("device", "invite", tenant, "d2", *(f"--project={number:063}" for number in range(1_000)))
+    assert "bytes" not in remote(*invite).why
 
 
 def test_follow_outlasts_a_proxys_refusals_and_shrinks_its_pages(

@@ -168,6 +168,10 @@ def _call(
         except PostsealError as error:
             _report(session, operation, arguments, inputs, result)
             fail(f"the request is stored, so do not repeat it. Only the wait failed: {error}")
+        except (KeyboardInterrupt, SystemExit):
+            say("the request is stored, so do not repeat it. Only the wait was interrupted")
+            _report(session, operation, arguments, inputs, result)
+            raise
     _report(session, operation, arguments, inputs, result)
 
 
@@ -454,6 +458,10 @@ class RemoteService:
             raise AdminError(error.reason, error.detail or error.reason) from None
         except Unavailable as error:
             raise RemoteUnavailable(str(error)) from None
+        except KeyboardInterrupt:
+            if advice := arguments.get("if_unknown"):
+                say(advice)
+            raise
 
 
 def _encode(operation: AnyOperation, request: Request) -> tuple[str, dict[str, Any]]:

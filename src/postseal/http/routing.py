@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
-from msgspec.inspect import IntType
+from msgspec.inspect import DictType, IntType, ListType
 from starlette.datastructures import Headers, QueryParams
 
 from postseal.database.pool import Database
@@ -48,6 +48,7 @@ JSON: Final = "application/json"
 SCHEMAS: Final = "#/components/schemas/"
 ENVELOPE_SCHEMA: Final = {"$ref": f"{SCHEMAS}Envelope"}
 MAX_BODY_BYTES: Final = 16 * 1024
+LARGE_BODY_BYTES: Final = 1024 * 1024  # Holds the largest payload together with the devices of a broadcast.
 MAX_PARAMETERS: Final = 64
 SIGNATURE_REASONS: Final = (Reason.KEY_UNKNOWN, Reason.SIGNATURE_INVALID, Reason.KEY_REVOKED, Reason.KEY_RETIRED)
 PATH_TYPES: Final[dict[str, Any]] = {
@@ -397,6 +398,8 @@ def _route(
     service: Service, router: Router, operation: Operation[Any, Any], path: str, parameters: type[Struct], *, role: Role
 ) -> Route:
     query, body = (parameters, Nothing) if operation.method == "GET" else (Nothing, parameters)
+    is_large = any(isinstance(each.type, DictType | ListType) for each in operation.fields.values())
+    max_bytes = operation.max_body_bytes or (LARGE_BODY_BYTES if is_large else MAX_BODY_BYTES)
 
     async def run(request: ApiRequest[Any, Any]) -> Struct | None:
         caller = request.caller
@@ -416,6 +419,6 @@ def _route(
         {operation.status: operation.result_type} if operation.result_type else {204: None},
         query=query,
         headers=OperatorHeaders,
-        bodies=[] if body is Nothing else [json_body(body, operation.max_body_bytes or MAX_BODY_BYTES)],
+        bodies=[] if body is Nothing else [json_body(body, max_bytes)],
         reasons=(Reason.NOT_FOUND, *operation.errors),
     )
