@@ -117,3 +117,16 @@ async def test_a_second_cancellation_does_not_interrupt_the_abort(access: Access
 @pytest.mark.soak
 async def test_cancelled_again_at_every_await(access: Access, database: Database, seed: int):
     await cancelled_again(access, database, random.Random(seed), MANY)
+
+
+async def test_a_pause_holds_although_its_delivery_left_the_queue_in_flight(access: Access, database: Database):
+    make_destination(access, queued=1)
+
+    async def throttle(_request: PushRequest) -> AttemptResult:
+        sql(access, "DELETE FROM queue")
+        return AttemptResult(Code.RATE_LIMITED, 600)
+
+    await make_worker(database, FakeSender(throttle)).run_once()
+    assert sql(access, "SELECT paused_until > now() + interval '5 minutes', settled FROM destination_health") == [
+        (True, 0)
+    ]

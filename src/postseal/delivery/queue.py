@@ -335,6 +335,7 @@ class Settled(Struct, frozen=True, gc=False):
 
 # `owned` locks all rows in order first, because the deletes and updates of one statement run in no defined order.
 # If the destination's URL has changed since the push, a failure is fenced and its lease is released.
+# A pause concerns the destination, so it counts even if the lease is lost, for example by a cancellation.
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 SETTLE: LiteralString = """
 WITH presented AS MATERIALIZED (
@@ -395,7 +396,12 @@ WITH presented AS MATERIALIZED (
                bool_or(verdict = 'delivered') AS delivered, max(code) AS last_code,
                nullif(max(pause_ms), 0) AS pause_ms,
                bool_or(verdict <> 'release' OR code NOT IN ('status_429', 'status_4xx', 'status_5xx')) AS failed
-        FROM owned WHERE verdict <> 'release' OR code IS NOT NULL GROUP BY tenant, stream
+        FROM (
+            SELECT tenant, stream, verdict, code, pause_ms FROM owned
+            UNION ALL
+            SELECT tenant, stream, 'release', code, pause_ms FROM presented WHERE pause_ms > 0
+        ) AS results
+        WHERE verdict <> 'release' OR code IS NOT NULL GROUP BY tenant, stream
     ) AS m
     JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (m.tenant, m.stream) AND (m.tenant, m.stream)
     ORDER BY h.stream FOR NO KEY UPDATE OF h
