@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from receivers import NO_CONTENT, Receiver, delayed, hang, receiving, response
+from receivers import NO_CONTENT, Receiver, Script, close_after, delayed, hang, receiving, response
 from standardwebhooks import Webhook
 from structlog.testing import capture_logs
 
@@ -287,10 +287,11 @@ def test_each_state_has_its_own_limits(state: Any, counts: list[int]):
     assert choose([other], choose(busy, [])) == [other]
 
 
-async def test_repeated_timeouts_shrink_the_batch(project: Project):
-    """A receiver that was too slow for a full batch got that batch for ever."""
+@pytest.mark.parametrize("failure", [response(504), close_after()])
+async def test_repeated_timeouts_and_lost_connections_shrink_the_batch(project: Project, failure: Script):
+    """A receiver that could not take a full batch got that batch for ever."""
     await project.send(4)
-    async with receiving(response(504), response(504), response(408), NO_CONTENT) as receiver:
+    async with receiving(failure, failure, response(408), NO_CONTENT) as receiver:
         await project.create(receiver)
         for _ in range(4):
             project.pass_time(10)
@@ -415,6 +416,7 @@ async def test_failure_and_recovery_are_logged_once_and_throttling_is_no_failure
     assert [(line["event"], line["examples"], line.get("codes")) for line in logged if "examples" in line] == [
         ("destinations_failing", ["acme/apollo/subscription/billing"], {"status_5xx": 1}),
         ("destinations_recovered", ["acme/apollo/subscription/billing"], None),
+        ("destinations_paused", ["acme/apollo/subscription/billing"], {"status_429": 1}),
     ]
     status = await project.status()
     assert (status.last_code, status.failing_since_ms) == ("status_429", None)

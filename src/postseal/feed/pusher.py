@@ -42,6 +42,7 @@ DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
 TIMEOUT_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT)
+UNANSWERED_CODES: Final = (Code.SEND_TIMEOUT, Code.ANSWER_INVALID)
 
 _log = structlog.get_logger("postseal.pusher")
 
@@ -170,9 +171,11 @@ class Pusher:
             items, reached, result = [], lease.position, AttemptResult(Code.SENDER_FAILED)
         record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
         is_failing = await self._database.transact(record, tenant=tenant)
+        path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
         if is_failing not in (None, lease.was_failing):
-            path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
             self._reports.add("failing" if is_failing else "recovered", path, result.code)
+        elif result.throttled and is_failing is False:
+            self._reports.add("paused", path, result.code)
         return True
 
     async def _send(self, lease: WebhookLease, items: list[FeedItem], commits: dict[int, str]) -> AttemptResult:
@@ -317,7 +320,7 @@ SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_sta
     failing_since = CASE WHEN %(is_throttled)s AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                          THEN failing_since ELSE coalesce(failing_since, now()) END,
     retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END,
-    batch_items = CASE WHEN %(is_too_slow)s THEN least(batch_items, greatest(1, %(items)s / 2)) ELSE batch_items END
+    batch_items = CASE WHEN %(is_too_large)s THEN least(batch_items, greatest(1, %(items)s / 2)) ELSE batch_items END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 RETURNING failing_since IS NOT NULL
 """
@@ -339,8 +342,8 @@ async def settle(
         return None
     delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
     delay_s = max(delay_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
-    # A receiver may never finish a full batch in time. The first retry keeps its size, and so its `webhook-id`.
-    is_too_slow = lease.failures > 0 and (result.code is Code.SEND_TIMEOUT or result.status in TIMEOUT_STATUSES)
-    values |= {"delay_s": delay_s, "is_too_slow": is_too_slow, "is_throttled": result.throttled}
+    # A full batch may always time out or lose its connection. The first retry keeps its size, and so its `webhook-id`.
+    is_too_large = lease.failures > 0 and (result.code in UNANSWERED_CODES or result.status in TIMEOUT_STATUSES)
+    values |= {"delay_s": delay_s, "is_too_large": is_too_large, "is_throttled": result.throttled}
     row = await (await connection.execute(BACK_OFF, values)).fetchone()
     return row[0] if row else None

@@ -207,7 +207,7 @@ async def read_cursor(connection: Connection, partition: Partition, reader: str 
     if current_reader != reader:
         raise Refused(
             Reason.READER_FENCED,
-            "another reader claimed the partition, or its cursor was moved: stop, or claim it again",
+            "a seek, a restore or another reader has ended this claim: stop, or claim the partition again",
         )
     return position, Selection(device, kind, partition.partition, partitions)
 
