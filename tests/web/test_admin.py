@@ -10,7 +10,7 @@ from test_enrolments import base64url
 from wire import Answer, get, post, request
 
 from fleet import Device, as_owner, enrol, issue
-from postseal.http.routing import MAX_BODY_BYTES
+from postseal.http.routing import LARGE_BODY_BYTES, MAX_BODY_BYTES
 from postseal.wire import ed25519
 from postseal.wire.identity import sign_proof
 
@@ -354,7 +354,8 @@ def test_invalid_body_gets_400_without_echoing_input(site: Site, operator: str, 
     assert acts(site, tenant) == []
 
 
-def test_body_is_limited_to_16_kib_of_json(site: Site, operator: str) -> None:
-    assert act(site, operator, "/credentials", b" " * (MAX_BODY_BYTES + 1)).status == 413
+def test_body_is_limited_json(site: Site, operator: str) -> None:
+    assert act(site, operator, "/holds", b" " * (MAX_BODY_BYTES + 1)).status == 413
+    assert act(site, operator, "/credentials", b" " * (LARGE_BODY_BYTES + 1)).status == 413
     assert act(site, operator, "/credentials", GOOD, content_type="text/json").status == 415
     assert act(site, operator, "/credentials", GOOD, content_encoding="gzip").status == 415
