@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from inspection import contents
 from msgspec import structs
+from structlog.testing import capture_logs
 
 from fleet import as_owner, enrol, local_operator
 from healthy import Healthy
@@ -29,7 +30,7 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.delivery.sweep import composed_sweep
 from postseal.errors import AdminError, Reason, Receipt, Refusal, Unavailable
 from postseal.feed.events import FeedReader
-from postseal.ingest import commit
+from postseal.ingest import commit, receive
 from postseal.recovery import move
 from postseal.recovery.backup import back_up, restore
 from postseal.recovery.cells import number_cell, open_cell
@@ -42,6 +43,7 @@ from postseal.service.compose import running_service
 from postseal.service.worker import composed_worker
 from postseal.settings import Settings
 from postseal.wire import ed25519
+from until import until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -302,6 +304,32 @@ async def test_a_login_of_the_same_name_in_the_target_does_not_gain_the_tenant(c
     assert cells.active() == [cells.source]
     execute(cells.source, allow, "umbra")
     await cells.move()
+
+
+async def test_a_credential_id_that_the_target_has_stops_the_move_before_the_pause(
+    cells: Cells, healthy: Healthy
+) -> None:
+    """A device chooses the id when it renews its credential."""
+    taken = healthy.whole.token.credential_id
+    enrol(cells.target, "thief", tenant="umbra")
+    execute(cells.target, "UPDATE credentials SET credential_id = %s", taken)
+    with pytest.raises(AdminError, match=f"{taken}.*umbra"):
+        await cells.move()
+    assert cells.active() == [cells.source]
+    execute(cells.target, "DELETE FROM credentials WHERE credential_id = %s", taken)
+    await cells.move()
+
+
+async def test_the_source_gives_up_auditing_the_refusals_of_a_moved_tenant(
+    cells: Cells, healthy: Healthy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receive, "WINDOW_S", 0.01)
+    await cells.stop_at("switched")
+    async with running_service(cells.settings, cells.source) as service:
+        refusals = service.inbox.refusals
+        with capture_logs() as logged:
+            refusals.count(healthy.whole.inbound(b"").caller, Reason.ROLE_FORBIDDEN, bytes(16), action="request")
+            await until_async(lambda: "audit_lost" in str(logged) and not refusals._unaudited)
 
 
 async def test_callers_of_a_moved_tenant_need_no_share_of_connections(cells: Cells, healthy: Healthy) -> None:

@@ -31,7 +31,7 @@ from postseal.database.transaction import (
     may_write,
     within_deadline,
 )
-from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable, Verdict, unavailable
+from postseal.errors import Outcome, Reason, Receipt, Refusal, TenantFenced, Unavailable, Verdict, unavailable
 from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, StalledFeeds, commit_group, open_group
 from postseal.limits import Cache
 from postseal.logs import cause_of
@@ -63,6 +63,7 @@ KEY_USE_INTERVAL_S = 60.0
 KEY_USE_CACHE_ENTRIES = 50_000
 TRACED_EVENTS = 100
 """A span names at most this many events."""
+FENCED = str(TenantFenced())
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.commit")
 
@@ -380,7 +381,7 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
     """
     if isinstance(entry, AuditOnly):
         if entry.caller.tenant in group.fenced:
-            return unavailable(entry.correlation_id, entry.event_identity)
+            return Refusal(Reason.UNAVAILABLE, entry.correlation_id, FENCED, event_identity=entry.event_identity)
         group.audits.append((entry, "refused", entry.reason))
         return Refusal(entry.reason, entry.correlation_id, entry.detail, event_identity=entry.event_identity)
     key, identity = entry.stream, entry.event_identity

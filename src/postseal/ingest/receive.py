@@ -28,7 +28,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
-from postseal.ingest.commit import Committer
+from postseal.ingest.commit import FENCED, Committer
 from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry, find_addressee
 from postseal.limits import Cache, Lookups, Rate, RateLimiter, share_of
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
@@ -309,8 +309,8 @@ class RefusalAudit:
     """Audits refusals in the background (protocol section 6).
 
     One row per refusal would let a refused caller create unlimited work. So the first refusal gets its own event, and
-    repeats within WINDOW_S share a second one. A failed commit is retried after WINDOW_S. A crash loses the events that
-    are not committed yet.
+    repeats within WINDOW_S share a second one. A failed commit is retried after WINDOW_S. A crash or a move of the
+    tenant loses the events that are not committed yet.
     """
 
     def __init__(self, committer: Committer) -> None:
@@ -374,9 +374,10 @@ class RefusalAudit:
             occurrences=occurrences,
             action=subject.action,
         )
-        if (await self._committer.audit(entry)).reason is not Reason.UNAVAILABLE:
+        refusal = await self._committer.audit(entry)
+        if refusal.reason is not Reason.UNAVAILABLE:
             return
-        if self._is_closed:
+        if self._is_closed or refusal.detail == FENCED:
             _log.warning("audit_lost", reason=subject.reason.value)
         else:
             self._add(subject, occurrences)

@@ -67,6 +67,7 @@ class Move:
         if not await self._has_switched(fence):
             await _check_cells(source, target)
             await _check_logins(source, target)
+            await _check_credentials(source, target)
             await self._check_keys()
             async with source.transaction():
                 await self._set_fence(source, Fence("leaving", move, target.number))
@@ -293,6 +294,21 @@ async def _check_logins(source: Cell, target: Cell) -> None:
     for login, tenant in sorted(theirs - ours):
         if (login, source.tenant) in ours:
             raise conflict(f"The login {login} serves tenant {tenant} in the target. Give one tenant another login.")
+
+
+CLASHING_CREDENTIALS: LiteralString = """
+SELECT credential_id, tenant FROM credentials WHERE tenant <> %(tenant)s AND credential_id = ANY (%(ids)s::uuid[])
+"""
+
+
+async def _check_credentials(source: Cell, target: Cell) -> None:
+    """A credential's id is unique in a cell, and is the only such key that a client can choose."""
+    ours = await source.query("SELECT credential_id FROM credentials WHERE tenant = %(tenant)s")
+    for credential, tenant in await target.query(CLASHING_CREDENTIALS, ids=[each for (each,) in ours]):
+        raise conflict(
+            f"The credential id {credential} also belongs to tenant {tenant} in the target. A device probably "
+            "copied it. Retire the device that has the newer credential, delete that row of `credentials`, and repeat."
+        )
 
 
 # The open transactions of the service and of applications, except logins that serve only other tenants. An application
