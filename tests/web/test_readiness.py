@@ -2,7 +2,8 @@
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, nullcontext
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import LiteralString
@@ -25,6 +26,7 @@ from postseal.errors import Receipt, Unavailable
 from postseal.ingest.commit import CommitConnection
 from postseal.metrics import Metrics
 from postseal.registry import counters
+from postseal.registry.operation import record_event
 from postseal.service import status
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -269,6 +271,32 @@ async def test_an_exhausted_sequence_fails_readiness(access: Access) -> None:
         for _ in range(pool.FAILURES_IN_A_ROW):
             with pytest.raises(psycopg.DataError):
                 await database.transact(lambda c: c.execute("SELECT nextval('stream_ids')"), tenant=None)
+        assert database.failing()
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("table", ["audit_events", "payloads"])
+async def test_a_violated_constraint_fails_readiness_only_on_the_audit_log(access: Access, table: str) -> None:
+    """A tenant's input could violate a constraint of another table."""
+    device = enrol(access)
+    with as_owner(access) as owner:
+        owner.execute(f"ALTER TABLE {table} ADD CHECK (false) NOT VALID".encode())
+    async with running_service(Settings(), access) as service:
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            await service.inbox.receive(device.inbound(device.envelope(1)))
+        with pytest.raises(Unavailable, match="23514") if table == "audit_events" else nullcontext():
+            await service.readiness.require()
+
+
+@pytest.mark.anyio
+async def test_operations_that_cannot_be_audited_fail_readiness(access: Access) -> None:
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE audit_events ADD CHECK (false) NOT VALID")
+    record = partial(record_event, tenant="acme", account="ada", action="test", detail={})
+    async with pool.Database(access.of(pool.Part.ADMIN), prepare=True) as database:
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            with pytest.raises(psycopg.errors.CheckViolation):
+                await database.transact(record, tenant=None)
         assert database.failing()
 
 

@@ -4,10 +4,10 @@ import asyncio
 import os
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, LiteralString, Self, TypeVar
+from typing import Any, LiteralString, Self, TypeGuard, TypeVar
 from weakref import WeakValueDictionary
 
 import psycopg
@@ -94,7 +94,13 @@ PERSISTENT_ERRORS = (
     psycopg.errors.UndefinedFile,
     psycopg.errors.SequenceGeneratorLimitExceeded,
 )
-"""Errors that count against readiness. Timeouts do not: one tenant's locks must not take every process offline."""
+"""Timeouts are not among them: one tenant's locks must not take every process offline."""
+
+
+def is_persistent(error: Exception) -> TypeGuard[psycopg.Error]:
+    """Whether an error counts against readiness. No input can violate the audit log's own constraints."""
+    is_audit_broken = isinstance(error, psycopg.IntegrityError) and error.diag.table_name == "audit_events"
+    return is_audit_broken or isinstance(error, PERSISTENT_ERRORS)
 
 
 @dataclass(slots=True)
@@ -334,7 +340,9 @@ class Database:
                 if tenant:  # Probes and status reports must work while the standby is missing.
                     await require_replicated(connection)
                 result = await metered(work(connection), lambda: tenant)
-            except PERSISTENT_ERRORS as error:
+            except psycopg.Error as error:
+                if not is_persistent(error):
+                    raise
                 if not kind.startswith(OPTIONAL):
                     self._failures.setdefault(kind, Failures()).add(error)
                 self._log_failure(error, kind)

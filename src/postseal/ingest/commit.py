@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
-from postseal.database.pool import PERSISTENT_ERRORS, Failures
+from postseal.database.pool import Failures, is_persistent
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     NO_STANDBY,
@@ -354,7 +354,7 @@ class CommitConnection:
 
     def _report(self, error: Exception, entries: int) -> None:
         # Duplicates are found under the stream's lock, so a unique violation means that the database is damaged.
-        if entries and isinstance(error, (*PERSISTENT_ERRORS, psycopg.errors.UniqueViolation)):
+        if entries and (is_persistent(error) or isinstance(error, psycopg.errors.UniqueViolation)):
             self._failures.add(error)
         cause = cause_of(error)
         if isinstance(error, psycopg.OperationalError):
