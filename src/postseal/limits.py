@@ -12,7 +12,7 @@ import time
 import types
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Generator, Hashable
-from contextvars import Context
+from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
@@ -36,6 +36,33 @@ MAX_WAIT_S = 5.0
 """A request that has waited this long for its turn is `unavailable`."""
 KEEP_SHARE_S = 60.0
 """The minimum lifetime of a share, so that its debt outlasts a request."""
+
+current_caller = ContextVar("current_caller", default="")
+"""The rate limit key of the caller that the task serves. A task that serves several callers must clear it."""
+
+
+class FairSemaphore:
+    """A semaphore at which callers take turns, so that one credential's flood cannot keep out the rest of its tenant.
+
+    Only the first `limit` waiters of each caller stand in the common queue.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._permits = asyncio.Semaphore(limit)
+        self._places = WeakValueDictionary[str, asyncio.Semaphore]()  # kept alive by waiters
+
+    async def __aenter__(self) -> bool:
+        """Take a permit, and return whether there was a wait."""
+        if not self._permits.locked():
+            await self._permits.acquire()
+            return False
+        async with self._places.setdefault(current_caller.get(), asyncio.Semaphore(self._limit)):
+            await self._permits.acquire()
+        return True
+
+    async def __aexit__(self, *error: object) -> None:
+        self._permits.release()
 
 
 @dataclass(slots=True)
@@ -71,8 +98,8 @@ class LoopShare:
     def __init__(self, tenant: str) -> None:
         self._tenant = tenant
         self._repaid_at_s = 0.0
-        self._beginning = asyncio.Lock()
-        self._continuing = asyncio.Lock()
+        self._beginning = FairSemaphore(1)
+        self._continuing = FairSemaphore(1)
         # The timer only holds a reference. Its empty context keeps no request's variables alive.
         asyncio.get_running_loop().call_later(KEEP_SHARE_S, lambda: self, context=Context())
 

@@ -4,8 +4,11 @@ import asyncio
 import json
 import subprocess
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
+from contextvars import ContextVar
 from types import SimpleNamespace
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -14,12 +17,13 @@ from served import Site
 from starlette.types import Message
 from wire import request
 
-from fleet import as_owner, issue
+from fleet import as_owner, enrol, issue
 from postseal import limits
 from postseal.database.access import Access
-from postseal.database.pool import Connection, Database, Part
+from postseal.database.pool import Connection, Database, Part, Shares
 from postseal.http.app import App
 from postseal.http.request import Request
+from postseal.registry import audit
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.tasks import Waiters
@@ -124,6 +128,55 @@ async def test_anonymous_responses_take_turns_by_peer(access: Access, path: str)
     assert peers.index("192.0.2.2") <= 2
 
 
+async def call(app: App, path: str, credential: str) -> int:
+    headers = [(b"authorization", f"Bearer {credential}".encode())]
+    scope = {"method": "GET", "path": path, "raw_path": path.encode(), "query_string": b"", "headers": headers}
+    request = Request(scope | {"client": ("192.0.2.1", 0)}, asyncio.Queue[Message]().get, app.proxies, app.budget, None)
+    return (await app.respond(request)).status
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("is_busy", [False, True], ids=["connections", "event loop"])
+async def test_a_flood_does_not_keep_out_other_callers_of_its_tenant(
+    access: Access, monkeypatch: pytest.MonkeyPatch, is_busy: bool
+) -> None:
+    """They waited behind the whole flood and got 503, so nobody could revoke its credential."""
+    enrol(access)
+    flooding, other = (issue(access, "acme", None, ["apollo"], "sender").reveal() for _ in range(2))
+    path, order = f"/v1/projects/apollo/deliveries/{uuid4()}", list[str]()
+    transact = Database.transact
+
+    async def note(database: Database, work: Callable[[Connection], Awaitable[object]], **options: Any) -> object:
+        async def noted(connection: Connection) -> object:
+            order.append(asker.get())
+            return await work(connection)
+
+        return await transact(database, noted if asker.get() else work, **options)
+
+    async def ask(credential: str) -> None:
+        asker.set(credential)
+        await call(app, path, credential)
+
+    asker = ContextVar("asker", default="")
+    async with running_service(Settings(), access) as service:
+        app = App(service)
+        monkeypatch.setattr(limits.LoopShare, "charge", lambda _share: is_busy)
+        assert [await call(app, path, each) for each in (flooding, other)] == [404, 404]
+        monkeypatch.setattr(Database, "transact", note)
+        await asyncio.gather(*map(ask, [flooding] * 60 + [other]))
+    assert order.index(other) < 30
+
+
+@pytest.mark.anyio
+async def test_an_operation_costs_the_time_that_it_took(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    enrol(access)
+    credential = issue(access, "acme", None, ["apollo"], "operator").reveal()
+    monkeypatch.setattr(audit, "SET_PLANS", "pg_sleep(0.1)")
+    async with running_service(Settings(), access) as service:
+        assert await call(App(service), "/v1/admin/audit", credential) == 200
+        assert service.authenticator.calls.granted.permits >= 200
+
+
 @pytest.mark.parametrize(
     ("role", "path", "body", "detail"),
     [
@@ -174,3 +227,23 @@ async def test_the_database_ends_the_statement_of_a_cancelled_caller(access: Acc
             caller.cancel()
             await asyncio.wait([caller])
             await until_async(lambda: not waits_for_lock(access))
+
+
+@pytest.mark.anyio
+async def test_a_backlog_for_connections_does_not_keep_its_tenant_busy(clock: Clock) -> None:
+    """The backlog ran without pauses, so the debt never fell and no new request could begin."""
+    tenant, shares = uuid4().hex, Shares(4, wait_s=WAIT_LIMIT_S)
+
+    async def read() -> None:
+        limits.current_caller.set("flood")
+        async with shares.permit(tenant):
+            await asyncio.sleep(0)
+            clock.now_s += 0.03
+
+    async def arrive_later() -> float:
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return await work(clock, tenant, 0)
+
+    *_, ended_s = await asyncio.gather(*(limits.metered(read(), lambda: tenant) for _ in range(100)), arrive_later())
+    assert ended_s < 1.0

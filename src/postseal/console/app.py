@@ -26,8 +26,8 @@ from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
 from postseal.http.routing import Route
 from postseal.http.server import bind
-from postseal.limits import pause_if_busy
-from postseal.registry.authentication import RateLimited
+from postseal.limits import current_caller, pause_if_busy
+from postseal.registry.authentication import RateLimited, caller_key
 from postseal.service.compose import Service
 from postseal.settings import Settings
 
@@ -153,6 +153,7 @@ class Console:
             raise Refused(Reason.UNAUTHENTICATED)
         grant = await self._sessions.find(request.peer, cookie)
         request.caller = grant.caller
+        current_caller.set(caller_key(grant.caller) if grant.caller else "")
         request.set_tenant(grant.tenant or UNKNOWN_TENANT)
         return grant
 

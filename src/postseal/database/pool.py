@@ -31,7 +31,7 @@ from postseal.database.transaction import (
     within_deadline,
 )
 from postseal.errors import StartupError, Unavailable
-from postseal.limits import metered
+from postseal.limits import FairSemaphore, current_caller, metered, pause_if_busy
 from postseal.tasks import start_shared
 
 T = TypeVar("T")
@@ -192,7 +192,7 @@ class Shares:
     def __init__(self, limit: int, *, wait_s: float) -> None:
         self._limit = limit
         self._wait_s = wait_s
-        self._semaphores = WeakValueDictionary[str, asyncio.Semaphore]()  # kept alive by holders and waiters
+        self._semaphores = WeakValueDictionary[str, FairSemaphore]()  # kept alive by holders and waiters
 
     @asynccontextmanager
     async def permit(self, tenant: str | None) -> AsyncGenerator[None]:
@@ -200,18 +200,18 @@ class Shares:
         if tenant is None:
             yield
             return
-        semaphore = self._semaphores.setdefault(tenant, asyncio.Semaphore(self._limit))
-        try:
-            async with asyncio.timeout(self._wait_s):
-                await semaphore.acquire()
-        except TimeoutError:
-            raise Unavailable(
-                "the tenant is using its full share of connections: send fewer requests at once"
-            ) from None
-        try:
+        semaphore = self._semaphores.get(tenant) or self._semaphores.setdefault(tenant, FairSemaphore(self._limit))
+        async with AsyncExitStack() as held:
+            try:
+                async with asyncio.timeout(self._wait_s):
+                    # A backlog of requests that never paused would keep the tenant busy, and no new one could begin.
+                    if await held.enter_async_context(semaphore) and current_caller.get():
+                        await pause_if_busy(tenant)
+            except TimeoutError:
+                raise Unavailable(
+                    "the tenant is using its full share of connections: send fewer requests at once"
+                ) from None
             yield
-        finally:
-            semaphore.release()
 
 
 class Database:

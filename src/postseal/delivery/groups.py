@@ -13,6 +13,7 @@ from typing import Final, Generic, TypeVar
 
 from postseal.database.pool import POOL_WAIT_S
 from postseal.errors import Unavailable
+from postseal.limits import current_caller
 
 GROUP_ITEMS: Final = 400
 """A group of this size takes no further submission. This bounds how long its destinations are locked."""
@@ -52,6 +53,7 @@ class Groups(Generic[Item, Outcome]):
         return await submission.outcomes
 
     async def _drain(self) -> None:
+        current_caller.set("")  # The groups must not wait behind other requests of the caller that started this task.
         while group := self._take():
             try:
                 outcomes = iter(await self._commit([item for each in group for item in each.items]))

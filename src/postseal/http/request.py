@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from starlette.types import Receive, Scope
 
 from postseal.errors import Reason, Refused, StartupError, Unavailable
-from postseal.limits import IpAddress, parse_address, pause_if_busy, peer_key
+from postseal.limits import IpAddress, current_caller, parse_address, pause_if_busy, peer_key
 from postseal.registry.authentication import VerifiedIdentity, caller_key
 
 UNKNOWN_PEER = "unknown"
@@ -170,6 +170,7 @@ class Request:
     def set_caller(self, caller: VerifiedIdentity) -> VerifiedIdentity:
         """Record the result of the request's first authentication, and return it."""
         self.caller = caller
+        current_caller.set(caller_key(caller))
         self.set_tenant(caller.tenant)
         for callback in self.on_authenticated:
             callback(caller)

@@ -7,7 +7,7 @@ signature. The admin API has one route for each path of each operation.
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get_origin
 
@@ -408,7 +408,9 @@ def _route(
             arguments = operation.request_type(**values)
         except ValueError as error:
             raise Refused(Reason.REQUEST_INVALID, str(error)) from None
-        return await operation(service.operator(caller.account, caller.tenant, caller.projects), arguments)
+        operator = service.operator(caller.account, caller.tenant, caller.projects)
+        operator.on_transaction = partial(service.authenticator.charge_time, caller)
+        return await operation(operator, arguments)
 
     run.__doc__ = operation.description
     return router.route(

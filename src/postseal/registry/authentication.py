@@ -185,6 +185,10 @@ class Authenticator:
         """Charge further cost after a call. A negative balance refuses the next calls."""
         self.calls.charge(caller_key(caller), permits)
 
+    def charge_time(self, caller: VerifiedIdentity, duration_s: float) -> None:
+        """Charge for time beyond the fixed cost. The price equals the refill, so it limits only concurrent calls."""
+        self.charge_caller(caller, max(0, int(duration_s * CALLS.per_s) - CALL_PERMITS))
+
     def refund_caller(self, caller: VerifiedIdentity, permits: int) -> None:
         """Return a part of the cost of a call."""
         self.calls.refund(caller_key(caller), permits)

@@ -13,6 +13,7 @@ Times are milliseconds since 1970, in fields whose names end in `_ms`.
 
 import json
 import re
+import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
@@ -124,10 +125,10 @@ def from_milliseconds(at_ms: int | None) -> datetime | None:
 def parse_time(text: str) -> int:
     """Convert ISO 8601 to milliseconds since 1970. The default zone is UTC. Raises ValueError."""
     try:
-        time = datetime.fromisoformat(text)
+        at = datetime.fromisoformat(text)
     except ValueError:
         raise ValueError("write a time like 2026-12-31T23:59:59Z") from None
-    return max(0, milliseconds(time if time.tzinfo else time.replace(tzinfo=UTC)))
+    return max(0, milliseconds(at if at.tzinfo else at.replace(tzinfo=UTC)))
 
 
 def _check_line(text: str) -> None:
@@ -230,6 +231,8 @@ class Operator:
         """The service's outbox. A command has none."""
         self.access = access
         """The service's logins for the other database roles. A command has none."""
+        self.on_transaction: Callable[[float], None] = lambda _duration_s: None
+        """Receives the duration of each transaction's work, even if it failed."""
         self.operation_name = ""
         """The running operation. Readiness counts failures by this name, because operations share steps."""
         self.audited: list[str] = []
@@ -276,7 +279,11 @@ class Operator:
             operator = copy(self)
             operator._connection = connection  # noqa: SLF001 - a copy of self
             operator.audited = []
-            return await step(operator, *args, **kwargs)
+            began_s = time.monotonic()
+            try:
+                return await step(operator, *args, **kwargs)
+            finally:
+                self.on_transaction(time.monotonic() - began_s)
 
         kind = f"{self.operation_name}:{step.__name__}"
         return await self.database.transact(work, tenant=self.tenant_filter, kind=kind)
