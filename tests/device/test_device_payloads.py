@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from plane import Plane, send
 
-from postseal.device import Device, outbox, sync
+from postseal.device import Device, Event, outbox, sync
 from postseal.errors import EventInvalid
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
@@ -83,3 +83,15 @@ def test_errors_state_the_rule(device: Device):
         device.send(KIND, {"celsius": float("nan")})
     with pytest.raises(EventInvalid, match="a custom kind has a name like"):
         device.send("reading", {})
+
+
+@pytest.mark.parametrize(("limit", "value"), [("RETAINED_EVENTS", 10), ("RETAINED_BYTES", 500_000)])
+def test_a_backlog_does_not_displace_acknowledged_events(
+    device: Device, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+):
+    monkeypatch.setattr(outbox, limit, value)
+    send(device, 1, 2, 3)
+    device.sync()
+    device.send_all([Event(KIND, {"log": "x" * 30_000})] * 20)
+    device.outbox.prune("apollo", 0)
+    assert len(device.outbox.entries("acknowledged")) == 3

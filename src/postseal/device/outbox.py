@@ -53,7 +53,7 @@ from postseal.wire.payload import (
 MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project: about 900 MB if they are small.
 RETENTION_S: Final = 7 * 86_400
 RETAINED_EVENTS: Final = 100_000  # Acknowledged events per project.
-RETAINED_BYTES: Final = 1 << 30  # Acknowledged events are deleted early while the database is larger.
+RETAINED_BYTES: Final = 1 << 30  # Acknowledged events of all projects.
 MAX_CREDENTIAL_MS: Final = 3_650 * 86_400_000  # The longest lifetime that a service can give a credential.
 CLOCK_SLACK_MS: Final = 60_000
 PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory or in one transaction.
@@ -365,13 +365,17 @@ class Outbox:
                 SELECT id FROM (
                     SELECT id, sequence, ended_ms FROM events
                     WHERE project = ?1 AND state = 'acknowledged' ORDER BY sequence LIMIT ?2)
-                WHERE ended_ms < ?3 OR sequence < (SELECT next FROM streams WHERE project = ?1) - ?4)"""
+                WHERE ended_ms < ?3 OR sequence < (SELECT next - pending FROM streams WHERE project = ?1) - ?4)"""
         self._correct_future_times(project, 0)
         cutoff_ms = now_ms - RETENTION_S * 1_000
         while self._store.write(delete, project, CHUNK_ROWS, cutoff_ms, RETAINED_EVENTS, durable=False):
             pass
-        used_pages = "SELECT page_count - freelist_count FROM pragma_page_count, pragma_freelist_count"
-        while self._store.query(used_pages)[0][0] * PAGE > RETAINED_BYTES and self._store.write(_EVICT, durable=False):
+        # Measuring would read every row. Assume that all other events have the largest size, so they displace nothing.
+        select = f"""
+            SELECT (page_count - freelist_count) * {PAGE} - (SELECT total(pending + rejected) FROM streams) * ?
+            FROM pragma_page_count, pragma_freelist_count"""  # noqa: S608 - a constant
+        largest = MAX_PAYLOAD_BYTES + PAGE
+        while self._store.query(select, largest)[0][0] > RETAINED_BYTES and self._store.write(_EVICT, durable=False):
             pass
 
     @retry_repaired
