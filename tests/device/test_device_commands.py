@@ -793,3 +793,41 @@ def test_a_refused_wait_names_the_stored_command(plane: Plane):
         commands.call("sensor", "heartbeat", beat(1))
     [stored] = plane.operate(list_commands, CommandsQuery(project=PROJECT)).items
     assert (refused.value.reason, stored.command in refused.value.detail) == ("unauthenticated", True)
+
+
+@pytest.mark.parametrize(
+    ("intact", "damaged"), [(b'"number":7', b'"number":6'), (b'"status":"succeeded","v', b'"stauus":"succeeded","v')]
+)
+def test_damaged_waiting_result_is_named_and_neither_sent_nor_computed_again(
+    plane: Plane, home: Path, device: Device, commands: Commands, intact: bytes, damaged: bytes
+):
+    command = send(commands, 7)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", full)
+        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        device.receive(echo)
+        (home / "results").write_bytes((home / "results").read_bytes().replace(intact, damaged))
+        plane.make_due()
+        assert device.receive(echo).duplicates == 1
+    device.sync()
+    status, [condition] = commands.status(command), device.status().conditions
+    assert (status.state, status.code, status.value) == ("succeeded", "result_lost", None)
+    assert (condition.code, command in condition.text) == ("result_damaged", True)
+
+
+def test_no_flipped_bit_hides_a_waiting_result(home: Path, device: Device, commands: Commands):
+    send(commands)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", full)
+        device.receive(echo)
+    [result], content = device._results.waiting(), (home / "results").read_bytes().rstrip() + b"\n\n"
+    for at, byte in enumerate(content):
+        (home / "results").write_bytes(content[:at] + bytes([byte ^ 1 << at % 8]) + content[at + 1 :])
+        [found] = device._results.waiting()
+        assert found == result or (found.fingerprint, found.event.data["code"]) == (result.fingerprint, "result_lost")
+
+
+def test_unreadable_waiting_results_are_reported(home: Path, device: Device):
+    (home / "results").write_bytes(bytes(4096))
+    device.receive(echo)
+    assert ["may run again" in str(condition) for condition in device.status().conditions] == [True]

@@ -2,13 +2,18 @@
 
 One transaction marks a command as handled and puts its result into the outbox. If that fails, the result waits in a
 file that was allocated in advance and is overwritten in place. If that fails too, the result waits in memory.
+
+Each line of the file has a checksum. Each result has a second line without its value, which replaces a damaged first
+line. The command then does not run again, and its sender gets `result_lost`.
 """
 
 import logging
 import os
+import re
+import zlib
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import takewhile
+from dataclasses import replace
 from typing import Final
 
 import msgspec
@@ -21,7 +26,8 @@ from postseal.errors import DeviceError, EventInvalid
 from postseal.private_files import open_private
 from postseal.wire.payload import MAX_VALUE_BYTES
 
-FILE_BYTES: Final = 256 << 10  # About 14 of the largest results, or 500 small ones.
+FILE_BYTES: Final = 256 << 10  # About 14 of the largest results, or 250 small ones.
+DAMAGE_SHOWN_S: Final = 86_400
 
 _log = logging.getLogger("postseal.device")
 
@@ -34,6 +40,7 @@ class Result(msgspec.Struct, frozen=True):
     fingerprint: bytes
     event: Event
     tenant: str = ""  # Set by `Results.store`. The file may outlive a change of tenant.
+    is_substitute: bool = False  # It replaces a damaged result.
 
     @property
     def is_rejected(self) -> bool:
@@ -41,10 +48,35 @@ class Result(msgspec.Struct, frozen=True):
         return self.event.data["status"] == "rejected"
 
 
+def _encode(results: list[Result]) -> bytes:
+    substitutes: list[Result] = []
+    for result in results:
+        data = {name: value for name, value in result.event.data.items() if name in ("command", "status")}
+        event = replace(result.event, data=data | {"code": "result_lost"})
+        substitutes.append(msgspec.structs.replace(result, event=event, is_substitute=True))
+    # With two line breaks, a damaged one cannot join two lines.
+    return b"".join(
+        b"%08x%b\n\n" % (zlib.crc32(line), line) for line in map(msgspec.json.encode, substitutes + results)
+    )
+
+
+def _read_waiting(home: Home) -> tuple[list[Result], bool]:
+    """Return the results in the file, and whether a line is damaged."""
+    results, is_damaged = dict[bytes, Result](), False
+    with suppress(OSError):
+        for checksum, line in re.findall(rb"(.{8})(.+)", home.results.read_bytes().rstrip(b"\n")):
+            if checksum == b"%08x" % zlib.crc32(line):
+                result = msgspec.json.decode(line, type=Result)
+                results[result.event_identity] = result  # A result follows its substitute.
+            else:
+                is_damaged = True
+    return list(results.values()), is_damaged
+
+
 def write_waiting(home: Home, results: list[Result]) -> bool:
-    """Replace the waiting results, one per line. Return whether they are on disk."""
+    """Replace the waiting results. Return whether they are on disk."""
     with suppress(OSError), os.fdopen(open_private(home.results), "r+b") as file:
-        file.write(msgspec.json.Encoder().encode_lines(results).ljust(FILE_BYTES, b"\n"))
+        file.write(_encode(results).ljust(FILE_BYTES, b"\n"))
         file.flush()
         os.fsync(file.fileno())
         return True
@@ -61,11 +93,7 @@ class Results:
 
     def waiting(self) -> list[Result]:
         """Return the results that are not in the outbox yet, oldest first."""
-        results: list[Result] = []
-        with suppress(OSError), self._home.results.open("rb") as file:
-            for line in takewhile(bytes.strip, file):
-                with suppress(ValueError):  # The line is damaged.
-                    results.append(msgspec.json.decode(line, type=Result))
+        results, _ = _read_waiting(self._home)
         return results + [result for result in self._in_memory if result not in results]
 
     def has_room(self, count: int) -> bool:
@@ -73,7 +101,7 @@ class Results:
         if self._in_memory:
             return False
         waiting = self.waiting()
-        return not waiting or len(msgspec.json.encode(waiting)) + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
+        return not waiting or len(_encode(waiting)) + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
 
     def is_writable(self) -> bool:
         """Whether the file can be overwritten. On a full disk, a copy-on-write file system refuses that."""
@@ -101,7 +129,9 @@ class Results:
         results = [result for result in waiting if result.tenant == tenant]
         if len(results) < len(waiting):
             _log.warning("%d results are dropped, because they belong to another tenant", len(waiting) - len(results))
-        results += [own for result in new if (own := msgspec.structs.replace(result, tenant=tenant)) not in waiting]
+        is_damaged = self._report_damage(results)
+        known = {result.event_identity for result in results}
+        results += [msgspec.structs.replace(each, tenant=tenant) for each in new if each.event_identity not in known]
         for index, result in enumerate(results):
             try:
                 self._insert(result)
@@ -113,11 +143,22 @@ class Results:
                 text = f"results of commands wait outside the outbox: {error.problem}"
                 self._home.conditions.report("results", error.code, text, error.advice)
                 break
-        if left != waiting or self._in_memory or not self._is_allocated():
+        if left != waiting or is_damaged or self._in_memory or not self._is_allocated():
             self._in_memory = [] if write_waiting(self._home, left) else left
         if not left:
             self._home.conditions.clear("results")
         return not self._in_memory
+
+    def _report_damage(self, results: list[Result]) -> bool:
+        """Report damage until the substitutes leave the file, because a full disk cannot store a condition."""
+        lost = ", ".join(result.event.data["command"] for result in results if result.is_substitute)
+        if is_damaged := bool(lost) or _read_waiting(self._home)[1]:
+            effect = f"the results of these commands are lost: {lost}" if lost else "results of commands may be lost"
+            advice = "A command that is not named here may run again. Check this disk for faults: see `dmesg`."
+            text = f"{self._home.results} was damaged, and {effect}"
+            self._home.conditions.report("damaged results", "result_damaged", text, advice)
+        self._home.conditions.expire("damaged results", DAMAGE_SHOWN_S)
+        return is_damaged
 
     @retry_repaired
     def _insert(self, result: Result) -> None:
