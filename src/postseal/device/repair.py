@@ -5,6 +5,7 @@
 3. Read each leaf page on its own, so that a damaged page costs only its own rows.
 4. Put the new database in place, and rename the folder to `damaged-1`, `damaged-2` and so on.
 
+If the disk has no room for all rows, the acknowledged events are left out.
 The next repair resumes an interrupted one. The tables `device` and `streams` also have a snapshot in a separate file,
 so the device keeps its identity and never assigns a sequence twice. Format: https://www.sqlite.org/fileformat2.html
 
@@ -62,7 +63,16 @@ def _describe(folder: Path) -> Condition:
     result = f"{report.saved} waiting events were saved, up to {report.lost} may be lost"
     text = f"the device's database was damaged and is repaired: {result}"
     advice = f"The damaged files are in {folder}: delete this folder when you no longer need it."
+    if not any(folder.glob("*.db")):
+        advice = f"The damaged files were deleted, because the disk was full. Delete {folder} to end this message."
     return Condition("database", "database_repaired", text, advice)
+
+
+def delete_damaged(file: Path) -> None:
+    """Free the space that the damaged files of past repairs take. Their reports stay."""
+    with suppress(OSError):
+        for damaged in file.parent.glob(f"damaged-*/{file.name}*"):
+            damaged.unlink()
 
 
 def can_repair(file: Path) -> bool:
@@ -125,7 +135,7 @@ def is_next_plausible(database: sqlite3.Connection, saved: Row) -> bool:
     return database.execute(select, saved | {"lead": MAX_LEAD}).fetchone() is None
 
 
-def rebuild(file: Path, create_empty: Callable[[Path], None]) -> Condition:
+def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowledged: bool) -> Condition:
     """Replace the damaged database. The caller holds the write lock. Raises OSError and sqlite3.Error."""
     folder, rebuilt = file.with_name("damaged"), Path(f"{file}.repaired")
     damaged = folder / file.name
@@ -135,10 +145,16 @@ def rebuild(file: Path, create_empty: Callable[[Path], None]) -> Condition:
             Path(f"{rebuilt}{suffix}").unlink(missing_ok=True)
         create_empty(rebuilt)
         with closing(sqlite3.connect(rebuilt, isolation_level=None)) as database:
-            database.execute("BEGIN")
-            _copy_rows(database, damaged, read_snapshot(file) or {})
+            # A WAL would need the space twice, and on a full disk its rows would not reach the renamed file.
+            database.executescript("""
+                PRAGMA journal_mode = MEMORY;
+                PRAGMA temp_store = MEMORY;
+                CREATE TEMP TABLE omitted (project, sequence, PRIMARY KEY (project, sequence)) WITHOUT ROWID;
+                BEGIN""")
+            _copy_rows(database, damaged, read_snapshot(file) or {}, keeps_acknowledged=keeps_acknowledged)
             report = _reconcile(database)
             database.execute("COMMIT")
+            database.execute("PRAGMA main.journal_mode = WAL")
         replace_private(folder / "report.json", msgspec.json.encode(report))
         rebuilt.replace(file)
         sync_folder(file.parent)
@@ -205,7 +221,7 @@ def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
     return struct.pack(">II", first, second)
 
 
-def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot) -> None:
+def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot, *, keeps_acknowledged: bool) -> None:
     names = ("device", "streams", "events", "received")
     tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
     conflicting: list[Row] = []
@@ -213,6 +229,9 @@ def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot) 
         for rowid, values in _read_records(file.fileno()):
             for table, columns in tables.items():
                 if (row := _match_row(columns, rowid, values)) and (table != "events" or _is_intact(row)):
+                    if row.get("state") == "acknowledged" and not keeps_acknowledged:
+                        database.execute("INSERT OR IGNORE INTO omitted VALUES (:project, :sequence)", row)
+                        continue
                     is_new = _insert(database, table, row, "IGNORE")  # The file may hold two versions of a page.
                     if table == "events" and not is_new:
                         conflicting.append(row)
@@ -240,6 +259,7 @@ def _drop_older_identity(database: sqlite3.Connection, snapshot: Snapshot) -> Sn
         if stored["keyid"] != saved["keyid"] and stored["generation"] < saved["generation"]:
             database.execute("DELETE FROM streams")
             database.execute("DELETE FROM received")
+            database.execute("DELETE FROM omitted")
             keyids = f"{saved['keyid']} {saved['keyid_before']}"  # Two services may use the same names.
             database.execute("DELETE FROM events WHERE NOT instr(?, keyid)", [keyids])
     return snapshot
@@ -298,10 +318,13 @@ def _reconcile(database: sqlite3.Connection) -> _Report:
     for [keyid] in database.execute("SELECT DISTINCT keyid FROM events").fetchall():
         if not KEYID.fullmatch(keyid):
             database.execute("UPDATE events SET keyid = (SELECT keyid FROM device) WHERE keyid = ?", [keyid])
-    database.execute("INSERT OR IGNORE INTO streams (project) SELECT DISTINCT project FROM events")
+    database.execute(
+        "INSERT OR IGNORE INTO streams (project) SELECT project FROM events UNION SELECT project FROM omitted"
+    )
     database.execute("""
         UPDATE streams SET
-            next = max(next, 1 + coalesce((SELECT max(sequence) FROM events e WHERE e.project = streams.project), 0)),
+            next = max(next, 1 + coalesce((SELECT max(sequence) FROM events e WHERE e.project = streams.project), 0),
+                1 + coalesce((SELECT max(sequence) FROM omitted o WHERE o.project = streams.project), 0)),
             pending = (SELECT count(*) FROM events e WHERE e.project = streams.project AND state = 'pending'),
             rejected = (SELECT count(*) FROM events e WHERE e.project = streams.project AND state = 'rejected')""")
     # If the snapshot is stale too, the service may already have a sequence. Allow its event to be renumbered.
@@ -309,7 +332,9 @@ def _reconcile(database: sqlite3.Connection) -> _Report:
     [saved] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged' AND NOT is_filler").fetchone()
     [lost] = database.execute("""
         SELECT coalesce(sum(next - 1 - contiguous - (
-            SELECT count(*) FROM events e WHERE e.project = s.project AND state <> 'rejected' AND sequence > contiguous
+            SELECT count(*) FROM (
+                SELECT project, sequence FROM events WHERE state <> 'rejected' UNION SELECT * FROM omitted
+            ) e WHERE e.project = s.project AND sequence > contiguous
         )), 0) FROM streams s""").fetchone()
     return _Report(saved, max(0, lost))
 

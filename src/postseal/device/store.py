@@ -199,7 +199,9 @@ class Store:
             self._connected() as connection,
         ):
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
-            if self.spare_bytes() < 2 * CHECKPOINT_BYTES:
+            if (spare_bytes := self.spare_bytes()) < RESERVE_BYTES:
+                repair.delete_damaged(self._file)
+            if spare_bytes < 2 * CHECKPOINT_BYTES:
                 # A WAL that no longer fits into the database would block every write, including deletions.
                 with suppress(sqlite3.OperationalError):
                     connection.execute("PRAGMA wal_checkpoint").fetchall()
@@ -410,18 +412,29 @@ class Store:
     def _repair(self) -> None:
         if not repair.can_repair(self._file):
             raise HomeUnusable(f"{self._file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
+        if sys.platform == "win32":
+            # Windows neither renames nor deletes an open file. The database must be closed, and its WAL must stay.
+            with self._translate_repair_errors(), self._wal.open("rb") if self._wal.exists() else nullcontext():
+                self._disconnect()
         try:
-            if sys.platform == "win32":
-                # Windows neither renames nor deletes an open file. The database must be closed, and its WAL must stay.
-                with self._wal.open("rb") if self._wal.exists() else nullcontext():
-                    self._disconnect()
-            result = repair.rebuild(self._file, create)
-        except OSError as error:
-            if error.errno in NO_SPACE:
-                problem = f"{self._file} is damaged, and the disk is too full to repair it"
-                raise OutboxFull(problem, DISK_ADVICE[errno.ENOSPC], code="disk_full") from None
-            raise file_error(self._file, "repaired", error) from None
+            with self._translate_repair_errors():
+                result = repair.rebuild(self._file, create, keeps_acknowledged=True)
+        except OutboxFull:
+            repair.delete_damaged(self._file)
+            with self._translate_repair_errors():
+                result = repair.rebuild(self._file, create, keeps_acknowledged=False)
         logging.getLogger("postseal.device").error("%s", result)
+
+    @contextmanager
+    def _translate_repair_errors(self) -> Generator[None]:
+        try:
+            with _translate_errors(self._file):
+                yield
+        except (OSError, OutboxFull) as error:
+            if isinstance(error, OSError) and error.errno not in NO_SPACE:
+                raise file_error(self._file, "repaired", error) from None
+            problem = f"{self._file} is damaged, and the disk is too full to repair it"
+            raise OutboxFull(problem, DISK_ADVICE[errno.ENOSPC], code="disk_full") from None
 
 
 def create(file: Path) -> None:
