@@ -6,15 +6,18 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
-from plane import PROJECT, Opened, Plane, require_once, running_plane, send
+from plane import PROJECT, Opened, Plane, require_once, running_plane, send, set_url
 
 from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.device import Command, Device, DeviceError, batches, client, http, outbox, sync
+from postseal.device.enrolment import enrol
+from postseal.device.home import Home
 from postseal.errors import Unreachable
 from postseal.wire.identity import generate_credential
 from until import until
@@ -244,8 +247,9 @@ def test_a_trial_sends_nothing_to_production(
         production = replace(other, tenant=trial.tenant)
         if signs:
             production.create_signing_key()
+        init = partial(enrol, Home(home), url=production.url, tenant=trial.tenant, device="sensor")
         with pytest.raises(DeviceError, match="may not go to another"):
-            production.enrol(home, "sensor")
+            init(code=production.invite("sensor"), skip_sync=True)
         assert device.sync().acknowledged == 1
         production.enrol(home, "sensor", adds_key=True)
         opened(home).sync()
@@ -291,3 +295,60 @@ def test_a_credential_is_recovered_with_the_key_that_a_restored_service_knows(pl
     device._store.write("UPDATE device SET credential = ?", generate_credential().reveal())  # It was lost too.
     send(device, 1)
     assert device.sync().acknowledged == 1
+
+
+@pytest.mark.parametrize("change", ["name", "tenant", "service"])
+def test_lost_events_are_resent_before_the_home_becomes_another_device(
+    service: Plane, access: Access, running: Running, tmp_path: Path, change: str
+):
+    home, elsewhere = tmp_path / "home", service.with_tenant()
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO tenants VALUES (%s)", [elsewhere.tenant])
+        owner.execute("INSERT INTO projects VALUES (%s, %s)", [elsewhere.tenant, PROJECT])
+    with running(access) as fresh:
+        (plane := replace(fresh, tenant=elsewhere.tenant)).enrol(home, "sensor")
+        with Device(home) as device:
+            send(device, 1, 2)
+            device._store.write("UPDATE events SET state = 'acknowledged'")  # As after a restore of the service.
+        target = {"name": plane, "tenant": service.with_tenant(), "service": elsewhere}[change]
+        target.enrol(home, name := "second" if change == "name" else "sensor")
+        with Device(home) as device:
+            device.sync()
+        assert (plane.numbers("sensor"), target.numbers(name)) == ([1, 2], [])
+
+
+def test_another_service_at_the_same_url_gets_no_events(plane: Plane, home: Path, access: Access, running: Running):
+    """It may also be a restored service, so the device does not delete them unasked."""
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO tenants VALUES (%s)", [plane.tenant])
+        owner.execute("INSERT INTO projects VALUES (%s, %s)", [plane.tenant, PROJECT])
+    with running(access) as fresh, Device(home) as device:
+        send(device, 1)
+        device.sync()
+        (other := replace(fresh, tenant=plane.tenant)).create_signing_key()
+        set_url(device, other.url)
+        init = partial(enrol, Home(home), url=other.url, tenant=other.tenant, device="sensor")
+        with pytest.raises(DeviceError, match="--skip-sync"):
+            init(code=(code := other.invite("sensor")))
+        assert len(device.outbox.entries("acknowledged")) == 1
+        init(code=code, skip_sync=True)
+        with Device(home) as enrolled:
+            enrolled.sync()
+        assert other.retained("sensor") == {}
+
+
+@pytest.mark.parametrize("key", ["revoked", "lost"])
+def test_a_service_without_trusted_signing_keys_is_recognised_by_the_devices_key(
+    service: Plane, tmp_path: Path, opened: Opened, key: str
+):
+    (plane := service.with_tenant(signs=False)).enrol(home := tmp_path / "home", "sensor")
+    with Device(home) as device:
+        send(device, 1)
+        device._store.write("UPDATE events SET state = 'acknowledged'")
+        if key == "revoked":
+            plane.revoke_key(device.status().identity.keyid)
+    for file in (home / "keys").iterdir() if key == "lost" else ():
+        file.unlink()
+    plane.enrol(home, "sensor", adds_key=True)
+    assert opened(home).sync().lost == 1
+    assert plane.numbers("sensor") == [1]

@@ -96,7 +96,7 @@ def parser() -> ArgumentParser:
     option("--url", help="The service's https:// URL. Default: the current URL.")
     option("--code", help=f"The enrolment code. Prefer {CODE_VARIABLE}, which other users cannot see.")
     option("--keyring", action="store_true", help="Store private keys in the system's keyring, not in files.")
-    option("--skip-sync", action="store_true", help="Take a new name without sending under the old name first.")
+    option("--skip-sync", action="store_true", help="Change the name, tenant or service without a last sync.")
     option("--recover", action="store_true", help="Resume after this device was restored or cloned. Needs no code.")
 
     option = add("send", _send)

@@ -54,7 +54,8 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
     """Enrol a device in `home`. Raises DeviceError. It is safe to repeat the call with the same code.
 
     Pending events of a previous device move to the new one. If they belong to another tenant, the enrolment fails.
-    They are first sent under the old name, unless `skip_sync`: an event may then arrive under both names.
+    The previous device syncs first, unless `skip_sync`: an event may then arrive under both names, and an
+    acknowledged event that a restored service has lost is not sent again.
     The name, the tenant and the service cannot change while a process receives commands.
 
     With a fleet code, an empty `device` gets a random name, and a home that is already enrolled stays as it is.
@@ -75,18 +76,17 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
             device = device or f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
         is_renamed = previous is not None and (previous.tenant, previous.device) != (tenant, device)
         if previous and is_renamed:
-            held.enter_context(_excluding_receivers(home, store, keys))
-            if not skip_sync:
-                _flush_outbox(home, store, keys)
+            held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
             if previous.tenant != tenant:  # Fail before the code is used up.
                 with store.reading() as database:
                     _require_empty_outbox(database)
         with home.lock("renewing"):
             identity, next_sequences = _redeem(url, _key_for_code(home, keys, code), tenant, device, code)
             is_same_tenant = previous is None or _is_same_tenant(store, keys, identity)
-            is_replacement = is_renamed or not is_same_tenant
-            if is_replacement and not is_renamed:  # The new URL leads to another service.
-                held.enter_context(_excluding_receivers(home, store, keys))
+        is_replacement = is_renamed or not is_same_tenant
+        if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
+            held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
+        with home.lock("renewing"):
             with store.transaction() as database:
                 if not is_same_tenant:
                     _require_empty_outbox(database)
@@ -109,8 +109,8 @@ def _create_database(home: Home) -> None:
 
 
 @contextmanager
-def _excluding_receivers(home: Home, store: Store, keys: KeyStore) -> Generator[None]:
-    """Put all results into the outbox, and let no command run. The next device would sign a later result."""
+def _leaving_device(home: Home, store: Store, keys: KeyStore, *, skip_sync: bool) -> Generator[None]:
+    """Put all results into the outbox, sync, and let no command run. The next device would sign a later result."""
     is_locked, again = False, "Then run this command again: the code is still valid."
     try:
         # Waiting is useless, because a connected application takes the lock again immediately.
@@ -120,6 +120,8 @@ def _excluding_receivers(home: Home, store: Store, keys: KeyStore) -> Generator[
             if results.waiting():
                 advice = f"Fix the cause that `postseal device status` shows. {again}"
                 raise DeviceError("results of the previous device's commands wait outside the outbox", advice)
+            if not skip_sync:
+                _flush_outbox(home, store, keys)
             yield
     except Unreachable:
         if is_locked:
@@ -129,22 +131,24 @@ def _excluding_receivers(home: Home, store: Store, keys: KeyStore) -> Generator[
 
 
 def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
-    """Sync under the old name, so that events that have already arrived do not move. Raises Unreachable."""
-    outbox = Outbox(store, keys)
-    if any(stream.pending for stream in outbox.streams()):
-        connect = partial(HttpClient, StoredSession(store, keys, read_identity(store)))
-        with closing(Syncer(home, store, keys, outbox, connect)) as syncer:
-            try:
-                syncer.flush()
-            except Unreachable as error:
-                problem = f"cannot send the pending events of the previous device first: {error.problem}"
-                advice = "If its URL is gone for good, add --skip-sync. An event may then arrive under both names."
-                raise Unreachable(problem, error.retry_after_s, advice, code=error.code) from None
-            except NotEnrolled:
-                _log.warning(
-                    "cannot ask which pending events of the previous device have arrived. If an acknowledgement was"
-                    " lost, that event arrives under both names, with the same eventId."
-                )
+    """Sync as the previous device: events that have arrived must not move, and a restored service needs its events."""
+    if not store.query("SELECT 1 FROM events WHERE state <> 'rejected' LIMIT 1"):
+        return
+    connect = partial(HttpClient, StoredSession(store, keys, read_identity(store)))
+    problem = "cannot check that the previous device's events have reached its service"
+    advice = (
+        "To go on without this check, add --skip-sync. It deletes the copies of acknowledged events,"
+        " and a pending event may arrive under both names. To keep the copies, choose another home."
+    )
+    with closing(Syncer(home, store, keys, Outbox(store, keys), connect)) as syncer:
+        try:
+            syncer.flush()
+        except Unreachable as error:
+            raise Unreachable(f"{problem}: {error.problem}", error.retry_after_s, advice, code=error.code) from None
+        except NotEnrolled as error:
+            raise NotEnrolled(
+                f"{problem}: the service at its URL does not accept it", advice, code=error.code
+            ) from None
 
 
 def _require_empty_outbox(database: sqlite3.Connection) -> None:
@@ -218,14 +222,18 @@ def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> t
 def _is_same_tenant(store: Store, keys: KeyStore, new: Identity) -> bool:
     """Whether the stored identity belongs to the tenant of `new`. Raises Unreachable.
 
-    A trial and a production deployment may use the same tenant name. A service at another URL is the same deployment
-    only if it has a signing key that this device trusts, or knows one of this device's keys.
+    A trial and a production deployment may use the same tenant name, and even the same URL. A service is the same
+    deployment only if it has a signing key that this device trusts, or knows this device's credential or a key of it.
     """
     old = read_identity(store)
     if old.tenant != new.tenant:
         return False
-    if old.url == new.url or not new.trusted.keys().isdisjoint(old.trusted):
+    if not new.trusted.keys().isdisjoint(old.trusted):
         return True
+    if old.url == new.url:  # The private keys may be lost. No other URL may see the credential.
+        with closing(HttpClient(Session(old.url, old.credential))) as http, suppress(NotEnrolled):
+            http.get("/v1/device/kinds").read(dict[str, object])
+            return True
     # Settling a lease that does not exist changes nothing, but makes the service check the request's signature.
     probe = {"items": [{"project": "none", "sequence": 1, "attempt": 1, "token": str(uuid4()), "verdict": "retry"}]}
     with closing(HttpClient(Session(new.url, new.credential))) as http:
