@@ -352,3 +352,22 @@ def test_a_service_without_trusted_signing_keys_is_recognised_by_the_devices_key
     plane.enrol(home, "sensor", adds_key=True)
     assert opened(home).sync().lost == 1
     assert plane.numbers("sensor") == [1]
+
+
+def test_a_backup_from_before_the_enrolment_gets_the_events_of_a_tenant_without_signing_keys(
+    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened
+):
+    (plane := service.with_tenant(signs=False)).enrol(home := tmp_path / "home", "sensor")
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO tenants VALUES (%s)", [plane.tenant])
+        owner.execute("INSERT INTO projects VALUES (%s, %s)", [plane.tenant, PROJECT])
+    with running(access) as fresh:
+        restored = replace(fresh, tenant=plane.tenant)
+        with Device(home) as device:
+            send(device, 1)
+            device.sync()
+            send(device, 2)
+            set_url(device, restored.url)
+        restored.enrol(home, "sensor")
+        opened(home).sync()
+        assert restored.numbers("sensor") == [1, 2]

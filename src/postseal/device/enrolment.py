@@ -222,15 +222,19 @@ def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> t
 def _is_same_tenant(store: Store, keys: KeyStore, new: Identity) -> bool:
     """Whether the stored identity belongs to the tenant of `new`. Raises Unreachable.
 
-    A trial and a production deployment may use the same tenant name, and even the same URL. A service is the same
-    deployment only if it has a signing key that this device trusts, or knows this device's credential or a key of it.
+    A trial and a production deployment may use the same tenant name. A service is the same deployment if it has a
+    signing key that this device trusts, or knows this device's credential or one of its keys. The same URL is enough
+    unless the signing keys differ.
     """
     old = read_identity(store)
     if old.tenant != new.tenant:
         return False
     if not new.trusted.keys().isdisjoint(old.trusted):
         return True
-    if old.url == new.url:  # The private keys may be lost. No other URL may see the credential.
+    if old.url == new.url:
+        if not (old.trusted and new.trusted):  # A backup from before the enrolment knows nothing of the device.
+            return True
+        # The private keys may be lost. No other URL may see the credential.
         with closing(HttpClient(Session(old.url, old.credential))) as http, suppress(NotEnrolled):
             http.get("/v1/device/kinds").read(dict[str, object])
             return True
