@@ -84,7 +84,7 @@ class _Workers:
     def sync(self, retry_for_s: float, stop: threading.Event, needed: set[str] | None, *, waits: bool) -> SyncReport:
         """Send the events, and start the upkeep. With `waits`, also wait for the upkeep.
 
-        Every step runs whatever else fails. Each step limits its own rate, which also bounds the cost of an outage.
+        Every step runs even if another fails. Each step limits its own rate, which also bounds the cost of an outage.
         """
         syncer, upkeep = self.syncer, self.upkeep
         upkeep.has_found_work = False

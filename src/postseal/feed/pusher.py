@@ -53,7 +53,7 @@ class DueWebhook(NamedTuple):
     tenant: str
     stream: int
     state: Literal["healthy", "failing", "slow"]
-    """`slow` after a request of QUICK_S or longer, whatever the result. Each state has its own limits."""
+    """A request of QUICK_S or longer makes a webhook `slow`. Each state has its own limits."""
 
 
 class WebhookLease(Struct, frozen=True):
