@@ -141,8 +141,11 @@ async def test_hanging_lookups_cost_no_attempt_and_log_once(
     assert [call.kwargs["tenant"] for call in log.mock_calls if call.args == ("look_ups_delayed",)] == ["acme"]
 
 
-async def test_late_lookup_serves_the_next_attempts(resolver: Resolver, release: threading.Event):
+async def test_late_lookup_serves_the_next_attempts(
+    resolver: Resolver, release: threading.Event, monkeypatch: pytest.MonkeyPatch
+):
     """With its first name server down, the system resolver answered just after every attempt had given up."""
+    monkeypatch.setattr(addresses, "SLOW_LOOKUP_S", 0)  # The loop's timer can fire a little before its 10 ms are over.
     resolver._timeout_s = 0.01
     with pytest.raises(socket.gaierror):
         await resolver.resolve("acme", "slow")
