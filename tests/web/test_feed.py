@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from feed_project import TASK, Project, summarise
@@ -208,6 +209,21 @@ def test_a_claim_or_a_seek_fences_the_reader_of_a_partition(project: Project):
     project.operate("projects/apollo/subscriptions/billing/seek", position="start")
     assert project.call("/ack", partition="1/2", reader=new, position=2).reason == "reader_fenced"
     assert project.call("/claim", partition="1/2").document["position"] == 0
+
+
+@pytest.mark.parametrize("ended_by", ["seek", "claim"])
+def test_a_delayed_copy_of_a_claim_does_not_revive_its_reader(project: Project, ended_by: str):
+    """The revived reader's next acknowledgement undid the seek."""
+    project.send(project.a, 1, 2)
+    project.call()
+    old = project.call("/claim", reader=str(uuid4())).document["reader"]
+    assert project.call("/claim", reader=old).document == {"reader": old, "position": 0}
+    if ended_by == "seek":
+        project.operate("projects/apollo/subscriptions/billing/seek", position="start")
+    else:
+        project.call("/claim")
+    assert project.call("/claim", reader=old).reason == "reader_fenced"
+    assert project.call("/ack", reader=old, position=2).reason == "reader_fenced"
 
 
 def test_nothing_crosses_a_tenant_or_a_project(project: Project):

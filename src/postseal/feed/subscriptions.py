@@ -5,6 +5,7 @@ Consumers use the functions here as the ingest role, and operators use the opera
 """
 
 from typing import Annotated, Final, Literal, LiteralString
+from uuid import uuid4
 
 from msgspec import Meta, Struct, field, structs
 
@@ -184,10 +185,10 @@ FROM subscriptions s
 LEFT JOIN subscription_cursors c
        ON (c.tenant, c.project, c.subscription, c.partition) = (s.tenant, s.project, s.subscription, %(partition)s)
 """
+# A repeated claim changes nothing. Otherwise a delayed copy would revive a reader that was fenced in the meantime.
 CLAIM: LiteralString = """
-UPDATE subscription_cursors s SET reader = coalesce(%(reader)s::uuid, gen_random_uuid())
-{named} AND partition = %(partition)s
-RETURNING reader::text
+UPDATE subscription_cursors s SET reader = %(reader)s::uuid, recent_claims = (%(reader)s::uuid || recent_claims)[:16]
+{named} AND partition = %(partition)s AND %(reader)s::uuid <> ALL (recent_claims)
 """.replace("{named}", NAMED)
 FIND_WEBHOOK: LiteralString = "SELECT FROM webhooks s"
 ACKNOWLEDGE: LiteralString = """
@@ -214,8 +215,8 @@ async def read_cursor(connection: Connection, partition: Partition, reader: str 
 
 async def claim(connection: Connection, partition: Partition, token: str | None = None) -> PartitionClaim:
     """Become the partition's only reader, with `token` or a random one."""
-    claimed = await connection.execute(CLAIM, structs.asdict(partition) | {"reader": token})
-    (reader,) = await claimed.fetchone() or ("",)
+    reader = token or str(uuid4())
+    await connection.execute(CLAIM, structs.asdict(partition) | {"reader": reader})
     if (await connection.execute(FIND_WEBHOOK + NAMED, structs.asdict(partition))).rowcount:
         raise Refused(Reason.CONFLICT, "the subscription is pushed to a webhook: read another subscription")
     position, _ = await read_cursor(connection, partition, reader)

@@ -138,7 +138,7 @@ class FeedEndpoints:
                 self.claim,
                 results={200: PartitionClaim},
                 bodies=[json_body(ClaimedPartition)],
-                reasons=conflict,
+                reasons=(*conflict, Reason.READER_FENCED),
             ),
             route(
                 "POST",

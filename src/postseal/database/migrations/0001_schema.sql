@@ -359,11 +359,14 @@ CREATE TABLE subscription_cursors (
     -- The fencing token of the last claim.
     reader          uuid,
     acknowledged_at timestamptz,
+    -- The tokens that consumers have claimed with, newest first.
+    recent_claims   uuid[] NOT NULL DEFAULT '{}',
     PRIMARY KEY (tenant, project, subscription, partition),
     FOREIGN KEY (tenant, project, subscription) REFERENCES subscriptions ON DELETE CASCADE
 ) WITH (fillfactor = 50);
 GRANT SELECT, INSERT, UPDATE (position, reader) ON subscription_cursors TO {prefix}_admin;
-GRANT SELECT, INSERT, UPDATE (position, reader, acknowledged_at) ON subscription_cursors TO {prefix}_ingest;
+GRANT SELECT, INSERT, UPDATE (position, reader, acknowledged_at, recent_claims) ON subscription_cursors
+    TO {prefix}_ingest;
 GRANT SELECT (tenant, project, position) ON subscription_cursors TO {prefix}_sweep;
 
 -- Locking a subscription requires the right to update one of its columns.
