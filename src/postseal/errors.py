@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 UNKNOWN_PATH: Final = "there is no such path: see /docs"  # Clients recognise this detail of `not_found`.
+REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
 
 
 class Outcome(StrEnum):

@@ -37,6 +37,7 @@ def ran(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]
     ("line", "unneeded"),
     [
         ("--help", {"psycopg", "structlog", "msgspec", "uvicorn", "rich", "asyncio"}),
+        ("hold list --help", {"postseal.device", "postseal.consumer", "sqlite3"}),
         ("tenant create demo --help", {"postseal.registry.devices", "postseal.cli.demo", "uvicorn", "rich"}),
     ],
 )

@@ -3,8 +3,11 @@
 Exit codes: 0 success, 1 failure, 2 wrong usage, 3 restored with violations, 130 interrupted, 143 terminated.
 """
 
+import gc
 import re
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from importlib import import_module
 from itertools import takewhile
 from typing import Any, TextIO
@@ -48,7 +51,9 @@ def main() -> None:
         case ["--version"]:
             print(import_module("importlib.metadata").version("postseal"))  # noqa: T201 - the text is ours
         case ["device", verb, *_] if verb in ON_DEVICE:
-            import_module("postseal.cli.own_device").run(words[1:])
+            with _loading():
+                own_device = import_module("postseal.cli.own_device")
+            own_device.run(words[1:])
         case _:
             _program(words)
 
@@ -56,7 +61,8 @@ def main() -> None:
 def _program(words: list[str]) -> None:
     """Run a server command, or explain how to install it."""
     try:
-        run = import_module("postseal.cli.program").program(words)
+        with _loading():
+            run = import_module("postseal.cli.program").program(words)
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("postseal"):
             raise
@@ -65,3 +71,14 @@ def _program(words: list[str]) -> None:
             import_module("postseal.cli.own_device").run(["--help"])
         sys.exit(f"postseal: {' '.join(named)} needs the server extra: run `pip install '.[server]'` in the repository")
     run()
+
+
+@contextmanager
+def _loading() -> Generator[None]:
+    """Keep the garbage collector away from modules. They are never garbage, and scanning them slows every command."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()

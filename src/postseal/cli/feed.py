@@ -12,9 +12,8 @@ from typer import BadParameter, Option, Typer
 from postseal.cli.command import ProjectName, Session, TenantName, command
 from postseal.cli.operations import RemoteService, RemoteUnavailable
 from postseal.cli.output import echo, fail, print_json, say, text
-from postseal.consumer.transport import REPEATED_PAGE
 from postseal.database.pool import Connection, Database, Part
-from postseal.errors import AdminError, Reason, Unavailable
+from postseal.errors import REPEATED_PAGE, AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
 from postseal.registry.feed import FeedKey
 from postseal.registry.operation import from_milliseconds

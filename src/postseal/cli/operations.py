@@ -17,11 +17,9 @@ from typer import Argument, BadParameter, Option, Typer
 
 from postseal.cli.command import Session, command
 from postseal.cli.output import OUTCOME_UNKNOWN, confirm, echo, fail, print_json, print_record, print_table, say, text
-from postseal.consumer.transport import REPEATED_PAGE, Transport
 from postseal.database.access import Access
 from postseal.database.pool import Part
-from postseal.device.http import is_allowed_url
-from postseal.errors import AdminError, PostsealError, Refused, Unavailable
+from postseal.errors import REPEATED_PAGE, AdminError, PostsealError, Refused, Unavailable
 from postseal.process import run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
@@ -409,6 +407,9 @@ class RemoteService:
     """A client of a service. It repeats no request that may have taken effect. Unusable arguments end the command."""
 
     def __init__(self, url: str, credential_file: Path | None, tenant: str | None, project: str | None = None) -> None:
+        from postseal.consumer.transport import Transport  # noqa: PLC0415 - local commands start faster without it
+        from postseal.device.http import is_allowed_url  # noqa: PLC0415 - the same
+
         if not (_is_token(url) and is_allowed_url(url, allow_http=True)) or "@" in urlsplit(url).netloc:
             fail("the URL of the service is not valid: write https://host[:port]")
         if not is_allowed_url(url):

@@ -17,9 +17,9 @@ from uuid import uuid4
 from msgspec import Struct
 
 from postseal.consumer.events import Cursor, Event, Missing, Verifier
-from postseal.consumer.transport import REPEATED_PAGE, Transport, log, require_names, run_in_thread
+from postseal.consumer.transport import Transport, log, require_names, run_in_thread
 from postseal.device.http import upkeep_pause_s
-from postseal.errors import Refused, Unavailable
+from postseal.errors import REPEATED_PAGE, Refused, Unavailable
 
 PAGE_ITEMS: Final = 1_000
 LONG_POLL_S: Final = 30

@@ -25,7 +25,6 @@ from postseal.wire.payload import ID
 T = TypeVar("T")
 MIN_SCALE: Final = 0.001
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
-REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
 log: Final = logging.getLogger("postseal.consumer")
 
 
