@@ -197,6 +197,14 @@ async def test_rotation_never_extends_a_secret(database: Database, access: Acces
         assert hours.fetchall() == [(1,), (2,), (None,)]
 
 
+async def test_rotation_keeps_the_receivers_pause(database: Database, access: Access, tmp_path: Path) -> None:
+    new_destination(access)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destination_health SET paused_until = now() + interval '1 hour'")
+        await rotate(database, tmp_path)
+        assert owner.execute("SELECT paused_until > now() FROM destination_health").fetchall() == [(True,)]
+
+
 async def test_changes_affect_one_destination(database: Database, access: Access, tmp_path: Path) -> None:
     """Other tenants and projects can use the same name."""
     others = [new_destination(access, tenant="other"), new_destination(access, project="zeus")]

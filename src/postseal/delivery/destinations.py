@@ -565,6 +565,12 @@ class SecretRotation(DestinationName):
     overlap_s: Overlap = 86_400
 
 
+# Workers cache secrets by this counter.
+DROP_CACHED_SECRETS: LiteralString = """
+UPDATE destination_health SET resumes = resumes + 1 WHERE tenant = %(tenant)s AND stream = %(stream)s
+"""
+
+
 @operation(
     "POST",
     PATH + "/{destination}/rotate-secret",
@@ -577,7 +583,7 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
     # Without the lock, the secret of a concurrent rotation would never expire.
     stream = (await _find(operator, request, lock=True, push_only=True)).stream
     secrets = await replace_secrets(operator, stream, request.scheme, request.overlap_s)
-    await resume(operator.connection, operator.tenant, stream)  # Makes workers drop their cached secrets.
+    await operator.execute(DROP_CACHED_SECRETS, request, stream=stream)
     await _audit(
         operator, "destination.rotate-secret", request, secrets=secret_ids(secrets), overlapSeconds=request.overlap_s
     )
