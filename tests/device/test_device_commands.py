@@ -347,17 +347,21 @@ def test_enrolling_under_the_same_name_does_not_disturb_a_handler(
     assert commands.status(command).state == "succeeded"
 
 
+@pytest.mark.parametrize("change", ["tenant", "service at the same URL"])
 def test_results_and_settlements_in_memory_do_not_reach_another_tenant(
-    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, change: str
 ):
-    other, receiver, settled = plane.with_tenant(), device._workers.receiver, list[object]()
+    other = plane.with_tenant() if change == "tenant" else plane
+    receiver, settled = device._workers.receiver, list[object]()
+    monkeypatch.setattr(enrolment, "_is_same_tenant", lambda *_: False)
     plane.deliver("sensor")
     with monkeypatch.context() as patched, suppress(OutboxFull):
         patched.setattr(Store, "growing", full)
         patched.setattr(results, "write_waiting", lambda *_: False)
         patched.setattr(receiver, "_settle", receiver._unconfirmed.extend)
         device.receive(lambda _: None)
-    other.enrol(home, "sensor")
+    other.enrol(home, "sensor", adds_key=other is plane)
+    plane.query("UPDATE queue SET due_at = 'infinity' WHERE tenant = %s")  # Another service would lack the command.
     monkeypatch.setattr(receiver, "_settle", settled.append)
     device.sync()
     device.receive(echo)
@@ -825,6 +829,22 @@ def test_no_flipped_bit_hides_a_waiting_result(home: Path, device: Device, comma
         (home / "results").write_bytes(content[:at] + bytes([byte ^ 1 << at % 8]) + content[at + 1 :])
         [found] = device._results.waiting()
         assert found == result or (found.fingerprint, found.event.data["code"]) == (result.fingerprint, "result_lost")
+
+
+def test_a_further_result_does_not_move_the_waiting_ones(
+    home: Path, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch
+):
+    """A power cut during the write destroyed a result whose command was acknowledged."""
+    monkeypatch.setattr(Store, "growing", full)
+    send(commands, 1)
+    device.receive(echo)
+    [first], before = device._results.waiting(), (home / "results").read_bytes()
+    send(commands, 2)
+    device.receive(echo)
+    after = (home / "results").read_bytes()
+    for written in range(0, len(after.rstrip()), 64):
+        (home / "results").write_bytes(after[:written] + before[written:])
+        assert device._results.waiting()[0] == first
 
 
 def test_unreadable_waiting_results_are_reported(home: Path, device: Device):

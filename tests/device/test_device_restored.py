@@ -198,6 +198,33 @@ def test_restored_device_stops_before_sending(plane: Plane, home: Path, tmp_path
     assert plane.numbers("sensor") == [1, 2, 3, 0, 5, 0, 7, 8]
 
 
+def test_restored_device_is_not_renamed_with_events_that_have_arrived(plane: Plane, home: Path, tmp_path: Path):
+    with Device(home) as device:
+        send(device, 1)
+    backup = shutil.copytree(home, tmp_path / "backup")
+    with Device(home) as device:
+        send(device, 2)
+        device.sync()
+    init = partial(enrol, Home(backup), url=plane.url, tenant=plane.tenant, device="new", code=plane.invite("new"))
+    with pytest.raises(DeviceError, match=r"--recover.*--skip-sync"):
+        init()
+    with Device(backup) as device:
+        device.recover()
+    init()
+    with Device(backup) as device:
+        device.sync()
+    assert (plane.numbers("sensor"), plane.numbers("new")) == ([1, 2], [])
+
+
+def test_a_check_that_overlaps_a_sync_leaves_nothing_due(device: Device):
+    """The background sender looped without a pause, because no sync took up the request."""
+    [(sender, _)] = (syncer := device._workers.syncer)._streams()
+    sender.request_reconcile()
+    sender._reconciled_inode = device._store.inode  # as by a job that began before the request
+    device.sync()
+    assert not syncer.has_due()
+
+
 @pytest.mark.parametrize("more", [0, 2])
 def test_restored_device_resends_idempotently_without_rejections(
     plane: Plane, home: Path, tmp_path: Path, opened: Opened, more: int

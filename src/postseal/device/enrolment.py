@@ -149,6 +149,11 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
             raise NotEnrolled(
                 f"{problem}: the service at its URL does not accept it", advice, code=error.code
             ) from None
+    if store.query("SELECT 1 FROM streams WHERE blocked = ? AND pending > 0", Reason.SEQUENCE_CONFLICT):
+        raise DeviceError(
+            f"{problem}: it was cloned, or restored from a backup",
+            f"Run `postseal device init --recover` first. {advice}",
+        )
 
 
 def _require_empty_outbox(database: sqlite3.Connection) -> None:

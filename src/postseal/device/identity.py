@@ -132,6 +132,7 @@ class Identity:
     contact_ms: int | None  # The last response from the service.
     skew_ms: int | None = None  # How far the local clock was ahead at that time.
     rotating: str | None = None  # The new key of an interrupted rotation. The service may have accepted it.
+    generation: int = 1  # Increases when the home becomes another device.
 
     @classmethod
     def from_row(cls, row: Row) -> Self:
@@ -148,7 +149,9 @@ class Identity:
     def is_same_device(self, other: Self) -> bool:
         """Whether both have the same name and service. A service keeps its signing keys when its URL changes."""
         is_same_service = self.url == other.url or not self.trusted.keys().isdisjoint(other.trusted)
-        return is_same_service and (self.tenant, self.device) == (other.tenant, other.device)
+        # Each enrolment has a new key. With the same key, another generation is only damage.
+        is_replaced = self.generation != other.generation and self.keyid != other.keyid
+        return is_same_service and not is_replaced and (self.tenant, self.device) == (other.tenant, other.device)
 
     def since_contact_ms(self) -> int | None:
         """Estimate the time since the last contact, for display only. None if the local clock was set back."""

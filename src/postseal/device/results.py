@@ -49,6 +49,7 @@ class Result(msgspec.Struct, frozen=True):
 
 
 def _encode(results: list[Result]) -> bytes:
+    """The results come first, so that adding one moves no other: an interrupted write would damage it."""
     substitutes: list[Result] = []
     for result in results:
         data = {name: value for name, value in result.event.data.items() if name in ("command", "status")}
@@ -56,7 +57,7 @@ def _encode(results: list[Result]) -> bytes:
         substitutes.append(msgspec.structs.replace(result, event=event, is_substitute=True))
     # With two line breaks, a damaged one cannot join two lines.
     return b"".join(
-        b"%08x%b\n\n" % (zlib.crc32(line), line) for line in map(msgspec.json.encode, substitutes + results)
+        b"%08x%b\n\n" % (zlib.crc32(line), line) for line in map(msgspec.json.encode, results + substitutes)
     )
 
 
@@ -67,7 +68,7 @@ def _read_waiting(home: Home) -> tuple[list[Result], bool]:
         for checksum, line in re.findall(rb"(.{8})(.+)", home.results.read_bytes().rstrip(b"\n")):
             if checksum == b"%08x" % zlib.crc32(line):
                 result = msgspec.json.decode(line, type=Result)
-                results[result.event_identity] = result  # A result follows its substitute.
+                results.setdefault(result.event_identity, result)  # A result precedes its substitute.
             else:
                 is_damaged = True
     return list(results.values()), is_damaged

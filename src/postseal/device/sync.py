@@ -231,7 +231,7 @@ class Sender:
 
     def needs_sync(self, stream: Stream) -> bool:
         """Whether a sync that starts now includes this project."""
-        return bool(stream.pending or stream.blocked or self.error or not self.is_reconciled)
+        return bool(stream.pending or stream.blocked or self.error or self._is_reconcile_due or not self.is_reconciled)
 
     def has_due(self, stream: Stream) -> bool:
         """Whether this project is a reason to start a sync now."""
