@@ -204,7 +204,7 @@ class Shares:
         async with AsyncExitStack() as held:
             try:
                 async with asyncio.timeout(self._wait_s):
-                    # A backlog of requests that never paused would keep the tenant busy, and no new one could begin.
+                    # Queued requests must pause too. Otherwise the tenant stays busy and its new requests never start.
                     if await held.enter_async_context(semaphore) and current_caller.get():
                         await pause_if_busy(tenant)
             except TimeoutError:

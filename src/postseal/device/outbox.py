@@ -370,7 +370,7 @@ class Outbox:
         cutoff_ms = now_ms - RETENTION_S * 1_000
         while self._store.write(delete, project, CHUNK_ROWS, cutoff_ms, RETAINED_EVENTS, durable=False):
             pass
-        # Measuring would read every row. Assume that all other events have the largest size, so they displace nothing.
+        # Estimate the size of the acknowledged events. The others count at the largest size, so they evict nothing.
         select = f"""
             SELECT (page_count - freelist_count) * {PAGE} - (SELECT total(pending + rejected) FROM streams) * ?
             FROM pragma_page_count, pragma_freelist_count"""  # noqa: S608 - a constant
@@ -404,7 +404,7 @@ class Outbox:
         return self.load([row[0] for row in rows], or_state="acknowledged")
 
     def _correct_future_times(self, project: str, after: int) -> None:
-        """Let events that a fast clock stamped age from now on. Only the first ones above `after` are checked."""
+        """Reset acknowledgement times that lie in the future. Only the first events above `after` are checked."""
         acknowledged = "project = ?1 AND state = 'acknowledged'"
         select = f"""
             SELECT now FROM (SELECT max(?2, ifnull(contact_ms, 0)) AS now, credential_expires_ms AS expires FROM device)

@@ -325,7 +325,7 @@ class Receiver:
         return claim, response.received_s
 
     def _post_claim(self, wait_s: int) -> Response:
-        """Claim numbers must increase, so they follow the service's clock. A proxy may hide `claim_repeated`."""
+        """Claim numbers must increase. They follow the service's clock, because a proxy may hide `claim_repeated`."""
         self._claim_number = max(self._claim_number % MAX_INTEGER + 1, self._http.session.now_ms())
         self._claim_token = str(uuid4())
         skipped = {project for project, until_s in self._skipped_until_s.items() if time.monotonic() < until_s}

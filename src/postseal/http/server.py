@@ -255,7 +255,8 @@ class _Owners:
         """Return a connection of the largest owner's largest user, if that owner has far more than `owner`."""
         most = max(self._connections.values(), key=len)
         is_greedy = len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1))
-        return _find_largest_user(list(most)[:: -1 - len(most) // SAMPLED_CONNECTIONS]) if is_greedy else None
+        stride = 1 + len(most) // SAMPLED_CONNECTIONS
+        return _find_largest_user(list(most)[::-stride]) if is_greedy else None  # A sample, newest first.
 
 
 def _find_largest_user(rivals: Sequence["Connection"]) -> "Connection":

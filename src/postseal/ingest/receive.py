@@ -332,7 +332,7 @@ class RefusalAudit:
         if reason is Reason.UNAVAILABLE:
             return
         project = project if project in caller.projects else None
-        # A subject is kept for WINDOW_S, and a caller can have 1,000 projects.
+        # Drop the caller's projects to save memory: it can have 1,000.
         subject = _Subject(
             dataclasses.replace(caller, projects=frozenset()), caller_key(caller), reason, action, project
         )

@@ -40,7 +40,7 @@ ONCE_VALID_TTL_S = 86_400.0
 PROVEN_PEERS = 4
 """How many peers are remembered for each device."""
 LIMIT_SETS = 3
-"""The fewest with which a device at a new peer gets past a thief. Each set adds to the load that a thief can cause."""
+"""One set for proven peers, one that a new peer can reserve, and one shared. More would let a thief cause more load."""
 RESERVED_S = 60.0
 """How long a set stays reserved for a peer after its last request."""
 PEER_WAIT_S = 3.0
@@ -186,7 +186,7 @@ class Authenticator:
         self.calls.charge(caller_key(caller), permits)
 
     def charge_time(self, caller: VerifiedIdentity, duration_s: float) -> None:
-        """Charge for time beyond the fixed cost. The price equals the refill, so it limits only concurrent calls."""
+        """Charge for a call's duration at the refill rate, so that only concurrent calls use up permits."""
         self.charge_caller(caller, max(0, int(duration_s * CALLS.per_s) - CALL_PERMITS))
 
     def refund_caller(self, caller: VerifiedIdentity, permits: int) -> None:
