@@ -152,7 +152,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         ],
     ),
     ("insert sealed", INSERT_DELIVERIES, [DESTINATION]),
-    ("take intents", TAKE_INTENTS, [("intents_fresh", {"tenant", "due_at"}), ("intents_again", {"tenant", "due_at"})]),
+    ("take intents", TAKE_INTENTS, [(f"intents_{each}", {"tenant", "due_at"}) for each in ("again", "fresh", "fresh")]),
     ("take intent", TAKE_INTENT, [INTENT]),
     ("drop intents", DROP_INTENTS, [INTENT]),
     ("refuse intents", REFUSE_INTENTS, [INTENT]),

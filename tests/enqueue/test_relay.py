@@ -152,7 +152,10 @@ async def test_refusal_names_the_invalid_member(relay: Relay, access: Access, de
     assert details[wrong[1]] == "data is not a valid JSON object"
 
 
-async def test_invalid_intent_is_given_up_after_max_tries(relay: Relay, access: Access, destination: Destination):
+async def test_invalid_intent_is_given_up_after_max_tries(
+    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.relay._log", log := CapturingLogger())
     one, last = insert_intent(access, data='{"kind":"nobodys"}'), MAX_TRIES[EnqueueCode.PAYLOAD_INVALID]
     for tries in (1, last - 1, last):
         with as_owner(access) as owner:
@@ -161,6 +164,7 @@ async def test_invalid_intent_is_given_up_after_max_tries(relay: Relay, access: 
         assert waiting(access) == {one: (EnqueueCode.PAYLOAD_INVALID, tries)}
         assert given_up(access) == ({one} if tries == last else set())
     assert await relay.once() == 0
+    assert [call.args for call in log.calls] == [("intent_refused",), ("intent_abandoned",)]
 
 
 async def test_intent_that_the_database_rejects_is_isolated(
@@ -227,19 +231,21 @@ async def test_size_is_checked_before_content(relay: Relay, access: Access, dest
         assert owner.execute("SELECT FROM intents WHERE detail LIKE 'data has more than %'").rowcount == 1
 
 
-async def test_a_batch_has_room_for_new_intents_and_skips_locked_ones(database: Database, access: Access):
+async def test_a_batch_has_room_for_new_intents_and_ends_at_a_locked_one(database: Database, access: Access):
     retries, new = ([insert_intent(access, tries=tries) for _ in range(4)] for tries in (1, 0))
 
     async def take(connection: Connection) -> None:
         await drop_intents(connection, "zeta", new)
         assert await take_intents(connection, "zeta", only=new[1]) == []
-        assert await take_intents(connection, "acme", only=new[0]) == []
-        taken = await take_intents(connection, "acme", limit=4)
-        assert [intent.delivery for intent in taken] == retries[1:3] + new[1:3]
+        assert await take_intents(connection, "acme", only=new[2]) == []
+        taken = await take_intents(connection, "acme", limit=2)
+        assert [intent.delivery for intent in taken] == retries[1:2] + new[:1]
+        taken = await take_intents(connection, "acme")
+        assert [intent.delivery for intent in taken] == retries[1:] + new[:2]  # The last would overtake the locked one.
         assert "{}" not in repr(taken)
 
     with as_owner(access) as owner, owner.transaction():
-        owner.execute("SELECT FROM intents WHERE delivery IN (%s, %s) FOR UPDATE", [retries[0], new[0]])
+        owner.execute("SELECT FROM intents WHERE delivery IN (%s, %s) FOR UPDATE", [retries[0], new[2]])
         await database.transact(take, tenant=None)
 
 

@@ -84,6 +84,11 @@ class RefusedIntent(Struct, frozen=True, gc=False):
     detail: str
     tries: int = 0
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether this was the last try."""
+        return gives_up(self.code, self.tries + 1)
+
 
 class Relay:
     """Enqueues due intents and calls `on_commit` afterwards. Any number of relays can run concurrently.
@@ -211,10 +216,12 @@ class Relay:
             enqueued, refused = 0, await self._database.transact(refuse, tenant=tenant)
         if enqueued:
             self._on_commit()
-        for code in EnqueueCode:  # Log only an intent's first failure, and only one example per code.
-            if new := [each for each in refused if each.code is code and not each.tries]:
-                example = {"delivery": str(new[0].delivery), "code": code.value, "why": new[0].detail}
-                _log.warning("intent_refused", tenant=tenant, intents=len(new), **example)
+        for code in EnqueueCode:  # Log only an intent's first and last failure.
+            failed = [each for each in refused if each.code is code]
+            if first := [each for each in failed if not each.tries and not each.is_abandoned]:
+                _log.warning("intent_refused", tenant=tenant, **_summarise(first))
+            if last := [each for each in failed if each.is_abandoned]:
+                _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
         return enqueued + len(refused)
 
     async def _publish(
@@ -255,6 +262,11 @@ class Relay:
         if enqueued:
             await drop_intents(connection, tenant, enqueued)
         return len(enqueued), refused
+
+
+def _summarise(refused: Sequence[RefusedIntent]) -> dict[str, object]:
+    first = refused[0]
+    return {"intents": len(refused), "delivery": str(first.delivery), "code": first.code.value, "why": first.detail}
 
 
 ACTIVE_TENANTS: LiteralString = """
@@ -302,15 +314,24 @@ SELECT delivery, project, destination, idempotency_key, data::text, attempt_limi
        floor(extract(epoch FROM expires_at) * 1000)::bigint, login, tries
 """
 
+# New intents keep their order. The batch therefore ends before the first of the `oldest` that another relay has locked.
 TAKE_INTENTS: LiteralString = """
 WITH again AS MATERIALIZED (
     SELECT * FROM intents
     WHERE tenant = %(tenant)s AND tries > 0 AND due_at <= statement_timestamp()
     ORDER BY tenant, due_at LIMIT %(again)s FOR UPDATE SKIP LOCKED
-), fresh AS MATERIALIZED (
-    SELECT * FROM intents
+), oldest AS MATERIALIZED (
+    SELECT delivery, due_at FROM intents
     WHERE tenant = %(tenant)s AND tries = 0 AND due_at <= statement_timestamp()
-    ORDER BY tenant, due_at LIMIT %(limit)s - (SELECT count(*) FROM again) FOR UPDATE SKIP LOCKED
+    ORDER BY tenant, due_at LIMIT %(limit)s - (SELECT count(*) FROM again)
+), locked AS MATERIALIZED (
+    SELECT * FROM intents
+    WHERE tenant = %(tenant)s AND tries = 0
+      AND due_at BETWEEN (SELECT min(due_at) FROM oldest) AND (SELECT max(due_at) FROM oldest)
+    ORDER BY tenant, due_at LIMIT (SELECT count(*) FROM oldest) FOR UPDATE SKIP LOCKED
+), fresh AS (
+    SELECT * FROM locked
+    WHERE due_at <= ALL (SELECT due_at FROM oldest WHERE delivery NOT IN (SELECT delivery FROM locked))
 )
 {columns}
 FROM (
@@ -333,7 +354,7 @@ ORDER BY delivery LIMIT 1 FOR UPDATE SKIP LOCKED
 async def take_intents(
     connection: Connection, tenant: str, *, limit: int = MAX_ENQUEUED, only: UUID | None = None
 ) -> list[WaitingIntent]:
-    """Lock up to `limit` due intents, oldest first, or `only` the intent with that id. Skips locked rows.
+    """Lock up to `limit` due intents, oldest first, or `only` the intent with that id. Never waits for a lock.
 
     Retries fill at most half of the batch, so that they cannot starve new intents.
     """
@@ -389,7 +410,7 @@ async def refuse_intents(connection: Connection, tenant: str, refusals: Sequence
         "deliveries": arrays.uuids([refusal.delivery.bytes for refusal in refusals]),
         "codes": arrays.texts([refusal.code for refusal in refusals]),
         "details": arrays.texts([refusal.detail[:MAX_DETAIL_CHARACTERS] for refusal in refusals]),
-        "given_up": arrays.bools([gives_up(refusal.code, refusal.tries + 1) for refusal in refusals]),
+        "given_up": arrays.bools([refusal.is_abandoned for refusal in refusals]),
     }
     await connection.execute(REFUSE_INTENTS, parameters)
 
