@@ -70,6 +70,19 @@ async def test_a_device_claims_and_settles_only_its_own_deliveries(access: Acces
     assert stages(access, *foreign) == {"fresh": 12}
 
 
+async def test_a_failing_device_and_its_recovery_are_logged(access: Access, database: Database):
+    device, pulling = caller(pull_destination(access, queued=1)), pulling_on(database)
+    with capture_logs() as logs:
+        for verdict in (PullVerdict.RETRY, PullVerdict.DELIVERED):
+            make_all_due(access)
+            await pulling.settle(device, [settlement(lease, verdict) for lease in await pulling.claim(device)])
+        pulling.end()
+    assert [(entry["event"], entry.get("codes")) for entry in logs] == [
+        ("destinations_failing", {"deferred": 1}),
+        ("destinations_recovered", None),
+    ]
+
+
 async def test_a_device_can_acknowledge_retry_or_reject(access: Access, database: Database):
     destination = pull_destination(access, queued=3)
     pulling = pulling_on(database)

@@ -79,7 +79,10 @@ GROUP_BUDGET_S: Final = 1.0
 GROUP_LOCK_TIMEOUT: Final = "500ms"
 
 _NO_DESTINATION = "the project has no such destination: see `postseal destination list`"
-_NO_DEVICE = "the project has no such device: see `postseal device list`"
+_NO_DEVICE = (
+    "the project has no such device: see `postseal device list`. "
+    "If only its destination was deleted, run `postseal destination create` with `--mode pull`"
+)
 _RETIRED = "the destination's device is retired"
 _NO_KEY = "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file"
 _BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"

@@ -17,7 +17,7 @@ from msgspec import Struct
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.delivery import queue
-from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement
+from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement, StateChange
 from postseal.delivery.worker import Reports
 from postseal.errors import Reason, Refused
 from postseal.limits import Cache, Rate, RateLimiter
@@ -223,7 +223,7 @@ class PullQueue:
         streams = (await self.find_destinations(caller)).streams
         keys = {i: (streams[item.project], item.sequence) for i, item in enumerate(items) if item.project in streams}
 
-        async def write(connection: Connection) -> dict[int, Settlement]:
+        async def write(connection: Connection) -> tuple[dict[int, Settlement], list[StateChange]]:
             fences = await queue.read_fences(connection, caller.tenant, set(keys.values()))
             valid: dict[int, Settlement] = {}
             for index, key in keys.items():
@@ -231,15 +231,19 @@ class PullQueue:
                 if fence and (fence.attempt, fence.token) == (item.attempt, item.token):
                     valid[index] = self._decide(streams[item.project], item, fences.pop(key))
             if not valid:
-                return {}
-            fenced = (await queue.settle(connection, caller.tenant, list(valid.values()))).fenced
-            return {index: settlement for index, settlement in valid.items() if keys[index] not in fenced}
+                return {}, []
+            result = await queue.settle(connection, caller.tenant, list(valid.values()))
+            return {index: each for index, each in valid.items() if keys[index] not in result.fenced}, result.changes
 
-        settled = await self._database.transact(write, tenant=caller.tenant) if keys else {}
+        settled, changes = await self._database.transact(write, tenant=caller.tenant) if keys else ({}, [])
+        paths = {stream: f"{caller.tenant}/{project}/{caller.device}" for project, stream in streams.items()}
+        codes = {each.stream: each.code for each in settled.values() if each.code}
+        for change in changes:
+            self._reports.add(change.state, paths[change.stream], codes.get(change.stream))
         for index, settlement in settled.items():
             self.outcomes[caller.tenant, items[index].project, settlement.verdict] += 1
             if settlement.verdict is Verdict.DEAD and settlement.code:
-                self._reports.add("dead", f"{caller.tenant}/{items[index].project}/{caller.device}", settlement.code)
+                self._reports.add("dead", paths[settlement.stream], settlement.code)
         return [index in settled for index in range(len(items))]
 
     async def release(self, tenant: str, leases: Sequence[Lease]) -> None:
