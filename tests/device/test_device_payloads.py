@@ -28,7 +28,7 @@ def test_events_of_an_unknown_kind_wait_and_then_arrive_once_in_order(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(sync, "KINDS_INTERVAL_S", 0)
-    monkeypatch.setattr(outbox, "PAYLOAD_ROWS", 2)
+    monkeypatch.setattr(outbox, "STEP_BYTES", 10_000)
     define(plane.with_tenant())
     values = [21.5, 21.0, 1e-7, 2.0**68, -1e300]
     for key, value in enumerate(values):
@@ -63,7 +63,9 @@ def test_acknowledged_events_are_bounded_in_bytes(plane: Plane, device: Device, 
     for _ in range(60):
         device.send(KIND, {"log": "x" * 20_000})
     device.sync()
-    assert [entry.sequence for entry in device.outbox.entries("acknowledged")] == list(range(51, 61))
+    kept = [entry.sequence for entry in device.outbox.entries("acknowledged")]
+    assert 30 <= len(kept) < 50
+    assert kept == list(range(61 - len(kept), 61))
 
 
 def test_a_device_receives_large_commands_with_numbers(plane: Plane, device: Device):

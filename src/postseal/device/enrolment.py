@@ -86,6 +86,8 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
         is_replacement = is_renamed or not is_same_tenant
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
+        if is_replacement:
+            _make_room(home, store, keys, is_same_tenant=is_same_tenant)
         with home.lock("renewing"):
             with store.transaction() as database:
                 if not is_same_tenant:
@@ -154,6 +156,15 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
             f"{problem}: it was cloned, or restored from a backup",
             f"Run `postseal device init --recover` first. {advice}",
         )
+
+
+def _make_room(home: Home, store: Store, keys: KeyStore, *, is_same_tenant: bool) -> None:
+    """Delete the acknowledged events in advance if the disk has no room to do that in the enrolment's transaction."""
+    if store.spare_bytes() < home.database.stat().st_size:
+        if not is_same_tenant:  # Fail before anything is deleted.
+            with store.reading() as database:
+                _require_empty_outbox(database)
+        Outbox(store, keys).drop_acknowledged()
 
 
 def _require_empty_outbox(database: sqlite3.Connection) -> None:

@@ -12,11 +12,11 @@ import hashlib
 import sqlite3
 import sys
 import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
-from typing import Any, Final, Literal, cast, get_args
+from typing import Any, Final, Literal, TypeVar, cast, get_args
 from uuid import UUID
 
 import msgspec
@@ -56,11 +56,15 @@ RETAINED_EVENTS: Final = 100_000  # Acknowledged events per project.
 RETAINED_BYTES: Final = 1 << 30  # Acknowledged events of all projects.
 MAX_CREDENTIAL_MS: Final = 3_650 * 86_400_000  # The longest lifetime that a service can give a credential.
 CLOCK_SLACK_MS: Final = 60_000
-PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory or in one transaction.
+PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory.
 CHUNK_ROWS: Final = 1_000
+FILLER_ROWS: Final = 100  # Fillers per transaction.
+STEP_BYTES: Final = RESERVE_BYTES // 4
+"""The size of a transaction. Even a deletion needs that room in the WAL, and a full disk has only the reserve."""
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
 
+T = TypeVar("T")
 State = Literal["pending", "acknowledged", "rejected"]
 Ranges = Sequence[tuple[int, int]]  # Inclusive ranges of sequences.
 decode_payload: Final = msgspec.json.Decoder(dict[str, Any]).decode
@@ -155,10 +159,29 @@ class _AnyKind(Mapping[str, Kind]):
 
 ANY_KIND: Final[Kinds] = _AnyKind()
 
-# Delete few rows at a time, because a deletion needs room in the WAL.
-_EVICT: Final = """
-    DELETE FROM events
-    WHERE id IN (SELECT id FROM events WHERE state = 'acknowledged' ORDER BY project, sequence LIMIT 50)"""
+_DELETE: Final = "DELETE FROM events WHERE id = :id"
+_SIZED: Final = "SELECT id, sequence, length(payload) FROM events"
+_EVICTABLE: Final = f"{_SIZED} WHERE state = 'acknowledged' ORDER BY project, sequence"
+_EVICTABLE_IN_PROJECT: Final = f"{_SIZED} WHERE state = 'acknowledged' AND project = :project ORDER BY sequence"
+
+
+def _take_step(items: Iterable[T], size_of: Callable[[T], int]) -> list[T]:
+    """Return the first items that have STEP_BYTES together, or only the first item if it is larger."""
+    step, total = list[T](), 0
+    for item in items:
+        total += size_of(item)
+        if step and total > STEP_BYTES:
+            break
+        step.append(item)
+    return step
+
+
+def _change_step(database: sqlite3.Connection, change: str, select: str, **values: object) -> list[int]:
+    """Run `change` with the `:id` of each event in the first step of `select`, and return their sequences."""
+    with closing(database.execute(select, values)) as cursor:
+        rows = _take_step(cursor, lambda row: (row[2] or 0) + PAGE)  # Each event may change an index page.
+    database.executemany(change, [values | {"id": row[0]} for row in rows])
+    return [row[1] for row in rows]
 
 
 class Outbox:
@@ -221,14 +244,27 @@ class Outbox:
                 _Writer(database, self._keys).add(result, sys.maxsize)
             yield database
 
-    def _make_room(self, count: int, *, ignores_shutdown: bool = False) -> None:
+    def _make_room(self, count: int, *, only_in: str | None = None, ignores_shutdown: bool = False) -> None:
         """If the disk has no room for `count` pages, delete acknowledged events until the database has them free."""
-        pages = count + INDEX_PAGES
+        pages, select = count + INDEX_PAGES, _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE
         while self._store.spare_bytes() < 2 * pages * PAGE:
             with self._store.transaction(durable=False, ignores_shutdown=ignores_shutdown) as database:
                 [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
-                if free_pages >= pages or not database.execute(_EVICT).rowcount:
+                if free_pages >= pages or not _change_step(database, _DELETE, select, project=only_in):
                     return
+
+    def _change_all(self, change: str, select: str, after: int = 0, **values: object) -> int:
+        """Repeat `_change_step` in separate transactions, and return the count. `:after` is the last sequence done."""
+        count = 0
+        while True:
+            with self._store.transaction(durable=False) as database:
+                if not (sequences := _change_step(database, change, select, after=after, **values)):
+                    return count
+            after, count = sequences[-1], count + len(sequences)
+
+    def drop_acknowledged(self) -> None:
+        """Delete all acknowledged events."""
+        self._change_all(_DELETE, _EVICTABLE)
 
     def unknown_kinds(self) -> set[str]:
         """Return the kinds that rejected events are waiting for."""
@@ -243,7 +279,7 @@ class Outbox:
         """Queue the events that were waiting for `kind`, oldest first."""
         select = """
             SELECT id, project, payload FROM events
-            WHERE state = 'rejected' AND reason = 'kind_unknown' AND detail = ? AND id > ? ORDER BY id LIMIT ?"""
+            WHERE state = 'rejected' AND reason = 'kind_unknown' AND detail = ? AND id > ? ORDER BY id"""
         self._retry_selected(select, kind)
 
     @retry_repaired
@@ -251,7 +287,7 @@ class Outbox:
         """Queue a project's rejected events again, or only event `number`. Return how many events matched."""
         select = """
             SELECT id, project, payload FROM events INDEXED BY events_rejected
-            WHERE state = 'rejected' AND project = ? AND id = coalesce(?, id) AND id > ? ORDER BY id LIMIT ?"""
+            WHERE state = 'rejected' AND project = ? AND id = coalesce(?, id) AND id > ? ORDER BY id"""
         return self._retry_selected(select, project, number)
 
     def _retry_selected(self, select: str, *values: object) -> int:
@@ -259,8 +295,9 @@ class Outbox:
         while True:
             with self._store.transaction() as database:
                 writer = _Writer(database, self._keys)
-                if not (rows := database.execute(select, [*values, after, PAYLOAD_ROWS]).fetchall()):
-                    return count
+                with closing(database.execute(select, [*values, after])) as cursor:
+                    if not (rows := _take_step(cursor, lambda row: len(row[2] or b"") + PAGE)):
+                        return count
                 for number, project, payload in rows:
                     writer.renumber_if_intact(number, project, payload)
             after, count = rows[-1][0], count + len(rows)
@@ -307,12 +344,15 @@ class Outbox:
     def settle(
         self, verdicts: Sequence[tuple[PendingEvent, Refused | None]], now_ms: int
     ) -> list[RefusalAction | None]:
-        """Apply the service's verdicts atomically, and return the actions taken. None means acknowledged."""
-        self._make_room(0)
-        # The service repeats an acknowledgement, but a newly signed envelope must survive once it has been sent.
-        with self._store.transaction(durable=any(refused is not None for _, refused in verdicts)) as database:
-            writer = _Writer(database, self._keys)
-            return [writer.settle(event, refused, now_ms) for event, refused in verdicts]
+        """Apply the service's verdicts in order, and return the actions taken. None means acknowledged."""
+        actions: list[RefusalAction | None] = []
+        while step := _take_step(verdicts[len(actions) :], lambda verdict: len(verdict[0].envelope)):
+            self._make_room(0)
+            # The service repeats an acknowledgement, but a newly signed envelope must survive once it has been sent.
+            with self._store.transaction(durable=any(refused is not None for _, refused in step)) as database:
+                writer = _Writer(database, self._keys)
+                actions += [writer.settle(event, refused, now_ms) for event, refused in step]
+        return actions
 
     def update_cursors(self, project: str, contiguous: int, highest: int, *, unblock: bool) -> bool:
         """Store the service's cursors. Return whether one moved backwards, which means the service was restored."""
@@ -327,24 +367,32 @@ class Outbox:
 
     def requeue(self, project: str, missing: Ranges) -> int:
         """Make acknowledged events that the service has lost pending again, and return their count."""
-        update = """
-            UPDATE events SET state = 'pending', ended_ms = NULL
-            WHERE project = ? AND state = 'acknowledged' AND sequence BETWEEN ? AND ?"""
-        with self._store.transaction(durable=False) as database:
-            return sum(database.execute(update, [project, first, last]).rowcount for first, last in missing)
+        update = "UPDATE events SET state = 'pending', ended_ms = NULL WHERE id = :id"
+        select = f"""
+            {_SIZED} WHERE project = :project AND state = 'acknowledged' AND sequence > :after AND sequence <= :last
+            ORDER BY sequence"""
+        return sum(self._change_all(update, select, first - 1, project=project, last=last) for first, last in missing)
 
     def fill_gaps(self, project: str, missing: Ranges) -> int:
-        """Add fillers for the missing sequences that have no event here either, and return their count."""
+        """Add fillers for the missing sequences that have no event here either, and return their count.
+
+        A full disk ends this early. Sending makes room, and the next comparison with the service finds the other gaps.
+        """
         count = 0
-        while True:
-            with self._store.transaction() as database:
-                writer = _Writer(database, self._keys)
-                gaps = list(islice(_find_gaps(database, project, missing), CHUNK_ROWS))
-                for sequence in gaps:
-                    writer.fill(project, sequence)
-            if not gaps:
-                return count
-            count += len(gaps)
+        with suppress(OutboxFull):
+            while True:
+                with self._store.reading() as database:
+                    gaps = list(islice(_find_gaps(database, project, missing), CHUNK_ROWS))
+                if not gaps:
+                    break
+                for start in range(0, len(gaps), FILLER_ROWS):
+                    self._make_room(FILLER_ROWS // 4, only_in=project)  # The service may need other projects' events.
+                    with self._store.growing(RESERVE_BYTES // 2) as database:
+                        writer = _Writer(database, self._keys)
+                        for sequence in (step := gaps[start : start + FILLER_ROWS]):
+                            writer.fill(project, sequence)
+                    count += len(step)
+        return count
 
     def block(self, project: str, reason: str | None) -> None:
         """Record why the service refuses the whole stream. A project that the device has left blocks only events."""
@@ -360,23 +408,23 @@ class Outbox:
 
     def prune(self, project: str, now_ms: int) -> None:
         """Delete the acknowledged events beyond RETENTION_S, RETAINED_EVENTS or RETAINED_BYTES."""
-        delete = """
-            DELETE FROM events WHERE id IN (
-                SELECT id FROM (
-                    SELECT id, sequence, ended_ms FROM events
-                    WHERE project = ?1 AND state = 'acknowledged' ORDER BY sequence LIMIT ?2)
-                WHERE ended_ms < ?3 OR sequence < (SELECT next - pending FROM streams WHERE project = ?1) - ?4)"""
+        select = """
+            SELECT id, sequence, size FROM (
+                SELECT id, sequence, length(payload) AS size, ended_ms FROM events
+                WHERE project = :project AND state = 'acknowledged' ORDER BY sequence LIMIT :rows)
+            WHERE ended_ms < :cutoff OR sequence < (SELECT next - pending FROM streams WHERE project = :project) - :kept
+        """
         self._correct_future_times(project, 0)
         cutoff_ms = now_ms - RETENTION_S * 1_000
-        while self._store.write(delete, project, CHUNK_ROWS, cutoff_ms, RETAINED_EVENTS, durable=False):
-            pass
+        self._change_all(_DELETE, select, project=project, rows=CHUNK_ROWS, cutoff=cutoff_ms, kept=RETAINED_EVENTS)
         # Estimate the size of the acknowledged events. The others count at the largest size, so they evict nothing.
         select = f"""
             SELECT (page_count - freelist_count) * {PAGE} - (SELECT total(pending + rejected) FROM streams) * ?
             FROM pragma_page_count, pragma_freelist_count"""  # noqa: S608 - a constant
-        largest = MAX_PAYLOAD_BYTES + PAGE
-        while self._store.query(select, largest)[0][0] > RETAINED_BYTES and self._store.write(_EVICT, durable=False):
-            pass
+        while self._store.query(select, MAX_PAYLOAD_BYTES + PAGE)[0][0] > RETAINED_BYTES:
+            with self._store.transaction(durable=False) as database:
+                if not _change_step(database, _DELETE, _EVICTABLE):
+                    return
 
     @retry_repaired
     def newest_number(self) -> int:
@@ -405,17 +453,18 @@ class Outbox:
 
     def _correct_future_times(self, project: str, after: int) -> None:
         """Reset acknowledgement times that lie in the future. Only the first events above `after` are checked."""
-        acknowledged = "project = ?1 AND state = 'acknowledged'"
-        select = f"""
+        select = """
             SELECT now FROM (SELECT max(?2, ifnull(contact_ms, 0)) AS now, credential_expires_ms AS expires FROM device)
             WHERE now > expires - ?3  -- Otherwise the clock is certainly slow, and events would be pruned early.
                 AND now + ?4 < (SELECT max(ended_ms) FROM (
-                    SELECT ended_ms FROM events WHERE {acknowledged} AND sequence > ?5 ORDER BY sequence LIMIT ?6))
-        """  # noqa: S608 - a constant
-        update = f"UPDATE events SET ended_ms = ?2 WHERE {acknowledged} AND ended_ms > ?2"  # noqa: S608 - a constant
+                    SELECT ended_ms FROM events
+                    WHERE project = ?1 AND state = 'acknowledged' AND sequence > ?5 ORDER BY sequence LIMIT ?6))"""
+        future = f"""
+            {_SIZED} WHERE project = :project AND state = 'acknowledged' AND sequence > :after AND ended_ms > :now
+            ORDER BY sequence"""
         values = (project, time.time_ns() // 1_000_000, MAX_CREDENTIAL_MS, CLOCK_SLACK_MS, after, CHUNK_ROWS)
         for [now_ms] in self._store.query(select, *values):
-            self._store.write(update, project, now_ms, durable=False)
+            self._change_all("UPDATE events SET ended_ms = :now WHERE id = :id", future, project=project, now=now_ms)
 
     def is_full(self) -> bool:
         """Whether any project has reached `max_pending`."""

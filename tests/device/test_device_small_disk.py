@@ -1,0 +1,99 @@
+"""A device whose own events fill its disk goes on. Every change needs room in the WAL, also a deletion."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from plane import PROJECT, Plane, running_plane, set_url
+
+from databases import copied
+from disks import in_own_namespace, mounted
+from postseal.database.access import Access
+from postseal.device import Device, Event, OutboxFull, SyncReport, outbox
+from postseal.registry.kind_schemas import infer_schema
+from postseal.registry.kinds import NewKind, put_kind
+
+SMALL, LARGE = (Event("acme.log", {"text": "x" * size}) for size in (1_500, 60_000))
+
+
+@pytest.fixture
+def small_home(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path | None]:
+    """A home on a disk of 4 MiB, or None if the test has already run in a namespace of its own."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        yield None
+    else:
+        with mounted(tmp_path / "disk", 4) as disk:
+            yield disk / "home"
+
+
+def enrol(plane: Plane, home: Path) -> None:
+    plane.enrol(home, "sensor")
+    plane.operate(put_kind, NewKind(infer_schema([{"kind": LARGE.kind, **LARGE.data}])))
+
+
+def fill(home: Path, events: list[Event]) -> int:
+    """Send until the disk is full. Each restart deletes the WAL, whose space the database then takes."""
+    with suppress(OutboxFull):
+        while True:
+            with Device(home) as device:
+                device.send_all(events)
+    return Device.inspect(home).streams[0].next - 1
+
+
+def send_more(plane: Plane, home: Path) -> None:
+    with Device(home) as device:
+        for _ in range(5):
+            device.send_all([LARGE] * 2)
+            assert device.sync().acknowledged == 2
+
+
+def prune(plane: Plane, home: Path) -> None:
+    with Device(home) as device:
+        device.outbox.prune(PROJECT, round((time.time() + 2 * outbox.RETENTION_S) * 1_000))
+        assert device.outbox.entries("acknowledged") == []
+
+
+def rename(plane: Plane, home: Path) -> None:
+    plane.enrol(home, "renamed")
+    assert Device.inspect(home).identity.device == "renamed"
+
+
+@pytest.mark.parametrize("then", [send_more, prune, rename])
+def test_a_full_disk_is_uploaded_and_reused(plane: Plane, small_home: Path | None, then: Callable[[Plane, Path], None]):
+    if small_home:
+        enrol(plane, small_home)
+        count = fill(small_home, [LARGE] * 2)
+        with Device(small_home) as device:
+            report = device.sync()
+        assert (report.acknowledged, report.rejected) == (count, 0)
+        then(plane, small_home)
+
+
+def test_a_restored_service_gets_every_event_that_a_full_disk_has(
+    access: Access, small_home: Path | None, tmp_path: Path
+):
+    """The fillers for the older events do not fit on the disk at once."""
+    if not small_home:
+        return
+    (tmp_path / "keys").mkdir()
+    with running_plane(access, tmp_path / "keys") as fresh:
+        enrol(plane := fresh.with_tenant(), small_home)
+    with copied(access) as older, running_plane(older, tmp_path / "keys", window=8_192) as restored:
+        with Device(small_home) as device:
+            device._store.write("UPDATE streams SET next = 1501")
+        last = fill(small_home, [SMALL] * 50)
+        with Device(small_home) as device:
+            for first in range(1_501, last, 50):  # as by the service before its restore
+                acknowledge = (
+                    "UPDATE events SET state = 'acknowledged', ended_ms = ? WHERE sequence - ? BETWEEN 0 AND 49"
+                )
+                device._store.write(acknowledge, round(time.time() * 1_000), first)
+            set_url(device, restored.url)
+        reports: list[SyncReport] = []
+        for _ in range(2):
+            with Device(small_home) as device:
+                reports.append(device.sync())
+        assert (reports[0].lost, sum(report.filled for report in reports)) == (last - 1_500, 1_500)
+        assert Plane(older, restored.url, restored.signing, plane.tenant).cursor("sensor") == (last, last)
