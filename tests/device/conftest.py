@@ -2,10 +2,11 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from plane import Opened, Plane, running_plane
+from plane import Opened, Plane, open_pools, running_plane
 
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
@@ -21,8 +22,11 @@ def service(lasting_access: Access, tmp_path_factory: pytest.TempPathFactory) ->
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(web_device, "RATE", Rate(per_s=1e6, burst=10**6))
         patched.setattr(enrolment, "MAX_KEYS", 10**6)
-        with running_plane(lasting_access, tmp_path_factory.mktemp("keys")) as plane:
-            yield plane
+        with (
+            running_plane(lasting_access, tmp_path_factory.mktemp("keys")) as plane,
+            open_pools(lasting_access) as pools,
+        ):
+            yield replace(plane, pools=pools)
 
 
 @pytest.fixture

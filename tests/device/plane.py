@@ -6,13 +6,13 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 from uuid import uuid4
 
-from anyio.from_thread import start_blocking_portal
+from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from fleet import as_owner, local_operator
 from outgoing import delivery_request, signing_key
@@ -86,6 +86,24 @@ def in_thread(server: AbstractAsyncContextManager[T]) -> Generator[T]:
 
 
 @dataclass(frozen=True, slots=True)
+class Pools:
+    """Open pools for a test's own operations. A new session costs more than most operations."""
+
+    portal: BlockingPortal
+    by_part: dict[Part, Database]
+
+
+@contextmanager
+def open_pools(access: Access) -> Generator[Pools]:
+    """Keep the pools that a Plane uses open in another thread."""
+    with start_blocking_portal() as portal, ExitStack() as stack:
+        pools = {part: Database(access.of(part), prepare=False) for part in (Part.ADMIN, Part.DELIVERY)}
+        for database in pools.values():
+            stack.enter_context(portal.wrap_async_context_manager(database))
+        yield Pools(portal, pools)
+
+
+@dataclass(frozen=True, slots=True)
 class Plane:
     """A running service and the tenant of one test."""
 
@@ -93,6 +111,7 @@ class Plane:
     url: str
     signing: Path
     tenant: str = "acme"
+    pools: Pools | None = field(default=None, repr=False)
 
     def with_tenant(self, *projects: str, signs: bool = True) -> "Plane":
         """Return a copy with a new tenant that has these projects."""
@@ -110,14 +129,19 @@ class Plane:
         """Create a signing key for the tenant."""
         signing_key(self.access, self.signing, self.tenant)
 
-    def operate(self, operation: Callable[[Operator, Any], Awaitable[T]], request: Request) -> T:
-        """Run an operation on the tenant."""
+    def _run(self, part: Part, work: Callable[[Database], Awaitable[T]]) -> T:
+        if self.pools:
+            return self.pools.portal.call(work, self.pools.by_part[part])
 
         async def run() -> T:
-            async with Database(self.access.of(Part.ADMIN), prepare=False) as database:
-                return await operation(local_operator(database, self.tenant), request)
+            async with Database(self.access.of(part), prepare=False) as database:
+                return await work(database)
 
         return asyncio.run(run())
+
+    def operate(self, operation: Callable[[Operator, Any], Awaitable[T]], request: Request) -> T:
+        """Run an operation on the tenant."""
+        return self._run(Part.ADMIN, lambda database: operation(local_operator(database, self.tenant), request))
 
     def invite(self, name: str, *projects: str, adds_key: bool = False) -> str:
         """A one-time code."""
@@ -144,14 +168,13 @@ class Plane:
     def deliver(self, name: str, count: int = 1, project: str = PROJECT, **members: Any) -> list[Enqueued]:
         """Publish deliveries for a device."""
 
-        async def run() -> list[Any]:
-            async with Database(self.access.of(Part.DELIVERY), prepare=False) as database:
-                outbox = Outbox(database, PemFolder(self.signing), kinds=NO_KINDS, attempt_limit=8)
-                return await outbox.enqueue(
-                    self.tenant, project, [delivery_request(name, **members) for _ in range(count)], "operator-1"
-                )
+        async def enqueue(database: Database) -> list[Any]:
+            outbox = Outbox(database, PemFolder(self.signing), kinds=NO_KINDS, attempt_limit=8)
+            return await outbox.enqueue(
+                self.tenant, project, [delivery_request(name, **members) for _ in range(count)], "operator-1"
+            )
 
-        return asyncio.run(run())
+        return self._run(Part.DELIVERY, enqueue)
 
     def query(self, statement: str, *values: object) -> list[Any]:
         """Run a statement whose first parameter is the tenant, and return its rows."""
