@@ -1,5 +1,6 @@
 """Real PostgreSQL: one embedded server per run, one migrated template, and one clone per test."""
 
+import gc
 import os
 import shutil
 import signal
@@ -64,11 +65,17 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: next((n for n, name in enumerate(LONGEST) if name in item.nodeid), len(LONGEST)))
 
 
+def pytest_collection_finish() -> None:
+    """Exclude the modules and tests, half a million objects, from every later garbage collection."""
+    gc.freeze()
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Create the run's directory before the workers start, and enable SIGINT for subprocesses.
 
     A shell starts background jobs with SIGINT ignored, and subprocesses would inherit that.
     """
+    gc.set_threshold(50_000)  # As in the service. With the default, collecting takes a tenth of a worker's time.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if not hasattr(config, "workerinput"):
