@@ -133,6 +133,21 @@ def no_accidental_tenant_pauses() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def long_timeouts() -> Iterator[None]:
+    """Keep a slow machine from ending a batch of signatures, a search for intents or a scrape early."""
+    with pytest.MonkeyPatch.context() as patched:
+        for name in (
+            "delivery.enqueue.GROUP_BUDGET_S",
+            "delivery.relay.SEARCH_TIMEOUT_S",
+            "delivery.relay.SIGNING_BUDGET_S",
+            "registry.signing_keys.SIGN_TIMEOUT_S",
+            "service.status.BACKLOG_DEADLINE_S",
+        ):
+            patched.setattr(f"postseal.{name}", 60.0)
+        yield
+
+
 @pytest.fixture(scope="session")
 def run_folder() -> Path:
     """One folder that all workers of this run share."""

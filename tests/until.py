@@ -4,6 +4,8 @@ import asyncio
 import time
 from collections.abc import Callable
 
+import pytest
+
 from fleet import as_owner
 from postseal.database.access import Access
 
@@ -24,6 +26,18 @@ async def until_async(holds: Callable[[], bool], *, within_s: float = WAIT_LIMIT
     async with asyncio.timeout(within_s):
         while not holds():
             await asyncio.sleep(PAUSE_S)
+
+
+class LoopClock:
+    """Moves the running loop's clock, so that timeouts expire at a chosen moment. uvloop's timers would ignore it."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._ahead_s = 0.0
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: time.monotonic() + self._ahead_s)
+
+    def advance(self, seconds: float) -> None:
+        """Let this time pass at once."""
+        self._ahead_s += seconds
 
 
 def waits_for_lock(access: Access) -> bool:

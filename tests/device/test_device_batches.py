@@ -349,7 +349,9 @@ def test_a_steady_flow_holds_up_nothing(plane: Plane, tmp_path: Path, opened: Op
 def test_a_backlog_is_sent_whole_and_delays_neither_status_nor_report(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    """The first round ends during the second batch, when the device knows that the network works."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
+    monkeypatch.setattr(sync, "time", clock)
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
     device._home.conditions.report("sending", "unreachable", "the network was down")
     seen: list[tuple[bool, list[Any]]] = []
@@ -358,8 +360,9 @@ def test_a_backlog_is_sent_whole_and_delays_neither_status_nor_report(
         seen.append((device.outbox.streams()[0].pending > 0, list(device.status().conditions)))
 
     def intercept(body: bytes) -> None:
-        if body.startswith(b'{"payload"'):
-            until(lambda: seen != [] or device.outbox.streams()[0].pending == 100)
+        if body.startswith(b'{"payload"') and device.outbox.streams()[0].pending < 100:
+            clock.now_s += sync.ROUND_S
+            until(lambda: seen != [])
         elif b"outboxes" in body:
             look(body)
 

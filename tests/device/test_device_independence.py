@@ -248,6 +248,7 @@ def test_timeouts_do_not_add_up_and_starve_no_project(
         send(device, *range(1, 21), project=project)
     send(device, 1, project="zeus")
     monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+    monkeypatch.setattr(sync, "POLL_S", 600.0)  # During a slow job, a project whose pause has ended starts again.
     clock = SimpleNamespace(monotonic=lambda: 30.0 * len(timeouts), time_ns=time.time_ns)
     for module in (sync, batches):
         monkeypatch.setattr(module, "time", clock)

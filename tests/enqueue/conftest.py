@@ -45,15 +45,3 @@ def public_key(access: Access, destination: Destination, folder: Path) -> bytes:
 def outbox(database: Database, folder: Path) -> Outbox:
     """An outbox that signs with that folder."""
     return Outbox(database, PemFolder(folder), kinds=NO_KINDS, attempt_limit=ATTEMPT_LIMIT)
-
-
-@pytest.fixture(autouse=True)
-def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a slow machine from ending a batch early."""
-    for name in (
-        "delivery.enqueue.GROUP_BUDGET_S",
-        "delivery.relay.SEARCH_TIMEOUT_S",
-        "delivery.relay.SIGNING_BUDGET_S",
-        "registry.signing_keys.SIGN_TIMEOUT_S",
-    ):
-        monkeypatch.setattr(f"postseal.{name}", 60.0)

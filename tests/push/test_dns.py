@@ -4,7 +4,6 @@ import asyncio
 import errno
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import closing
 from ipaddress import ip_network
@@ -18,7 +17,7 @@ from postseal.delivery.push import addresses, http
 from postseal.delivery.push.addresses import MAX_THREADS, MAX_THREADS_PER_TENANT, AddressRefused, Resolver, ResolverBusy
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
-from until import until_async
+from until import LoopClock, until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -156,11 +155,19 @@ async def test_late_lookup_serves_the_next_attempts(
     assert resolver._running  # The addresses are being refreshed.
 
 
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("by_proxy", [False, True])
 async def test_slow_lookup_does_not_use_up_the_receivers_time(by_proxy: bool, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(addresses, "_getaddrinfo", lambda _: time.sleep(0.8) or ["127.0.0.1"])
+    clock = LoopClock(monkeypatch)
+    loop = asyncio.get_running_loop()
+
+    def look_up_slowly(_host: str) -> list[str]:
+        loop.call_soon_threadsafe(clock.advance, 80)
+        return ["127.0.0.1"]
+
+    monkeypatch.setattr(addresses, "_getaddrinfo", look_up_slowly)
     async with receiving(NO_CONTENT) as receiver:
-        options = {"proxy": receiver.url if by_proxy else None, "timeout_s": 0.7, "connect_timeout_s": 0.7}
+        options = {"proxy": receiver.url if by_proxy else None, "timeout_s": 70, "connect_timeout_s": 70}
         assert await push(f"http://a.example:{receiver.port}/", **options) == DELIVERED
 
 

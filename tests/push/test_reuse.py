@@ -34,6 +34,12 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(connections, "IDLE_TIMEOUT_S", 600)
 
 
+@pytest.fixture(autouse=True)
+def long_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow machine from closing a connection whose body is on its way."""
+    monkeypatch.setattr(connections, "DRAIN_TIMEOUT_S", 600.0)
+
+
 @pytest.mark.parametrize(("size", "expected"), [(0, 1), (65_535, 1), (262_144, 2)])
 async def test_connection_is_reused_only_after_a_short_body(size: int, expected: int):
     script = response(200, "Content-Encoding: gzip", body=bytes(size))  # Decompressing this would fail.

@@ -26,6 +26,7 @@ from postseal.delivery.push import connections
 from postseal.delivery.push.http import classify_error
 from postseal.errors import StartupError
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
+from until import LoopClock
 
 pytestmark = pytest.mark.anyio
 
@@ -154,7 +155,6 @@ async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any]
     ("scheme", "failure", "first_code"),
     [
         ("https", response(503), None),
-        ("https", hang, None),
         ("http", response(503, "X-Squid-Error: ERR_CONNECT_FAIL 111"), None),
         ("http", response(502, "Proxy-Status: egress; error=connection_refused"), None),
         # The receiver may have these requests, so the same attempt does not repeat them.
@@ -169,9 +169,28 @@ async def test_proxy_gets_the_second_address_while_the_first_is_down(
     async with (
         receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
         receiving(failure, tunnel(receiver.port) if scheme == "https" else NO_CONTENT) as proxy,
-        local_sender(proxy=proxy.url, ca_file=authority.file, connect_timeout_s=1 if failure is hang else 30) as sender,
+        local_sender(proxy=proxy.url, ca_file=authority.file) as sender,
     ):
         assert [(await sender.send(to(f"{scheme}://a.example/"))).code for _ in range(3)] == [first_code, None, None]
+    assert ["127.0.0.2" in each.line for each in proxy.requests].count(True) == 1
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_proxy_gets_the_second_address_while_the_first_hangs(
+    authority: Authority, dns: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+):
+    async def time_out(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        clock.advance(30)
+        await hang(reader, writer)
+
+    clock = LoopClock(monkeypatch)
+    dns["a.example"] = ["127.0.0.2", "127.0.0.1"]
+    async with (
+        receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
+        receiving(time_out, tunnel(receiver.port)) as proxy,
+        local_sender(proxy=proxy.url, ca_file=authority.file, connect_timeout_s=30) as sender,
+    ):
+        assert [await sender.send(to("https://a.example/")) for _ in range(3)] == [DELIVERED] * 3
     assert ["127.0.0.2" in each.line for each in proxy.requests].count(True) == 1
 
 

@@ -40,7 +40,6 @@ def no_caching(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable caching so that each scrape reads the database."""
     monkeypatch.setattr(app, "CACHE_S", 0.0)
     monkeypatch.setattr("postseal.service.status.BACKLOG_FOR_S", 0.0)
-    monkeypatch.setattr("postseal.service.status.BACKLOG_DEADLINE_S", 60.0)
 
 
 @pytest.fixture

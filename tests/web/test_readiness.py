@@ -30,7 +30,7 @@ from postseal.registry.operation import record_event
 from postseal.service import status
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from until import until, until_async
+from until import LoopClock, until, until_async
 
 
 @pytest.fixture
@@ -156,13 +156,13 @@ async def test_a_slow_probe_serves_only_the_callers_that_waited_for_it() -> None
 def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests only timed out."""
     monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.1)
-    monkeypatch.setattr(pool, "DATABASE_DEADLINE_S", 1.0)
     with (
         own_server() as server,
         running_site(server.access, Settings()) as site,
         psycopg.connect(server.access.owner, autocommit=True) as owner,
         capture_logs() as logged,
     ):
+        monkeypatch.setattr(pool, "DATABASE_DEADLINE_S", 1.0)  # The start may take longer.
         owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
         owner.execute("SELECT pg_reload_conf()")
         until(lambda: bool(fault(site)) and "synchronous standby" in str(logged))
@@ -235,13 +235,13 @@ async def test_a_restart_shows_no_tenant_a_commit_that_the_standby_lacks(monkeyp
         server.start()
         async with pool.Database(server.access.of(pool.Part.ADMIN), prepare=True, size=1) as database:
             assert await database.transact(read, tenant=None) == 1
-            with monkeypatch.context() as patch:
-                patch.setattr(pool, "DATABASE_DEADLINE_S", 2.0)
-                with pytest.raises(Unavailable):
-                    await database.transact(read, tenant="acme")
+            reading = asyncio.create_task(database.transact(read, tenant="acme"))
             with psycopg.connect(server.access.owner, autocommit=True) as owner:
                 waiting = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
                 await until_async(lambda: owner.execute(f"{waiting} AND query_start < now() - interval '1s'").rowcount)
+                LoopClock(monkeypatch).advance(pool.DATABASE_DEADLINE_S)
+                with pytest.raises(Unavailable, match="did not answer"):
+                    await reading
                 with pytest.raises(Unavailable, match="standby"):
                     await database.transact(read, tenant="acme")
                 owner.execute("ALTER SYSTEM RESET synchronous_standby_names")

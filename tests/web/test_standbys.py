@@ -128,6 +128,21 @@ async def test_connections_follow_a_promotion_while_the_old_primary_is_frozen(
                 assert [transaction.is_discarded(each) for each in (old, new, unrelated)] == [True, False, False]
 
 
+# The loop's clock stands still until two servers have answered. Then the time for the comparison is over.
+STARTS = """
+import asyncio, sys, time
+from postseal.database.access import connect_at_startup
+from postseal.database.transaction import COMPARE_HOSTS_S, Session
+close, closed_at_s = Session.close, {}
+Session.close = lambda session: closed_at_s.setdefault(session, time.monotonic()) and close(session)
+def now_s(_loop):
+    return COMPARE_HOSTS_S + time.monotonic() - sorted(closed_at_s.values())[1] if len(closed_at_s) > 1 else 0
+asyncio.BaseEventLoop.time = now_s
+with connect_at_startup(sys.argv[1]) as connection:
+    print(connection.info.host)
+"""
+
+
 @pytest.mark.anyio
 async def test_a_process_never_returns_to_a_superseded_primary(pair: Pair):
     """While the new primary restarted, all sessions moved to the old one, where a revoked credential still worked."""
@@ -153,9 +168,7 @@ async def test_a_process_never_returns_to_a_superseded_primary(pair: Pair):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         ports = f"5432,{silent.getsockname()[1]},5432"
         conninfo = make_conninfo(conninfo, host=",127.0.0.1,".join(hosts), port=ports, connect_timeout=600)
-        program = "import sys; from postseal.database.access import connect_at_startup as connect\n"
-        program += "with connect(sys.argv[1]) as connection: print(connection.info.host)"
-        assert subprocess.check_output([sys.executable, "-c", program, conninfo], text=True).strip() == hosts[1]
+        assert subprocess.check_output([sys.executable, "-c", STARTS, conninfo], text=True).strip() == hosts[1]
 
 
 async def went_back(server: OwnServer, conninfo: str) -> bool:

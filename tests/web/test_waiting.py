@@ -189,6 +189,7 @@ def test_readers_of_one_stream_share_one_poll(
     access: Access, consumer: str, looks: Looks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(polls, "POLL_S", 0.4)
+    monkeypatch.setattr("postseal.database.pool.POOL_WAIT_S", 60.0)  # All readers need a connection at once.
     with running_site(access, Settings()) as site, contextlib.ExitStack() as stack:
         readers = [stack.enter_context(site.client()) for _ in range(READERS)]
         for reader in readers:

@@ -12,7 +12,8 @@ from postseal.delivery import worker
 
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give an aborted batch enough time to settle on a busy machine."""
+    """Give an aborted batch enough time to settle on a busy machine, and keep a stall from excusing failures."""
+    monkeypatch.setattr(worker, "STALL_S", 600.0)
     monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", 40.0)
     monkeypatch.setattr(worker, "CANCEL_TIMEOUT_S", 40.0)
 

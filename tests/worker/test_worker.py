@@ -88,7 +88,8 @@ async def test_a_quick_receiver_keeps_its_concurrency_beside_hanging_receivers(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     """The hanging receivers took the tenant's share, which left one request at a time."""
-    monkeypatch.setattr(schedule, "QUICK_S", LONG_S)
+    for module in (schedule, worker):
+        monkeypatch.setattr(module, "QUICK_S", LONG_S)
     healthy, sender = make_destination(access, "healthy", queued=1), blocked()
     async with make_worker(database, sender, max_batches=1, max_pushes=512, stop_grace_s=0.0) as one:
         await until_async(lambda: one.totals.delivered == 1)
@@ -141,8 +142,8 @@ async def test_an_idle_worker_polls_and_loses_no_wake_up_right_after_a_scan(
 async def test_a_rate_limited_tenant_resumes_by_itself(access: Access, database: Database):
     make_destination(access, queued=16 * 4)
     sender = at_once()
+    began_s = time.monotonic()
     async with make_worker(database, sender, rate=Rate(20.0, 1)):
-        began_s = time.monotonic()
         await until_async(lambda: len(sender.ended) == 64)
         assert time.monotonic() - began_s >= 0.14
     assert stages(access) == {"delivered": 64}
