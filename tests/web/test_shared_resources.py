@@ -23,7 +23,9 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part, Shares
 from postseal.http.app import App
 from postseal.http.request import Request
+from postseal.http.routing import decode_body
 from postseal.registry import audit
+from postseal.registry.credentials import NewCredential
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.tasks import Waiters
@@ -180,7 +182,10 @@ async def test_an_operation_costs_the_time_that_it_took(access: Access, monkeypa
 @pytest.mark.parametrize(
     ("role", "path", "body", "detail"),
     [
-        ("sender", "projects/apollo/broadcasts", {"devices": ["!"] * 10_001}, "at most 10000"),
+        ("sender", "projects/apollo/broadcasts", {"devices": ["!"] * 10_001}, "length <= 10000"),
+        ("sender", "projects/apollo/deliveries", {"deliveries": [{}] * 10_001}, "length <= 100"),
+        ("operator", "admin/projects/apollo/broadcasts", {"devices": ["!"] * 10_001}, "length <= 10000"),
+        ("operator", "admin/credentials", {"projects": ["!"] * 10_001}, "length <= 1000"),
         ("operator", "admin/projects/apollo/deliveries", {"destination": "a", "data": {"é": "x" * 2**16}}, "more than"),
         ("sender", "projects/apollo/deliveries?" + "a&" * 64, {}, "more than 64"),
     ],
@@ -191,6 +196,12 @@ def test_size_is_checked_before_content(site: Site, role: str, path: str, body: 
         "POST", f"/v1/{path}", json.dumps(body).encode(), credential=credential, content_type="application/json"
     )
     assert detail in site.ask(raw).document["detail"]
+
+
+def test_a_repeated_member_of_a_large_body_is_validated_once() -> None:
+    """A list of the permitted length could be repeated 26 times."""
+    raw = b'{"role":"sender",' + b'"projects":["!"],' * 1000 + b'"projects":["apollo"]}'
+    assert decode_body(raw, NewCredential) == NewCredential("sender", ["apollo"])
 
 
 @pytest.mark.parametrize("number", [1.0, -0.0, 1.05, 1e15, 1e16, 1e-7, 1.2345678901234e16, -1.2345678901234568e17])

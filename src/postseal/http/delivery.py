@@ -187,7 +187,7 @@ class SenderEndpoints:
                 senders,
                 {200: AcceptedBroadcast, 202: AcceptedBroadcast},
                 headers=EnqueueHeaders,
-                bodies=[Body(Content(JSON, NewBroadcast), _decode_broadcast, MAX_BATCH_BYTES)],
+                bodies=[json_body(NewBroadcast, MAX_BATCH_BYTES)],
                 reasons=(Reason.IDEMPOTENCY_KEY_MISSING, *broadcasts.REASONS),
             ),
             router.route("GET", broadcast + "/{broadcast}", self.show_broadcast, senders, {200: Broadcast}),
@@ -388,17 +388,6 @@ def _decode_deliveries(raw: bytes) -> NewDelivery | NewDeliveries:
     if _BATCH_START.match(raw):
         return decode_body(raw, NewDeliveries)
     return decode_body(raw, NewDelivery)
-
-
-class _ListedDevices(Struct):
-    devices: msgspec.Raw = msgspec.Raw()
-
-
-def _decode_broadcast(raw: bytes) -> NewBroadcast:
-    """Count the devices first. msgspec matches every name against its pattern before it checks the list's length."""
-    if bytes(decode_body(raw, _ListedDevices).devices).count(b",") >= broadcasts.MAX_LISTED:
-        raise Refused(Reason.REQUEST_INVALID, f'devices: list at most {broadcasts.MAX_LISTED}, or send "all"')
-    return decode_body(raw, NewBroadcast)
 
 
 def _require_key(request: ApiRequest[Any, Any]) -> str:
