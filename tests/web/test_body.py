@@ -6,6 +6,7 @@ import select
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 
 import pytest
 from served import Site, running_site
@@ -15,6 +16,7 @@ from fleet import enrol
 from postseal.database.access import Access
 from postseal.http import server
 from postseal.http.request import BodyBudget
+from postseal.registry.authentication import LIMIT_SETS
 from postseal.settings import Settings
 from until import until
 
@@ -254,10 +256,12 @@ def test_unfinished_bodies_give_way_to_prompt_and_slow_ones(
 
 
 def test_each_peer_tenant_and_caller_is_limited_to_its_share(site: Site) -> None:
-    """Eight unfinished batches of one device stopped its whole tenant."""
+    """Eight batches of one device stopped its whole tenant. So did a stolen credential from two addresses."""
     budget = BodyBudget(64 << 20)
     greedy, modest = (enrol(site.access, name).inbound(b"").caller for name in ("greedy", "modest"))
-    shares = [(greedy, "", 6 << 20), (modest, "", 2 << 20), (None, "192.0.2.1", 8 << 20), (None, "192.0.2.2", 8 << 20)]
+    sender = replace(greedy, tenant="other", device=None)
+    shares = [(replace(greedy, limit_set=number), "", 2 << 20) for number in range(LIMIT_SETS)]
+    shares += [(modest, "", 2 << 20), (sender, "", 6 << 20), (None, "192.0.2.1", 8 << 20), (None, "192.0.2.2", 8 << 20)]
     for caller, peer, size in shares:
         assert budget.reserve(budget.limits_of(caller, peer), size)
         assert not budget.reserve(budget.limits_of(caller, peer), 1)

@@ -10,7 +10,7 @@ from starlette.types import Receive, Scope
 
 from postseal.errors import Reason, Refused, StartupError, Unavailable
 from postseal.limits import IpAddress, current_caller, parse_address, pause_if_busy, peer_key
-from postseal.registry.authentication import VerifiedIdentity, caller_key
+from postseal.registry.authentication import LIMIT_SETS, VerifiedIdentity, caller_key
 
 UNKNOWN_PEER = "unknown"
 SHARES = 8
@@ -84,7 +84,9 @@ class BodyBudget:
         total, share = self._limit_bytes, self._share_bytes
         if caller is None:
             return {"all anonymous": total, f"peer {peer_key(peer)}": share}
-        return {"all authenticated": total, caller.tenant: share, caller_key(caller): share * 3 // 4}
+        # A stolen credential can fill several of its device's limit sets. All of them together must leave room.
+        own = max(share // (LIMIT_SETS + 1), MIN_SHARE_BYTES // 2) if caller.device else share * 3 // 4
+        return {"all authenticated": total, caller.tenant: share, caller_key(caller): own}
 
     def reserve(self, limits: dict[str, int], size_bytes: int) -> bool:
         """Reserve bytes if they fit all `limits`, and return whether they did."""
