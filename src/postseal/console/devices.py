@@ -12,7 +12,7 @@ from postseal.fleet import health
 from postseal.fleet.rejected_events import RejectedEventQuery, list_rejected_events
 from postseal.http.responses import Response
 from postseal.registry.audit import EventQuery, list_events
-from postseal.registry.devices import DeviceName, list_invitations
+from postseal.registry.devices import DeviceName, InvitationQuery, list_invitations
 from postseal.registry.fleet_codes import FleetCodeQuery, list_fleet_codes
 from postseal.registry.keys import KeysQuery, list_keys
 from postseal.registry.operation import Id, Request
@@ -49,7 +49,7 @@ async def list_page(visit: Visit, query: DeviceQuery) -> Page:
 async def enrolment_page(visit: Visit, query: FleetCodeQuery) -> Page:
     """List fleet codes, and for a session of all tenants also the open invitations."""
     page = await visit.run(list_fleet_codes, FleetCodeQuery(query.after, PAGE_ROWS))
-    invitations = (await visit.run(list_invitations, Request())).items if visit.operator.is_local else None
+    invitations = (await visit.run(list_invitations, InvitationQuery())).items if visit.operator.is_local else None
     return Page("enrolment.html", rows=page.items, next=page.next, invitations=invitations, most=PAGE_ROWS)
 
 

@@ -169,7 +169,7 @@ async def event_page(visit: Visit, name: EventName) -> Page:
 
 
 async def subscriptions_page(visit: Visit, _: Request) -> Page:
-    """List the feed's subscriptions with their lag. A project has at most 100."""
+    """List the feed's subscriptions with their lag. A project has at most 100, which is one page."""
     rows = (await visit.run(list_subscriptions, list_subscriptions.request_type(visit.project))).items
     webhooks = (await visit.run(list_webhooks, list_webhooks.request_type(visit.project))).items
     return Page("subscriptions.html", rows=rows, webhooks={each.subscription: each for each in webhooks})

@@ -14,9 +14,12 @@ from postseal.errors import Reason, Refused
 from postseal.feed.events import MAX_PARTITIONS, KindFilter, Position, Selection
 from postseal.registry.feed import FeedKey, read_heads
 from postseal.registry.operation import (
+    DEFAULT_LIMIT,
     DeviceFilter,
     Id,
+    Limit,
     Operator,
+    PairCursor,
     ProjectFilter,
     ProjectId,
     Request,
@@ -73,9 +76,10 @@ class Subscription(Result):
 
 
 class SubscriptionList(Result):
-    """Subscriptions, ordered by project and name."""
+    """Subscriptions, ordered by project and name. `next` is the `after` of the next page, or null at the end."""
 
     items: list[Subscription]
+    next: str | None
 
 
 DESCRIBE: LiteralString = """
@@ -258,15 +262,19 @@ async def create_subscription(operator: Operator, request: NewSubscription) -> S
 
 
 class SubscriptionQuery(Request):
-    """The subscriptions of a project, or of the whole tenant."""
+    """A page of the subscriptions of a project, or of the whole tenant."""
 
     project: ProjectFilter = None
+    after: PairCursor | None = None
+    limit: Limit = DEFAULT_LIMIT
 
 
-LIST: LiteralString = f"""{DESCRIBE}
+MATCHING: LiteralString = f"""{DESCRIBE}
 WHERE s.tenant = %(tenant)s AND (%(project)s::text IS NULL OR s.project = %(project)s)
-ORDER BY s.project, s.subscription
+  AND (%(after)s::text IS NULL
+       OR (s.project, s.subscription) > (split_part(%(after)s, ':', 1), split_part(%(after)s, ':', 2)))
 """
+LIST: LiteralString = MATCHING + "ORDER BY s.project, s.subscription LIMIT %(limit)s"
 
 
 @operation(
@@ -278,7 +286,9 @@ ORDER BY s.project, s.subscription
 )
 async def list_subscriptions(operator: Operator, request: SubscriptionQuery) -> SubscriptionList:
     """List subscriptions."""
-    return SubscriptionList(await operator.fetch(Subscription, LIST, request))
+    items = await operator.fetch(Subscription, LIST, request)
+    cursor = f"{items[-1].project}:{items[-1].subscription}" if len(items) == request.limit else None
+    return SubscriptionList(items, cursor)
 
 
 @operation(

@@ -117,9 +117,10 @@ class Webhook(Result):
 
 
 class WebhookList(Result):
-    """Webhooks, ordered by project and subscription."""
+    """Webhooks, ordered by project and subscription. `next` is the `after` of the next page, or null at the end."""
 
     items: list[Webhook]
+    next: str | None
 
 
 # After a seek to the head, no request is left whose success would clear the failure.
@@ -129,8 +130,8 @@ SELECT project, subscription, url, format, envelopes, max_items, batch_items, po
 FROM webhooks JOIN ({subscriptions}) AS described USING (project, subscription)
 LEFT JOIN LATERAL (SELECT failing_since, last_code, last_status, retry_at WHERE lag > 0) AS failure ON true
 WHERE tenant = %(tenant)s
-ORDER BY project, subscription
-""".replace("{subscriptions}", subscriptions.LIST)
+ORDER BY project, subscription LIMIT %(limit)s
+""".replace("{subscriptions}", subscriptions.MATCHING)
 
 
 @operation(
@@ -142,7 +143,9 @@ ORDER BY project, subscription
 )
 async def list_webhooks(operator: Operator, request: SubscriptionQuery) -> WebhookList:
     """List webhooks with their lag and health."""
-    return WebhookList(await operator.fetch(Webhook, LIST, request))
+    items = await operator.fetch(Webhook, LIST, request)
+    cursor = f"{items[-1].project}:{items[-1].subscription}" if len(items) == request.limit else None
+    return WebhookList(items, cursor)
 
 
 class WebhookChange(SubscriptionName):

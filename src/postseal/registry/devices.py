@@ -10,13 +10,17 @@ import secrets
 from dataclasses import dataclass
 from typing import Annotated, LiteralString
 
+from msgspec import Meta
+
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
 from postseal.registry import feed
 from postseal.registry.operation import (
+    DEFAULT_LIMIT,
     DeviceId,
     Document,
     Id,
+    Limit,
     Operator,
     ProjectIds,
     Request,
@@ -194,23 +198,36 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 
 
+class InvitationQuery(Request):
+    """A page of open invitations. The cursor is a device and an expiry in milliseconds."""
+
+    after: Annotated[str, Meta(pattern=r"^[a-z0-9._-]{0,63}:[0-9]{1,16}\Z")] = ":0"
+    limit: Limit = DEFAULT_LIMIT
+
+
 class InvitationList(Result):
-    """Open invitations, ordered by device."""
+    """Open invitations, ordered by device. `next` is the `after` of the next page, or null at the end."""
 
     items: list[OpenInvitation]
+    next: str | None
 
 
+# The cursor cannot tell apart a device's invitations of the same millisecond, so they stay on one page.
 LIST_INVITATIONS: LiteralString = """
-SELECT device, account, projects, adds_key, expires_at FROM invitations
+SELECT device, account, projects, adds_key, expires_at_ms
+FROM invitations, CAST(floor(extract(epoch FROM expires_at) * 1000) AS bigint) AS expires_at_ms
 WHERE tenant = %(tenant)s AND keyid IS NULL AND clock_timestamp() < expires_at
-ORDER BY device, expires_at
+  AND (device, expires_at_ms) > (split_part(%(after)s, ':', 1), split_part(%(after)s, ':', 2)::bigint)
+ORDER BY device, expires_at_ms FETCH FIRST (%(limit)s) ROWS WITH TIES
 """
 
 
 @operation("GET", command="device invitations TENANT")
-async def list_invitations(operator: Operator, _: Request) -> InvitationList:
+async def list_invitations(operator: Operator, request: InvitationQuery) -> InvitationList:
     """List the invitations that can still be used."""
-    return InvitationList(await operator.fetch(OpenInvitation, LIST_INVITATIONS))
+    items = await operator.fetch(OpenInvitation, LIST_INVITATIONS, request)
+    cursor = f"{items[-1].device}:{items[-1].expires_at_ms}" if len(items) >= request.limit else None
+    return InvitationList(items, cursor)
 
 
 class DeviceName(Request):

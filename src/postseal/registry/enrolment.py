@@ -227,7 +227,7 @@ async def add_key(
             if not await keys.start_retiring(connection, tenant, device, overlap_s=overlap_s, keyid=signer):
                 _refuse("the key that signed the request is not active")
             if not await keys.insert_if_new(connection, tenant, device, public_key):
-                _refuse("the key was used before: generate a new one")
+                _refuse(f"the key was used before: generate a new one. {keys.IF_FULL}")
             await _audit(connection, caller, "device.rotate-key", keyid=keyid, retiring=signer, overlapS=overlap_s)
         elif known.state is not KeyState.ACTIVE:
             _refuse(f"the new key is {known.state}")

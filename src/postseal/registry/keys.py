@@ -107,8 +107,14 @@ async def find(connection: Connection, tenant: str, device: str, keyid: str) -> 
     return found[0] if found and found[0].device == device else None
 
 
+MAX_KEYS_EVER = 1000
+"""Per device, in any state. Keys are never deleted, and a consumer reads all of them at once."""
+IF_FULL = f"If the device has had {MAX_KEYS_EVER} keys, enrol a new device."
 INSERT: LiteralString = """
-INSERT INTO keys (tenant, device, keyid, public_key) VALUES (%s, %s, %s, %s) ON CONFLICT DO NOTHING
+INSERT INTO keys (tenant, device, keyid, public_key)
+SELECT %(tenant)s, %(device)s, %(keyid)s, %(public_key)s
+WHERE (SELECT count(*) FROM keys WHERE tenant = %(tenant)s AND device = %(device)s) < %(max_keys)s
+ON CONFLICT DO NOTHING
 """
 # Revoked keys do not count. A thief can use up the limit, and removing those keys takes months.
 COUNT: LiteralString = "SELECT 1 FROM keys WHERE tenant = %s AND device = %s AND state NOT IN ('revoked', 'removed')"
@@ -122,9 +128,9 @@ RETURNING keyid, accept_until
 
 
 async def insert_if_new(connection: Connection, tenant: str, device: str, public_key: bytes) -> bool:
-    """Store an active key. Return False if any device of the tenant ever had it."""
-    cursor = await connection.execute(INSERT, (tenant, device, ed25519.thumbprint(public_key), public_key))
-    return cursor.rowcount == 1
+    """Store an active key. Return False if any device of the tenant ever had it, or MAX_KEYS_EVER is reached."""
+    key = {"tenant": tenant, "device": device, "keyid": ed25519.thumbprint(public_key), "public_key": public_key}
+    return (await connection.execute(INSERT, key | {"max_keys": MAX_KEYS_EVER})).rowcount == 1
 
 
 async def count(connection: Connection, tenant: str, device: str) -> int:
@@ -309,7 +315,7 @@ async def register_key(operator: Operator, request: NewKey) -> AddedKey:
     retiring = {} if overlap_s is None else await start_retiring(connection, tenant, device, overlap_s=overlap_s)
     is_signing_key = await operator.execute(SIGNING_KEYS + BY_ID, keyid=keyid)
     if is_signing_key or not await insert_if_new(connection, tenant, device, public_key):
-        raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has or had this key: generate a new one")
+        raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has or had this key: generate a new one. {IF_FULL}")
     if overlap_s is None:
         await operator.audit("key.register", device=device, keyid=keyid)
     else:

@@ -40,6 +40,7 @@ from postseal.wire.payload import ID
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 ROWS_PER_PERMIT: Final = 10
 DEFAULT_LIMIT: Final = 100
+ROWS_PER_STEP: Final = 1000
 
 
 class Request(Struct, rename="camel", forbid_unknown_fields=True):
@@ -141,6 +142,8 @@ Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z", max_length=63)]
 Keyid = Annotated[str, Meta(pattern=rf"^{KEYID.pattern}\Z", max_length=43)]
 Uuid = Annotated[str, Meta(pattern=r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\Z", max_length=36)]
 Limit = Annotated[int, Meta(ge=1, le=1000), doc("Maximum number of items.")]
+PairCursor = Annotated[str, Meta(pattern=rf"^{ID.pattern}(:{ID.pattern})?\Z", max_length=127)]
+"""The `after` of a list that is ordered by two values, such as `project:name`."""
 Time = Annotated[
     int,
     Meta(ge=0, le=milliseconds(datetime(9999, 1, 1, tzinfo=UTC)), extra={"metavar": "TIME", "parse": parse_time}),
@@ -300,7 +303,8 @@ class Operator:
         self, row_type: type[Row], query: LiteralString, request: Request | None = None, /, **values: Any
     ) -> list[Row]:
         """Run a query like `execute` and decode its rows by column name. A timestamp `x` fills the field `x_ms`."""
-        return await decode_rows(await self.connection.execute(query, self._parameters(request, values)), row_type)
+        cursor = await self.connection.execute(query, self._parameters(request, values))
+        return await decode_rows(cursor, row_type, self.tenant_filter)
 
     def _parameters(self, request: Request | None, values: dict[str, Any]) -> dict[str, Any]:
         fields = {} if request is None else msgspec.structs.asdict(request)
@@ -529,11 +533,16 @@ def path_parameters(path: str) -> list[str]:
     return re.findall(r"\{(\w+)\}", path)
 
 
-async def decode_rows(cursor: AsyncCursor, row_type: type[Row]) -> list[Row]:
-    """Fetch all rows and decode them like `Operator.fetch`."""
+async def decode_rows(cursor: AsyncCursor, row_type: type[Row], tenant: str | None = None) -> list[Row]:
+    """Fetch all rows and decode them like `Operator.fetch`. A bulk change can read many, so `tenant` takes turns."""
     columns = [column.name for column in cursor.description or ()]
     names = [name if name in row_type.__struct_fields__ else f"{name}_ms" for name in columns]
-    return [row_type(**dict(zip(names, map(_from_sql, row), strict=True))) for row in await cursor.fetchall()]
+    rows: list[Row] = []
+    while part := await cursor.fetchmany(ROWS_PER_STEP):
+        if rows:
+            await pause_if_busy(tenant)
+        rows += [row_type(**dict(zip(names, map(_from_sql, row), strict=True))) for row in part]
+    return rows
 
 
 def _from_sql(value: object) -> object:

@@ -6,7 +6,7 @@ affect payloads that already have an expiry, so a mistake cannot delete them.
 While a tenant has a legal hold, its payloads stay readable and are not deleted, even after they expire.
 """
 
-from typing import Annotated, LiteralString
+from typing import Annotated, Final, LiteralString
 
 from msgspec import Meta
 
@@ -26,6 +26,9 @@ from postseal.registry.operation import (
     operation,
 )
 from postseal.settings import MAX_RETENTION_DAYS
+
+MAX_HOLDS: Final = 100
+"""Per tenant. Concurrent requests can exceed it by a few, because an exclusive lock would wait for redrives."""
 
 Days = Annotated[int, Meta(ge=1, le=MAX_RETENTION_DAYS)]
 
@@ -98,6 +101,8 @@ async def place_hold(operator: Operator, request: NewHold) -> ChangedHold:
         raise AdminError(
             Reason.CONFLICT, f"tenant {operator.tenant!r} has a hold {request.hold!r} already: choose another name"
         )
+    if await operator.execute(LIST_HOLDS) > MAX_HOLDS:
+        raise AdminError(Reason.CONFLICT, f"tenant {operator.tenant!r} has {MAX_HOLDS} holds: release one first")
     await operator.audit("hold.place", hold=request.hold, reason=request.reason)
     return ChangedHold(request.hold)
 

@@ -16,6 +16,7 @@ from postseal.registry.operation import (
     Id,
     Limit,
     Operator,
+    PairCursor,
     ProjectFilter,
     ProjectId,
     Request,
@@ -102,7 +103,9 @@ SELECT tenant, stream, project, producer, retired, floor, contiguous, highest, a
 """
 FIND: LiteralString = COLUMNS + "WHERE tenant = %s AND project = %s AND producer = %s"
 PAGE: LiteralString = COLUMNS + "WHERE tenant = %s AND project = %s AND producer > %s ORDER BY producer LIMIT %s"
-LIST_ALL: LiteralString = COLUMNS + "WHERE tenant = %s ORDER BY project, producer"
+PAGE_OF_TENANT: LiteralString = f"""{COLUMNS}
+WHERE tenant = %s AND (project, producer) > (%s, %s) ORDER BY project, producer LIMIT %s
+"""
 
 
 def stream_of(row: TupleRow) -> Stream:
@@ -156,22 +159,23 @@ def _table(streams: Document) -> Table:
 
 
 class StreamQuery(Request):
-    """A page of a project's streams, or without a project all streams of the tenant."""
+    """A page of the streams of a project, or of the whole tenant."""
 
     project: ProjectFilter = None
-    after: Id | None = None
+    after: PairCursor | None = None
     limit: Limit = DEFAULT_LIMIT
 
 
 @operation("GET", "/v1/admin/projects/{project}/streams", command="stream list TENANT", show=_table)
 async def list_streams(operator: Operator, request: StreamQuery) -> StreamList:
     """List streams with their positions and gaps."""
-    connection, tenant = operator.connection, operator.tenant
-    if request.project is None:
-        cursor = await connection.execute(LIST_ALL, [tenant])
-        return StreamList([stream_of(row).status(MAX_RANGES_IN_LISTS) for row in await cursor.fetchall()], None)
-    streams = await page(connection, tenant, request.project, after=request.after or "", rows=request.limit)
-    return describe_page(streams, request.limit)
+    connection, tenant, after, limit = operator.connection, operator.tenant, request.after or "", request.limit
+    if request.project:
+        return describe_page(await page(connection, tenant, request.project, after=after, rows=limit), limit)
+    project, _, producer = after.partition(":")
+    cursor = await connection.execute(PAGE_OF_TENANT, (tenant, project, producer, limit))
+    found = describe_page([stream_of(row) for row in await cursor.fetchall()], limit)
+    return StreamList(found.items, found.next and f"{found.items[-1].project}:{found.next}")
 
 
 class StreamName(Request):
