@@ -1,6 +1,7 @@
 """A webhook gets every event of its subscription in order, whatever the receiver and the pushers do."""
 
 import asyncio
+import itertools
 import json
 import os
 import re
@@ -20,7 +21,8 @@ from structlog.testing import capture_logs
 from fleet import Device, as_owner, enrol
 from outgoing import audited
 from postseal.database.access import Access
-from postseal.errors import AdminError, Refused
+from postseal.database.pool import Database
+from postseal.errors import AdminError, Refused, Unavailable
 from postseal.feed import pusher, subscriptions, webhooks
 from postseal.feed.pusher import DueWebhook, Pusher, choose
 from postseal.fleet import alerts
@@ -393,6 +395,30 @@ def test_slow_receivers_are_bounded_and_leave_the_last_push_to_another_tenant():
     *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, "healthy") for n in range(pusher.MAX_IN_FLIGHT - 1))
     assert choose([one[1], quiet], [one[0], *many], slow) == [quiet]
     assert choose(one, [*many, quiet, DueWebhook("last", 999, "healthy")], slow) == []
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+async def test_a_result_is_recorded_once_despite_a_database_error(
+    project: Project, monkeypatch: pytest.MonkeyPatch, is_committed: bool
+):
+    """After a restart of the database, the webhook waited until its lease expired."""
+    transact, settlements = Database.transact, itertools.count()
+
+    async def fail_every_other_settlement(database: Database, work: Any, **options: Any) -> Any:
+        if getattr(work, "func", None) is not pusher.settle or next(settlements) % 2:
+            return await transact(database, work, **options)
+        if is_committed:
+            await transact(database, work, **options)
+        raise Unavailable("a fault")
+
+    monkeypatch.setattr(Database, "transact", fail_every_other_settlement)
+    async with receiving(response(500), NO_CONTENT) as receiver:
+        await project.create(receiver)
+        await project.pusher.once()
+        assert (await project.status()).failures == 1
+        project.pass_time(10)
+        await project.drain()
+    assert (len(receiver.requests), (await project.status()).position) == (2, 3)
 
 
 async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatch: pytest.MonkeyPatch):

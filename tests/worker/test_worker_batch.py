@@ -281,13 +281,12 @@ async def test_a_claim_with_a_lost_response_sends_nothing(access: Access, faulty
 
 
 async def test_a_failed_target_lookup_releases_the_batch(access: Access, faulty: Faulty):
+    """The release was tried once. In an outage it failed too, and the deliveries waited for their leases."""
     make_destination(access, queued=3)
-    faulty.fails = {TARGETS}
+    faulty.fails = {TARGETS, SETTLE, SETTLE + 1}
     sender = at_once()
     one = batch_worker(faulty, sender)
-    with pytest.raises(Unavailable):
-        await one.run_once()
-    assert one.totals == Counts(claimed=3, released=3)
+    assert await run_batch(one) == Counts(claimed=3, released=3)
     assert row_of(access, 1) == {"stage": "fresh", "attempt": 1, "attempt_limit": 9, "code": None, "waits": False}
     assert (sender.begun, one.in_flight) == ([], 0)
     assert (await run_batch(batch_worker(faulty, sender))).delivered == 3

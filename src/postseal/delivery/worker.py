@@ -358,6 +358,8 @@ class Worker:
         try:
             resumes = {push.lease.stream: push.lease.resumes for push in batch.unsettled}
             targets = await self._targets.get(batch.tenant, resumes)
+        except Unavailable:
+            targets = {}  # The batch releases its deliveries, and retries that until the database is back.
         except BaseException:
             self._release_permits(batch.tenant, permits)
             raise

@@ -22,7 +22,8 @@ from postseal import tracing
 from postseal.database.pool import Connection, Database
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.schedule import QUICK_IN_A_ROW, QUICK_S
-from postseal.delivery.worker import Reports, Targets
+from postseal.delivery.worker import SETTLE_EVERY_S, Reports, Targets
+from postseal.errors import TenantFenced, Unavailable
 from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.feed import FeedKey
@@ -170,7 +171,14 @@ class Pusher:
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             items, reached, result = [], lease.position, AttemptResult(Code.SENDER_FAILED)
         record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
-        is_failing = await self._database.transact(record, tenant=tenant)
+        while True:  # Giving up would pause the webhook until the lease expires, and repeat the batch.
+            try:
+                is_failing = await self._database.transact(record, tenant=tenant)
+                break
+            except Unavailable as error:
+                if isinstance(error, TenantFenced) or asyncio.get_running_loop().time() >= lease_ends_s:
+                    raise
+            await asyncio.sleep(SETTLE_EVERY_S)
         path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
         if is_failing not in (None, lease.was_failing):
             self._reports.add("failing" if is_failing else "recovered", path, result.code)
@@ -321,7 +329,7 @@ SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_sta
                          THEN failing_since ELSE coalesce(failing_since, now()) END,
     retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END,
     batch_items = CASE WHEN %(is_too_large)s THEN least(batch_items, greatest(1, %(items)s / 2)) ELSE batch_items END
-WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s AND leased_until IS NOT NULL
 RETURNING failing_since IS NOT NULL
 """
 
@@ -331,7 +339,7 @@ async def settle(
 ) -> bool | None:
     """Record an attempt with `items` items that ends at position `reached`. A lost lease changes nothing.
 
-    Returns whether the webhook is failing now, or None if the attempt does not tell.
+    Returns whether the webhook is failing now, or None if the attempt does not tell. The call is safe to repeat.
     """
     values = structs.asdict(lease) | {"items": items, "reached": reached, "code": result.code, "status": result.status}
     if result.delivered:
