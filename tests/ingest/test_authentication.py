@@ -252,9 +252,10 @@ async def test_a_full_data_volume_is_noticed(access: Access, device: Device):
                     await service.admin.transact(
                         lambda c: record_event(c, tenant="acme", account="a", action="test", detail={}), tenant=None
                     )
-            with pytest.raises(Unavailable, match="DiskFull"):
-                await service.committer.probe()
             assert "DiskFull" in str(service.admin.failing())
+        await service.inbox.receive(device.inbound(b"{}"))  # The audit event of a refusal may still fit.
+        with pytest.raises(Unavailable, match="DiskFull"):
+            await service.committer.probe()
         await service.inbox.receive(inbound)
         await service.committer.probe()
 

@@ -1,6 +1,7 @@
 """`/readyz` fails for faults that affect all tenants, and recovers without a restart."""
 
 import asyncio
+import os
 from collections.abc import Iterator
 from contextlib import aclosing, closing, nullcontext
 from functools import partial
@@ -14,6 +15,7 @@ from served import Site, running_site
 from structlog.testing import capture_logs
 from wire import get
 
+from disks import in_own_namespace, mounted
 from fleet import as_owner, enrol
 from outgoing import signing_key
 from own_server import own_server
@@ -55,6 +57,46 @@ def test_write_locked_table_fails_readiness(site: Site) -> None:
         owner.execute("LOCK queue IN SHARE MODE")
         assert "locked" in fault(site)
     assert not fault(site)
+
+
+@pytest.mark.anyio
+async def test_a_full_data_volume_fails_readiness_until_it_has_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The write-ahead log is on another volume. Without traffic, the failures expired and the probe succeeded."""
+    if in_own_namespace(f"{__file__}::test_a_full_data_volume_fails_readiness_until_it_has_space"):
+        return
+    monkeypatch.setattr(status, "PROBE_CACHE_S", 0.0)
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
+    with own_server() as server, mounted(server.home.root.parent / "disk", 32) as disk:
+        os.chown(disk, Path(f"/proc/{server.postmaster}").stat().st_uid, -1)
+        name = psycopg.conninfo.conninfo_to_dict(server.access.owner)["dbname"]
+        with psycopg.connect(server.access.owner, dbname="template1", autocommit=True) as owner:
+            owner.execute(f"CREATE TABLESPACE small LOCATION '{disk}'".encode())
+            owner.execute(f"ALTER DATABASE {name} SET TABLESPACE small".encode())
+        record = partial(record_event, tenant="acme", account="ada", action="test", detail={})
+        async with running_service(Settings(), server.access) as old, running_service(Settings(), server.access) as new:
+            await old.readiness.require()
+            with pytest.raises(OSError, match="No space"):
+                (disk / "filler").write_bytes(bytes(32 * 2**20))
+            for _ in range(pool.FAILURES_IN_A_ROW):
+                with pytest.raises(Unavailable):
+                    await old.admin.transact(record, tenant=None)
+            with pytest.raises(Unavailable, match="DiskFull"):
+                await old.readiness.require()
+            monkeypatch.setattr(pool, "FAILING_FOR_S", 0.0)
+            for service in (old, new):
+                with pytest.raises(Unavailable, match="volume is full"):
+                    await service.readiness.require()
+            (disk / "filler").unlink()
+            await old.readiness.require()
+        server.stop()
+
+
+def test_a_ban_on_temporary_files_does_not_fail_readiness(access: Access) -> None:
+    with as_owner(access) as owner:
+        owner.execute("RESET ROLE")
+        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET temp_file_limit = 0'.encode())
+    with running_site(access, Settings()) as site:
+        until(lambda: not fault(site))
 
 
 def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -> None:

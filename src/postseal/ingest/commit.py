@@ -315,7 +315,7 @@ class CommitConnection:
             await self._disconnect()  # This releases the locks.
             raise
         self._metrics.commits[CommitResult.CERTAIN].inc()
-        if entries:
+        if group.retained:  # Audit events alone may still fit on a full disk.
             self._failures.count = 0
         try:
             self._on_commit(group)

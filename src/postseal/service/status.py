@@ -362,6 +362,15 @@ BEGIN
     RAISE lock_not_available;
 END $$
 """
+# The write-ahead log may be on another volume than the tables. This query spills about 1 MB to the database's own.
+WRITE_TEMPORARY_FILE: LiteralString = """
+DO $$ BEGIN
+    SET LOCAL work_mem = '64kB';
+    SET LOCAL temp_tablespaces = '';
+    PERFORM count(*) FROM generate_series(1, 80000);
+EXCEPTION WHEN configuration_limit_exceeded THEN NULL;
+END $$
+"""
 SOME_ACTIVE_KEYS: LiteralString = (
     "SELECT tenant, keyid FROM signing_keys WHERE state = 'active' ORDER BY tenant LIMIT 10"
 )
@@ -420,6 +429,9 @@ class Readiness:
                 await asyncio.gather(*(each.transact(_probe_writes, tenant=None) for each in self._databases))
                 for database in self._databases[:1]:  # Every role can read the grants of all roles.
                     await database.transact(_probe_grants, tenant=None)
+                    # A ready process learns of a full volume from its requests. Many servers log each temporary file.
+                    if self._fault or self._valid_until_s == -math.inf:
+                        await database.transact(_probe_space, tenant=None)
                 await self._committer.probe()
                 if self._check_keys is not None:
                     await self._check_keys()
@@ -443,6 +455,13 @@ async def _probe_writes(connection: Connection) -> None:
     [[off]] = await (await connection.execute(SETTINGS_OFF)).fetchall()
     if off:
         raise Unavailable(NOT_DURABLE.format(off))
+
+
+async def _probe_space(connection: Connection) -> None:
+    try:
+        await connection.execute(WRITE_TEMPORARY_FILE)
+    except psycopg.errors.DiskFull:
+        raise Unavailable("the database's volume is full: free some space") from None
 
 
 async def _probe_grants(connection: Connection) -> None:
