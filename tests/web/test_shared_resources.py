@@ -115,19 +115,30 @@ async def test_a_tenant_whose_neighbours_are_idle_is_not_paused(clock: Clock) ->
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("path", ["/healthz", "/nowhere"])
-async def test_anonymous_responses_take_turns_by_peer(access: Access, path: str) -> None:
-    peers: list[str] = []
+@pytest.mark.parametrize(
+    ("flood", "flood_path", "last", "last_path"),
+    [
+        ("192.0.2.1", "/healthz", "192.0.2.2", "/healthz"),
+        ("192.0.2.1", "/nowhere", "192.0.2.2", "/nowhere"),
+        ("10.0.0.{}", "/nowhere", "10.0.0.1", "/healthz"),
+        ("8.8.8.{}", "/healthz", "10.0.0.1", "/healthz"),
+    ],
+)
+async def test_anonymous_responses_take_turns_by_peer_and_probes_pass_a_flood(
+    access: Access, flood: str, flood_path: str, last: str, last_path: str
+) -> None:
+    requests = [*((flood.format(number), flood_path) for number in range(50)), (last, last_path)]
+    answered: list[tuple[str, str]] = []
 
-    async def ask(peer: str) -> None:
+    async def ask(peer: str, path: str) -> None:
         scope = {"method": "GET", "path": path, "raw_path": path.encode(), "headers": [], "client": (peer, 0)}
         await app.respond(Request(scope, asyncio.Queue[Message]().get, app.proxies, app.budget, None))
-        peers.append(peer)
+        answered.append((peer, path))
 
     async with running_service(Settings(), access) as service:
         app = App(service)
-        await asyncio.gather(*map(ask, ["192.0.2.1"] * 50 + ["192.0.2.2"]))
-    assert peers.index("192.0.2.2") <= 2
+        await asyncio.gather(*(ask(*each) for each in requests))
+    assert answered.index((last, last_path)) <= 2
 
 
 async def call(app: App, path: str, credential: str) -> int:

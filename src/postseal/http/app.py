@@ -30,7 +30,7 @@ from postseal.http.request import BodyBudget, InvalidRequest, Request, TrustedPr
 from postseal.http.responses import LIMITED_DELAY_S, NO_STORE, Refusals, Response, from_content
 from postseal.http.routing import JSON, Content, Handler, Route, Router, json_response, operation_routes, public_route
 from postseal.http.streams import StreamEndpoints
-from postseal.limits import metered, peer_key, wait_in_line
+from postseal.limits import metered, parse_address, peer_key, wait_in_line
 from postseal.logs import cause_of
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.service.compose import Service
@@ -40,6 +40,7 @@ DISCONNECT_PERMITS = 50
 
 OPENMETRICS = "application/openmetrics-text"
 CACHE_S = 1.0
+PROBE_PATHS = (b"/healthz", b"/readyz")
 
 _log = structlog.get_logger("postseal.http")
 
@@ -119,7 +120,12 @@ class App:
             await asyncio.sleep(delay_s)
         # Anonymous and refused requests can bypass the tenants' shares of the event loop. Delaying the response limits
         # them too, because a connection's next request starts only after it.
-        if request.caller is None:
+        if request.caller is None and request.scope["raw_path"] in PROBE_PATHS:
+            # A late probe restarts the process. Strangers can request these paths too, but not from a private address.
+            address = parse_address(request.peer)
+            line = "public probes" if address and address.is_global else "private probes"
+            await wait_in_line(f"probes of {peer_key(request.peer)}", line)
+        elif request.caller is None:
             await wait_in_line(f"peer {peer_key(request.peer)}", "all anonymous")
         elif response.status >= HTTPStatus.BAD_REQUEST:
             await wait_in_line(request.caller.tenant)
