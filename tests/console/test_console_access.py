@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from console_site import PRIVATE, ConsoleSite, Tenant, Visitor, request, running_console
 
-from fleet import enrol, issue
+from fleet import as_owner, enrol, issue
 from outgoing import decision, new_destination
 from postseal.console.app import PAGES
 from postseal.console.sessions import end_sessions
@@ -260,8 +260,24 @@ def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant)
     until(lambda: set(tenant.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
 
 
-def test_pages_count_against_the_limit_of_calls(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
-    visitor = site.sign_in(site.link(sample.name))
+def test_refusals_of_a_session_for_all_tenants_are_audited(site: ConsoleSite, tenant: Tenant):
+    """A refusal belongs to a tenant only if the path names an existing project."""
+    visitor = site.sign_in(site.link(read_only=True))
+    assert visitor.post(tenant.base + RETIRE).status == 403
+    assert visitor.get("/invented/apollo/now").status == 404
+    query = "SELECT (project, reason)::text FROM audit_events WHERE tenant = %s AND account = 'os:ada'"
+    until(lambda: tenant.sql(query) == ["(apollo,role_forbidden)"])
+    with as_owner(site.access) as owner:
+        query = "SELECT FROM platform_audit_events WHERE account = 'os:ada' AND detail ->> 'reason' = 'not_found'"
+        until(lambda: owner.execute(query).rowcount > 0)
+        assert not owner.execute("SELECT FROM audit_events WHERE tenant IN ('', 'invented')").rowcount
+
+
+@pytest.mark.parametrize("has_tenant", [True, False])
+def test_pages_count_against_the_limit_of_calls(
+    site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch, has_tenant: bool
+):
+    visitor = site.sign_in(site.link(sample.name if has_tenant else None))
     monkeypatch.setattr(site.service.authenticator, "calls", RateLimiter(Rate(1, 1), lambda: 0))
     assert visitor.get(sample.base + "now").status == 429
 

@@ -8,6 +8,7 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
@@ -20,7 +21,6 @@ from postseal.console.rendering import redirect, render, static_files
 from postseal.console.sessions import LINK_PREFIX, Grant, Sessions, csrf_token
 from postseal.console.visit import NONE, Page, Visit
 from postseal.correlation import new_correlation_id
-from postseal.database.pool import UNKNOWN_TENANT
 from postseal.errors import Reason, Refusal, Refused, StartupError, Unavailable
 from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
@@ -138,8 +138,10 @@ class Console:
     def _respond(self, request: Request, page: Page | Response, visit: Visit | None) -> Response:
         """Render a page. As in the API, a refusal is logged and audited, and the caller pays for the size."""
         if isinstance(page, Page) and page.reason:
-            refusal = Refusal(page.reason, new_correlation_id())
-            self._refusals.audit(refusal, request.caller, request.peer, request.path.get("project"))
+            refusal, caller = Refusal(page.reason, new_correlation_id()), request.caller
+            if caller and not caller.tenant and visit and visit.project != NONE:  # The visit has found this project.
+                caller = replace(caller, tenant=visit.tenant, projects=frozenset([visit.project]))
+            self._refusals.audit(refusal, caller, request.peer, request.path.get("project"))
         response = render(page, visit) if isinstance(page, Page) else page
         self._charge(request, response.body)
         return response
@@ -153,16 +155,15 @@ class Console:
             raise Refused(Reason.UNAUTHENTICATED)
         grant = await self._sessions.find(request.peer, cookie)
         request.caller = grant.caller
-        current_caller.set(caller_key(grant.caller) if grant.caller else "")
-        request.set_tenant(grant.tenant or UNKNOWN_TENANT)
+        current_caller.set(caller_key(request.caller))
+        request.set_tenant(request.caller.tenant)
         return grant
 
     async def _authorise(self, request: Request) -> Visit:
         cookie, form = _cookie(request), None
         # The session comes first, so that a stranger cannot make the service read a large form.
         grant = await self._find_session(request, cookie)
-        if request.caller:
-            self._service.authenticator.take_permits(request.caller, PAGE_PERMITS)
+        self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS)
         if request.scope["method"] == "POST":
             form = await self._read_form(request, cookie, MAX_FORM_BYTES)
             grant = await self._find_session(request, cookie)  # The session can end while the body arrives.

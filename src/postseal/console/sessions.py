@@ -51,12 +51,10 @@ class Grant(Struct, frozen=True):
     credential_id: str = "link"
 
     @property
-    def caller(self) -> VerifiedIdentity | None:
-        """The identity for the tenant's rate limit and audit log. None without a tenant."""
-        if self.tenant is None:
-            return None
-        projects = frozenset(self.projects or ())
-        return VerifiedIdentity(self.tenant, self.account, None, Role.OPERATOR, self.credential_id, projects)
+    def caller(self) -> VerifiedIdentity:
+        """The identity for the rate limit and the audit log."""
+        tenant, projects = self.tenant or UNKNOWN_TENANT, frozenset(self.projects or ())
+        return VerifiedIdentity(tenant, self.account, None, Role.OPERATOR, self.credential_id, projects)
 
 
 INSERT: LiteralString = """

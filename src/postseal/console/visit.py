@@ -118,8 +118,8 @@ class Visit:
 
         is_read = operation.method == "GET" and operation.atomic
         result = await (self.operator.transact(read) if is_read else operation(self.operator, request))
-        if isinstance(result, Result) and (caller := self.grant.caller):
-            self.service.authenticator.charge_caller(caller, result.permits)
+        if isinstance(result, Result):
+            self.service.authenticator.charge_caller(self.grant.caller, result.permits)
         return self.redact(result)
 
     async def fetch(

@@ -18,6 +18,7 @@ import hashlib
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from io import BytesIO
 from itertools import islice
 
@@ -26,14 +27,16 @@ from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal.correlation import new_correlation_id
-from postseal.database.pool import Database
+from postseal.database.pool import UNKNOWN_TENANT, Database
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
 from postseal.ingest.commit import FENCED, Committer
 from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry, find_addressee
 from postseal.limits import Cache, Lookups, Rate, RateLimiter, share_of
+from postseal.logs import logging_errors
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
 from postseal.registry.kinds import TenantKinds
+from postseal.registry.operation import record_event
 from postseal.registry.presence import Presence
 from postseal.wire import ed25519
 from postseal.wire.envelope import Envelope, undecodable_identity, unwrap
@@ -70,6 +73,7 @@ class Inbox:
         *,
         sync_rate: Rate,
         database: Database,
+        admin: Database,
         committer: Committer,
         presence: Presence,
         accepting: Callable[[], bool],
@@ -81,7 +85,7 @@ class Inbox:
         self.limiter = RateLimiter(sync_rate, clock)
         self.verified, self.verified_s = 0, 0.0
         """The number of signature checks and their total duration."""
-        self.refusals = RefusalAudit(committer)
+        self.refusals = RefusalAudit(committer, admin)
         self._database = database
         self._committer = committer
         self._presence = presence
@@ -313,8 +317,9 @@ class RefusalAudit:
     tenant loses the events that are not committed yet.
     """
 
-    def __init__(self, committer: Committer) -> None:
+    def __init__(self, committer: Committer, admin: Database) -> None:
         self._committer = committer
+        self._admin = admin
         self._unaudited: dict[_Subject, int] = {}
         self._commits: set[asyncio.Task[None]] = set()
         self._is_closed = False
@@ -366,18 +371,20 @@ class RefusalAudit:
         task.add_done_callback(self._commits.discard)
 
     async def _commit(self, subject: _Subject, occurrences: int, correlation_id: bytes) -> None:
-        entry = AuditOnly(
-            subject.caller,
-            subject.reason,
-            correlation_id,
-            subject.project,
-            occurrences=occurrences,
-            action=subject.action,
-        )
-        refusal = await self._committer.audit(entry)
+        caller, reason, action = subject.caller, subject.reason, subject.action
+        if caller.tenant:
+            entry = AuditOnly(caller, reason, correlation_id, subject.project, occurrences=occurrences, action=action)
+            refusal = await self._committer.audit(entry)
+        else:  # A console session for all tenants. Only the admin role writes to the platform's log.
+            detail = {"reason": reason, "occurrences": occurrences}
+            record = partial(record_event, tenant=None, account=caller.account, action=action, detail=detail)
+            refusal = unavailable(correlation_id, None)
+            with logging_errors("task_failed", task="audit"):
+                await self._admin.transact(record, tenant=UNKNOWN_TENANT)
+                return
         if refusal.reason is not Reason.UNAVAILABLE:
             return
         if self._is_closed or refusal.detail == FENCED:
-            _log.warning("audit_lost", reason=subject.reason.value)
+            _log.warning("audit_lost", reason=reason.value)
         else:
             self._add(subject, occurrences)

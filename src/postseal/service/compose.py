@@ -139,6 +139,7 @@ async def running_service(
     inbox = Inbox(
         sync_rate=sync_rate,
         database=ingest,
+        admin=admin,
         committer=committer,
         presence=presence,
         accepting=access.accepting,
