@@ -921,7 +921,7 @@ GRANT SELECT, INSERT, UPDATE (count), DELETE ON counters TO {prefix}_delivery;
 
 -- Audit events
 
--- Append-only: no role may update or delete.
+-- Append-only: no role may update or delete, or choose `id` or `at`.
 CREATE TABLE audit_events (
     tenant         text COLLATE "C" NOT NULL,
     id             bigint GENERATED ALWAYS AS IDENTITY,
@@ -943,8 +943,9 @@ CREATE TABLE audit_events (
 CREATE INDEX audit_events_refused ON audit_events (tenant, id) WHERE outcome = 'refused';
 CREATE INDEX audit_events_done ON audit_events (tenant, id) WHERE outcome = 'done';
 CREATE INDEX audit_events_by_action ON audit_events (tenant, action, id) WHERE outcome = 'done';
-GRANT SELECT, INSERT ON audit_events TO {prefix}_admin;
-GRANT INSERT ON audit_events TO {prefix}_ingest, {prefix}_delivery;
+GRANT SELECT ON audit_events TO {prefix}_admin;
+GRANT INSERT (tenant, project, account, device, action, outcome, reason, event_identity, undecodable, occurrences,
+              detail, correlation_id) ON audit_events TO {prefix}_admin, {prefix}_ingest, {prefix}_delivery;
 
 -- Operations on the whole deployment, which belong to no tenant.
 CREATE TABLE platform_audit_events (
@@ -955,4 +956,4 @@ CREATE TABLE platform_audit_events (
     detail         jsonb,
     correlation_id uuid NOT NULL
 );
-GRANT SELECT, INSERT ON platform_audit_events TO {prefix}_admin;
+GRANT SELECT, INSERT (account, action, detail, correlation_id) ON platform_audit_events TO {prefix}_admin;
