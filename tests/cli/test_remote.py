@@ -235,6 +235,7 @@ def test_a_command_is_stored_once_behind_a_proxy_that_repeats_and_refuses_it(
 
     with proxy(url, repeat) as repeating:
         why = cli(*send, "--url", repeating).why
+    assert statuses == ["502 Bad Gateway"]  # The client did not repeat the request itself.
     assert len(remote("command", "list", tenant, "apollo", "--json").document["items"]) == 1
     [key] = re.findall(r"--idempotency-key ([0-9a-f-]+)", why)
     assert remote(*send, "--idempotency-key", key, "--json").document["sequence"] == 1

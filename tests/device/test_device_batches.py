@@ -465,3 +465,43 @@ def test_a_blocked_project_is_reported_while_another_fails(service: Plane, tmp_p
     with through(device, plane, refuse_zeus), pytest.raises(Unreachable):
         device.sync(retry_for_s=0)
     assert [condition.code for condition in device.status().conditions] == ["key_revoked", "not_the_service"]
+
+
+@pytest.mark.parametrize("count", [1, 10], ids=["last event", "backlog"])
+def test_an_outage_is_not_held_against_single_events(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, count: int
+):
+    """Regression: the first events stayed paused for ten minutes after the outage, and readers waited at the gap."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
+    for module in (sync, batches, http):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(batches, "FIRST_BATCH_BYTES", 1)  # One event arrives before the outage.
+    send(device, *range(1 + count))
+    responses = itertools.chain([None], itertools.repeat(answer("502 X", PAGE)))
+    with through(device, plane, lambda _: next(responses)):
+        for _ in range(3):
+            clock.now_s += 3_600
+            with pytest.raises(Unreachable):
+                device.sync(retry_for_s=0)
+    clock.now_s += http.LONGEST_PAUSE_S if count == 1 else 0
+    assert (device.sync(retry_for_s=0).acknowledged, device.status().conditions) == (count, [])
+
+
+def test_an_event_that_keeps_failing_while_others_arrive_gets_long_pauses(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
+    for module in (sync, batches, http):
+        monkeypatch.setattr(module, "time", clock)
+    send(device, 1, idempotency_key=LONG_KEY)
+    with through(device, plane, lambda body: answer("413 X", PAGE) if b"a2tra2tra2tr" in body else None) as sizes:
+        for number in range(2, 8):
+            clock.now_s += 3_600
+            send(device, number)
+            with pytest.raises(Unreachable):
+                device.sync(retry_for_s=0)
+        clock.now_s += 200
+        sizes.clear()
+        with pytest.raises(Unreachable):
+            device.sync(retry_for_s=0)
+    assert sizes == []

@@ -1,10 +1,12 @@
 """Enrolment survives lost responses, keeps pending events and never sends them to another tenant."""
 
+import itertools
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from hostile import answer, listening, problem, recording
+from hostile import answer, between, listening, problem, recording
 from plane import Opened, Plane, beat, require_once, send
 
 from fleet import as_owner
@@ -12,7 +14,7 @@ from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unre
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.device.http import HttpClient, Response
+from postseal.device.http import HttpClient, Response, Session
 from postseal.device.report import Reporter
 from postseal.errors import Reason
 from postseal.limits import Quota
@@ -376,3 +378,32 @@ def test_enrolment_waits_while_its_address_is_over_the_limit(
             enrol_with(plane, tmp_path / "home", code)
     enrol_with(plane, tmp_path / "home", code)
     assert opened(tmp_path / "home").send("heartbeat", beat(1)).sequence == 1
+
+
+@pytest.mark.parametrize("status", ["429 X", "503 X"])
+def test_flows_of_several_requests_pass_a_gateway_that_allows_no_burst(
+    plane: Plane, tmp_path: Path, opened: Opened, status: str
+):
+    """Regression: each flow started again from its first request, and its second request was always refused."""
+    home, responses = tmp_path / "home", itertools.cycle([None, answer(status, b"<html>")])
+    with listening(between(plane.url, lambda _: next(responses))) as port:
+        url = f"http://127.0.0.1:{port}"
+        plane.enrol(home, "first", url=url)
+        opened(home).send("heartbeat", beat(1))
+        plane.enrol(home, "sensor", url=url)  # The previous device syncs first.
+        opened(home).recover()
+        plane.deliver("sensor")
+        assert opened(home).receive(print).handled == 1
+    assert (plane.numbers("first"), plane.states("sensor")) == ([1], ["delivered"])
+
+
+def test_a_gateway_that_keeps_refusing_gets_no_further_repeats():
+    requests = list[bytes]()
+    with (
+        listening(recording(requests, answer("503 X", b"<html>"))) as port,
+        closing(HttpClient(Session(f"http://127.0.0.1:{port}"))) as client,
+    ):
+        for _ in range(3):
+            with pytest.raises(Unreachable, match="status 503"):
+                client.get("/v1/keys")
+    assert len(requests) == 3 + client.throttled_repeats

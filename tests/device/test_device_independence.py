@@ -295,6 +295,36 @@ def test_a_request_that_hangs_delays_no_other_project(
             may_end.set()
 
 
+def test_projects_take_turns_on_a_link_that_carries_one_upload_at_a_time(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: parallel uploads shared a slow link, and each one missed its deadline."""
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 0.0)
+    monkeypatch.setattr(batches, "FIRST_BATCH_BYTES", 1)
+    monkeypatch.setattr(sync, "POLL_S", 0.01)
+    together, link, collisions = threading.Barrier(3), threading.Lock(), list[bytes]()
+    waiting = {*PROJECTS[:3]}
+
+    def share(request: bytes) -> bytes | None:
+        if not (projects := projects_in(request)):
+            return None
+        if projects & waiting:
+            waiting.difference_update(projects)
+            together.wait(60)
+            return b""
+        if not link.acquire(blocking=False):
+            return collisions.append(request)
+        time.sleep(0.05)
+        link.release()
+        return None
+
+    for project in PROJECTS[:3]:
+        send(device, 1, 2, project=project)
+    with listening(between(plane.url, share)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert (device.sync(retry_for_s=600).acknowledged, collisions) == (6, [])
+
+
 def test_a_sync_does_not_wait_for_a_later_event_that_hangs(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

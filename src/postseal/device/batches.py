@@ -1,5 +1,6 @@
 """Batches of events: choosing the next batch by what the network lets through, and posting it."""
 
+import math
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -86,6 +87,7 @@ class Batcher:
 
     A batch that is lost in transit is resent in smaller parts. If a single event is lost, the smallest other event is
     sent as a probe. If the probe arrives, the first event is paused with backoff and the others continue.
+    Otherwise no further event is paused, because the cause may be an outage.
     """
 
     def __init__(self, outbox: Outbox, project: str) -> None:
@@ -102,6 +104,7 @@ class Batcher:
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
         self._worked_bytes = 0  # The largest batch that arrived since the last timeout.
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
+        self._timed_out_bytes = math.inf  # The last batch that timed out, until a similar one arrives quickly.
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
 
     def read_stream(self) -> Stream:
@@ -139,6 +142,10 @@ class Batcher:
             batch.append(number)
         return self._outbox.load(batch)
 
+    def may_time_out(self, events: Sequence[PendingEvent]) -> bool:
+        """Whether a batch of about this size has timed out, and none has arrived quickly since then."""
+        return _size_bytes(events) > self._timed_out_bytes / 2
+
     def on_delivered(self, events: Sequence[PendingEvent], elapsed_s: float) -> None:
         """Grow the batch size, and pause the suspects: the network works for other events."""
         may_grow = elapsed_s < FAST_BATCH_S or self._max_bytes < FIRST_BATCH_BYTES // 2  # Latency slows any batch.
@@ -146,14 +153,21 @@ class Batcher:
             grown_bytes = max(min(self._max_bytes * 2, self._threshold_bytes), self._max_bytes * 9 // 8)
             has_ceiling = time.monotonic() < self._ceiling_until_s
             self._max_bytes = min(grown_bytes, self._ceiling_bytes if has_ceiling else MAX_BATCH_BYTES)
+        if elapsed_s < FAST_BATCH_S and self.may_time_out(events):
+            self._timed_out_bytes = math.inf
         self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
         self.failure, self.is_probing = None, False
         self.forget(events)
+        for number in self.suspects.keys() & self.paused.keys():  # Their limit grows only here, not in an outage.
+            backoff = self.paused[number].backoff
+            backoff.longest_s = min(backoff.longest_s * 2, MAX_EVENT_PAUSE_S)
         self.pause_suspects()
 
     def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost) -> None:
         """Shrink the batch size, or suspect a single event. Raises `error` if the lost request was a probe."""
         self.failure = error
+        if elapsed_s >= FAST_BATCH_S:
+            self._timed_out_bytes = _size_bytes(events)
         if len(events) > 1:
             self._threshold_bytes, self._max_bytes = _size_bytes(events) // 2, _size_bytes(events) // 4
             if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
@@ -169,10 +183,11 @@ class Batcher:
             self._threshold_bytes, self._ceiling_until_s = MAX_BATCH_BYTES, 0.0  # The size was not the cause.
             self.is_probing = False
             self._lost_probes += 1
+            self.suspects = {number: self.paused[number] for number in self.suspects if number in self.paused}
             raise error
         problem = f"event {event.sequence} of {event.project}: {error.problem}"
         named = Unreachable(problem, None, error.advice, code=error.code)
-        self.suspects[event.number], self.is_probing = Pause(named, Backoff(MAX_EVENT_PAUSE_S)), True
+        self.suspects[event.number], self.is_probing = Pause(named, Backoff()), True
 
     def forget(self, events: Sequence[PendingEvent]) -> None:
         """Discard the record of these events' losses."""

@@ -62,8 +62,8 @@ Unsigned = Annotated[int, msgspec.Meta(ge=0, le=MAX_INTEGER)]
 class Backoff:
     """Pauses between retries. They double up to SHORT_PAUSE_S, then grow as a sixth of the outage beyond FAILOVER_S."""
 
-    def __init__(self, longest_s: float = LONGEST_PAUSE_S) -> None:
-        self._longest_s = longest_s
+    def __init__(self) -> None:
+        self.longest_s = LONGEST_PAUSE_S
         self._pause_s = FIRST_PAUSE_S
         self._started_s: float | None = None
 
@@ -72,7 +72,7 @@ class Backoff:
         now_s = time.monotonic()
         if self._started_s is None:
             self._started_s = now_s
-        limit_s = min(max(self._pause_s, (now_s - self._started_s - FAILOVER_S) / 6), self._longest_s)
+        limit_s = min(max(self._pause_s, (now_s - self._started_s - FAILOVER_S) / 6), self.longest_s)
         self._pause_s = min(self._pause_s * 2, SHORT_PAUSE_S)
         return limit_s * random.uniform(0.4, 1) + min(retry_after_s or 0.0, MAX_RETRY_AFTER_S)  # noqa: S311 - jitter
 
@@ -185,6 +185,10 @@ class Response:
         return decoded
 
 
+class _Throttled(RequestLost):
+    """A gateway responded with 429 or 503, as its rate limit does."""
+
+
 def _foreign_response(status: int) -> RequestLost:
     """Proxies refuse large bodies with all kinds of responses, so a smaller request is always worth trying."""
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
@@ -193,7 +197,8 @@ def _foreign_response(status: int) -> RequestLost:
     advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
     if status == HTTPStatus.FORBIDDEN:
         advice += " Check that its allow list has this machine's address."
-    return RequestLost(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
+    failure = _Throttled if status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE) else RequestLost
+    return failure(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
 
 
 def _decompress(response: http.client.HTTPResponse, raw: bytes) -> bytes:
@@ -214,13 +219,14 @@ class HttpClient:
     user_agent = "postseal-device"
     success_statuses: tuple[int, ...] = (HTTPStatus.OK,)
     max_response_bytes = MAX_RESPONSE_BYTES
+    throttled_repeats = 4  # Every request of a device is safe to repeat.
 
     def __init__(self, session: Session) -> None:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
         self.failed_s = -math.inf  # When a request last got no response from the service.
         self.session = session
         self._lock = threading.Lock()
-        self._is_closed = self._is_long_poll = False
+        self._is_closed = self._is_long_poll = self._is_failing = False
         self._url = ""
         self._connection: http.client.HTTPConnection | None = None
         self._socket: socket.socket | None = None
@@ -280,8 +286,7 @@ class HttpClient:
                 break
             if credential is not None:
                 headers["Authorization"] = f"Bearer {credential}"
-            with self._lock:
-                response = self._exchange(method, url, path, body, {"User-Agent": self.user_agent, **headers}, wait_s)
+            response = self._transmit(method, url, path, body, headers, wait_s)
             if response.problem:
                 response.on_verified()
             if credential is None or response.reason != Reason.UNAUTHENTICATED:
@@ -294,9 +299,22 @@ class HttpClient:
     def post_anonymously(self, path: str, document: Mapping[str, Any]) -> Response:
         """POST a JSON document without a credential or a request signature."""
         url, _ = self.session.endpoint()
-        headers = {"User-Agent": self.user_agent, "Content-Type": "application/json"}
-        with self._lock:
-            return self._exchange("POST", url, path, msgspec.json.encode(document), headers, 0.0)
+        return self._transmit("POST", url, path, msgspec.json.encode(document), {"Content-Type": "application/json"}, 0)
+
+    def _transmit(
+        self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
+    ) -> Response:
+        """Repeat a throttled request, except in an outage. A flow that started again would fail at the same request."""
+        backoff, repeats = Backoff(), 0 if self._is_failing else self.throttled_repeats
+        while True:
+            try:
+                with self._lock:
+                    return self._exchange(method, url, path, body, {"User-Agent": self.user_agent, **headers}, wait_s)
+            except _Throttled:
+                if not repeats:
+                    raise
+            repeats -= 1
+            time.sleep(backoff.pause_s(None))
 
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
@@ -328,7 +346,7 @@ class HttpClient:
                 advice = "Look for a caching proxy, and turn its cache off for the service."
                 raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
         except BaseException as error:
-            self.failed_s = time.monotonic()
+            self.failed_s, self._is_failing = time.monotonic(), True
             self._disconnect()  # Also after a signal: the next request would read this request's response.
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
                 raise
@@ -347,6 +365,7 @@ class HttpClient:
             raise failure(problem, advice=f"{RETRIES} {remedy}.") from None
         finally:
             self._is_long_poll = False
+        self._is_failing = False
         limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s))
 

@@ -6,7 +6,8 @@
 2. Send batches, and apply the verdict for each event. After a failure the project pauses with backoff.
 
 Each project does this in a job of its own, with a thread and a connection, so a request that hangs delays no other
-project. A sync waits for the events that were pending at its start. Meanwhile it also sends later events.
+project. Only projects whose own batches time out take turns, because they may be sharing a slow link.
+A sync waits for the events that were pending at its start. Meanwhile it also sends later events.
 
 One process syncs at a time. It may crash at any point: events without a recorded acknowledgement are sent again.
 """
@@ -17,8 +18,8 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Generator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -144,6 +145,7 @@ class _Job:
 
     http: HttpClient
     renewer: Renewer
+    queue: list["_Job"]  # The jobs of this sync that take turns. The first one is sending.
     progress_s: float  # The start of the job, or the last verdict that settled an event.
     report: SyncReport = field(default_factory=SyncReport)
     stop: threading.Event = field(default_factory=threading.Event)
@@ -154,6 +156,18 @@ class _Job:
     @property
     def idle_s(self) -> float:
         return time.monotonic() - self.progress_s
+
+    @contextmanager
+    def take_turn(self) -> Generator[None]:
+        """Wait for the jobs ahead. Stop waiting if no job in the queue makes progress, or timeouts would add up."""
+        self.queue.append(self)
+        try:
+            while self.queue[0] is not self and any(job.idle_s < TIMEOUTS_S for job in self.queue):
+                if self.stop.wait(POLL_S):
+                    raise Unreachable("the request was aborted")
+            yield
+        finally:
+            self.queue.remove(self)
 
     def start(self, work: Callable[[], None], on_end: Callable[[], None]) -> None:
         def run() -> None:
@@ -281,7 +295,7 @@ class Sender:
                 elif batcher.failure and job.idle_s > max(retry_for_s, TIMEOUTS_S):
                     raise batcher.failure
         finally:
-            if job.has_delivered or batcher.paused:  # The network works, so the events are the likely cause.
+            if job.has_delivered or batcher.paused:  # The events may be the cause, so later ones must not wait.
                 batcher.pause_suspects()
             batcher.failure = None
         if batcher.suspects:
@@ -374,14 +388,15 @@ class Sender:
 
     def _deliver(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int] | None:
         """Post a batch and tell the batcher the result. Return None if the request was lost."""
-        started_s = time.monotonic()
-        try:
-            result = self._post(job, events)
-        except RequestLost as error:
-            if job.stop.is_set():  # An abandoned request says nothing about the events.
-                raise
-            self.batcher.on_lost(events, time.monotonic() - started_s, error)
-            return None
+        with job.take_turn() if self.batcher.may_time_out(events) else nullcontext():
+            started_s = time.monotonic()
+            try:
+                result = self._post(job, events)
+            except RequestLost as error:
+                if job.stop.is_set():  # An abandoned request says nothing about the events.
+                    raise
+                self.batcher.on_lost(events, time.monotonic() - started_s, error)
+                return None
         self.batcher.on_delivered(events, time.monotonic() - started_s)
         return result
 
@@ -524,11 +539,11 @@ class Syncer:
         """
         waiting = [sender for sender, stream in self._streams() if sender.needs_sync(stream)]
         awaited, jobs, ended = set(waiting), dict[Sender, _Job](), SimpleQueue[Sender]()
-        round_ends_s = time.monotonic() + ROUND_S
+        round_ends_s, queue = time.monotonic() + ROUND_S, list[_Job]()
 
         def start(sender: Sender) -> None:
             http = self._idle.pop() if self._idle else self._connect()
-            job = jobs[sender] = _Job(http, Renewer(self._home, self._store, self._keys, http), time.monotonic())
+            job = jobs[sender] = _Job(http, Renewer(self._home, self._store, self._keys, http), queue, time.monotonic())
             job.start(partial(work, sender, job), partial(ended.put, sender))
 
         try:
