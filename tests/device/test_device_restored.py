@@ -18,7 +18,8 @@ from postseal.database.access import Access
 from postseal.device import Command, Device, DeviceError, batches, client, http, outbox, sync
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.errors import Unreachable
+from postseal.errors import NotEnrolled, Unreachable
+from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
 from until import until
 
@@ -398,3 +399,30 @@ def test_a_backup_from_before_the_enrolment_gets_the_events_of_a_tenant_without_
         restored.enrol(home, "sensor")
         opened(home).sync()
         assert restored.numbers("sensor") == [1, 2]
+
+
+def test_a_fleet_code_enrols_a_device_again_only_if_the_service_has_lost_it(
+    access: Access, running: Running, tmp_path: Path, opened: Opened
+):
+    with running(access) as fresh:
+        plane = fresh.with_tenant()
+        code = plane.operate(create_fleet_code, NewFleetCode("kiosks", [PROJECT], 9, 4_000_000_000_000)).code
+    init = partial(enrol, Home(tmp_path / "home"), url=plane.url, tenant=plane.tenant, device="", code=code)
+    with copied(access) as older:
+        with running(access):
+            init()
+            device = opened(tmp_path / "home")
+            sent, name = send(device, 1, 2), device.status().identity.device
+            device.sync()
+        sent |= send(device, 3)
+        init()  # A boot without the service changes nothing.
+        plane = replace(plane, access=older)
+        with running(older):
+            init()
+            opened(tmp_path / "home").sync()
+            require_once(plane, device, name, sent)
+        plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s")
+        plane.retire(name)
+        with running(older), pytest.raises(NotEnrolled, match="is taken"):
+            init()
+        assert plane.query("SELECT device FROM keys WHERE tenant = %s") == [(name,)]

@@ -58,7 +58,8 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
     acknowledged event that a restored service has lost is not sent again.
     The name, the tenant and the service cannot change while a process receives commands.
 
-    With a fleet code, an empty `device` gets a random name, and a home that is already enrolled stays as it is.
+    With a fleet code, an empty `device` gets a random name, and an enrolled home stays as it is unless the service
+    refuses its credential. It then asks for the same name, which succeeds only if a restored service lacks the device.
     """
     if not is_allowed_url(url):
         raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
@@ -71,7 +72,9 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
             previous = read_identity(store)
         if code.startswith(FLEET_CODE_PREFIX):
             if previous and (previous.url, previous.tenant) == (url, tenant) and device in ("", previous.device):
-                return  # An installer or a boot script runs again.
+                if not _is_refused(StoredSession(store, keys, previous)):
+                    return  # An installer or a boot script runs again.
+                device = previous.device  # Another name would let a revoked device back in.
             # The key stays the same after a lost response, so the name does too.
             device = device or f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
         is_renamed = previous is not None and (previous.tenant, previous.device) != (tenant, device)
@@ -102,6 +105,16 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
             home.enrolling.unlink(missing_ok=True)
             for condition in home.conditions.current():
                 home.conditions.clear(condition.subject)
+
+
+def _is_refused(session: Session) -> bool:
+    """Whether the service responds, and refuses the credential."""
+    with closing(HttpClient(session)) as http, suppress(Unreachable):
+        try:
+            http.get("/v1/device/kinds")
+        except NotEnrolled:
+            return True
+    return False
 
 
 def _create_database(home: Home) -> None:
