@@ -135,7 +135,7 @@ async def test_hanging_lookups_cost_no_attempt_and_log_once(
     async with local_sender(connect_timeout_s=0.2, proxy=proxy) as sender:
         results = await asyncio.gather(*(sender.send(to(f"http://slow-{n}.example/")) for n in range(11)))
         assert {tenant for tenant, _ in sender._resolver._running} == {"acme"}
-    assert [result.code for result in results] == [Code.DNS_FAILED] * 8 + [Code.SENDER_FAILED] * 3
+    assert [result.code for result in results] == [Code.DNS_FAILED] * 11
     assert all(result.ours for result in results)
     assert [call.kwargs["tenant"] for call in log.mock_calls if call.args == ("look_ups_delayed",)] == ["acme"]
 

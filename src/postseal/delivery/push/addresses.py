@@ -207,8 +207,6 @@ class Resolver:
         except TimeoutError:
             if recent:
                 return recent
-            if self._is_slow.peek(query):
-                raise
             raise ResolverBusy from None
         if query not in self._running:
             started_s = time.monotonic()

@@ -321,7 +321,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             return AttemptResult(Code.CONNECT_FAILED, advice=str(error))
         case ResolverBusy():
             _log_resolver_busy_once(tenant, time.monotonic() // 3600)
-            return AttemptResult(Code.SENDER_FAILED, ours=not sent)
+            return AttemptResult(Code.DNS_FAILED, ours=not sent)
         case socket.gaierror():  # One lookup cannot tell whether the receiver's name servers failed, or ours.
             return AttemptResult(Code.DNS_FAILED, ours=not sent)
         case TimeoutError():
@@ -374,7 +374,7 @@ def _log_blocked_once(code: Code) -> None:
 
 @lru_cache(maxsize=1_000)
 def _log_resolver_busy_once(tenant: str, _hour: float) -> None:
-    advice = "DNS lookups hang. Fix or disable the destinations with dns_failed in `postseal destination list`."
+    advice = "Hanging DNS lookups delay other names too. Look up the hosts with dns_failed, and fix those that hang."
     _log.warning("look_ups_delayed", tenant=tenant, advice=advice)
 
 
