@@ -281,7 +281,9 @@ async def test_a_hanging_receiver_does_not_delay_another_tenant(project: Project
     assert (positions(stuck), positions(healthy)) == ([[1, 2, 3]], [[1]])
 
 
-@pytest.mark.parametrize(("state", "counts"), [("healthy", [64, 4]), ("failing", [32, 2]), ("slow", [64, 10])])
+@pytest.mark.parametrize(
+    ("state", "counts"), [("healthy", [64, 4]), ("failing", [32, 2]), ("slow", [64, 10]), ("hanging", [32, 10])]
+)
 def test_each_state_has_its_own_limits(state: Any, counts: list[int]):
     busy = [DueWebhook(f"tenant-{n // 10}", n, state) for n in range(200)]
     assert [len(choose(due, [])) for due in (busy, busy[:10])] == counts
@@ -315,7 +317,7 @@ async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(project:
 async def test_a_new_pusher_retries_a_webhook_beside_those_that_hang(project: Project, monkeypatch: pytest.MonkeyPatch):
     """All failing webhooks shared one limit, which the hanging ones used up."""
     operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
-    monkeypatch.setattr("postseal.service.worker.MAX_IN_FLIGHT", 8)
+    monkeypatch.setattr("postseal.service.worker.MAX_IN_FLIGHT", 16)
     monkeypatch.setattr(pusher, "QUICK_S", 0.0)  # every push is slow
     async with receiving(*[response(504)] * 3, hang) as stuck, receiving(response(503), NO_CONTENT) as recovered:
         for n in range(3):
@@ -329,6 +331,20 @@ async def test_a_new_pusher_retries_a_webhook_beside_those_that_hang(project: Pr
         project.pass_time(3600)
         async with running_worker(project.service.settings, project.access):
             await until_async(lambda: len(recovered.requests) == 2 and len(stuck.requests) == 5)
+
+
+async def test_a_slow_webhook_that_succeeds_does_not_wait_behind_those_that_hang(project: Project):
+    """All slow webhooks shared one limit and one line."""
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    for n in range(6):
+        await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"hook-{n}", "http://127.0.0.1:1/"))
+    with as_owner(project.access) as owner:
+        owner.execute("UPDATE webhooks SET slowness = 5, failing_since = now()")
+        recover = "UPDATE webhooks SET failing_since = NULL, claimed_at = now() WHERE subscription = 'hook-0'"
+        [(healthy,)] = owner.execute(recover + " RETURNING stream")
+    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    hanging = choose([each for each in due if each.stream != healthy], [], limit=16)
+    assert [each.stream for each in choose(due, hanging, limit=16)] == [healthy]
 
 
 async def test_tenants_alternate_within_each_state(project: Project):

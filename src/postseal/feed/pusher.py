@@ -53,8 +53,8 @@ class DueWebhook(NamedTuple):
 
     tenant: str
     stream: int
-    state: Literal["healthy", "failing", "slow"]
-    """A request of QUICK_S or longer makes a webhook `slow`. Each state has its own limits."""
+    state: Literal["healthy", "failing", "slow", "hanging"]
+    """A request of QUICK_S or longer makes a webhook `slow`, or `hanging` if it is also failing."""
 
 
 class WebhookLease(Struct, frozen=True):
@@ -219,13 +219,15 @@ def choose(
     in_flight = Counter(each.tenant for each in running)
     pushes = defaultdict[str, Counter[str]](Counter)  # by state and tenant
     for each in running:
-        pushes[each.state][each.tenant] += each.state == "slow" or each.stream not in waiting
+        pushes[each.state][each.tenant] += each.state in ("slow", "hanging") or each.stream not in waiting
     for each in due:
         own, total = pushes[each.state][each.tenant], pushes[each.state].total()
+        slow = pushes["slow"] + pushes["hanging"]
         has_room = {
             "healthy": own < MAX_TENANT_PUSHES and total < MAX_PUSHES,
             "failing": own < MAX_TENANT_PUSHES // 2 and total < MAX_PUSHES // 2,
-            "slow": own < limit // 2 - total,
+            "slow": slow[each.tenant] < limit // 2 - slow.total(),
+            "hanging": slow[each.tenant] < limit // 2 - slow.total() and own < limit // 4 - total,
         }[each.state]
         if has_room and each.stream not in active and in_flight[each.tenant] < limit - len(active):
             active[each.stream] = each
@@ -253,7 +255,8 @@ FROM (
     JOIN feeds f USING (tenant, project)
     CROSS JOIN LATERAL (
         SELECT {is_due},
-               CASE WHEN w.slowness > 0 THEN 'slow' WHEN w.failing_since IS NULL THEN 'healthy' ELSE 'failing' END
+               CASE WHEN w.failing_since IS NULL THEN CASE WHEN w.slowness > 0 THEN 'slow' ELSE 'healthy' END
+                    WHEN w.slowness > 0 THEN 'hanging' ELSE 'failing' END
     ) AS d (is_due, state)
 ) AS ranked
 WHERE is_due AND ordinal <= %(per_tenant)s AND tenant NOT IN (SELECT tenant FROM fences)
