@@ -284,6 +284,8 @@ def test_an_idle_destination_gets_one_permit_from_the_reserve():
 
 def test_a_tenant_gets_no_more_than_it_leaves_free():
     concurrency = Concurrency(total=1024, per_destination=1000, clock=StillClock())
+    for n in range(30):
+        concurrency.record_duration(f"tenant-{n}", n, 14.0)
     taken = [sum(concurrency.acquire(f"tenant-{n}", [n], 1000).values()) for n in range(5)]
     assert taken == [512, 256, 128, 64, 32]
     for n in range(5, 30):
@@ -314,6 +316,23 @@ def test_quick_and_slow_destinations_do_not_starve_each_other(many_s: float, one
         assert concurrency.acquire(tenant, [2000], 100) == {2000: 16}
 
 
+@pytest.mark.parametrize("history", ["untried", "timed out", "timed out, then answered", "was quick"])
+def test_hanging_destinations_leave_permits_to_a_slow_destination_that_succeeds(history: str):
+    concurrency = Concurrency(total=1024, per_destination=16, clock=StillClock())
+    streams = range(400 if history == "timed out" else 200)
+    for stream in streams:
+        if history.startswith("timed out"):
+            concurrency.record_duration("acme", stream, 15.0, has_failed=True)
+        if history.endswith(("answered", "quick")):
+            concurrency.record_duration("acme", stream, 0.1)
+            concurrency.record_overdue("acme", stream)
+        concurrency.acquire("acme", [stream], 100, streams if history == "timed out" else ())
+    concurrency.record_overdue("acme", 2000)
+    concurrency.record_duration("acme", 2000, 14.0)
+    concurrency.record_overdue("acme", 2000)
+    assert concurrency.acquire("acme", [2000], 100) == {2000: 16}
+
+
 def test_a_busy_destination_has_room_once_a_quarter_is_free():
     concurrency = Concurrency(total=1000, per_destination=16, clock=StillClock())
     concurrency.acquire("acme", [1], 100)
@@ -335,7 +354,10 @@ def test_random_use_exceeds_no_limit_and_leaks_no_permit(seed: int):
             in_flight += Counter({(tenant, stream): count - unneeded[stream] for stream, count in taken.items()})
             assert max(in_flight.values(), default=0) <= 8
         elif chance.random() < 0.3:
-            concurrency.record_duration(tenant, chance.randrange(6), chance.choice([0.1, 14.0]))
+            concurrency.record_duration(
+                tenant, chance.randrange(6), chance.choice([0.1, 14.0]), has_failed=chance.random() < 0.5
+            )
+            concurrency.record_overdue(tenant, chance.randrange(6))
         elif in_flight:
             tenant, stream = chance.choice(list(in_flight))
             concurrency.release(tenant, {stream: 1})
@@ -343,8 +365,8 @@ def test_random_use_exceeds_no_limit_and_leaks_no_permit(seed: int):
         assert concurrency.in_flight == in_flight.total() <= 128
     for (tenant, stream), count in in_flight.items():
         concurrency.release(tenant, {stream: count})
-    assert not any([*concurrency._by_speed.values(), *concurrency._by_tenant.values()])
-    assert concurrency.acquire("acme", [1, 2, 3, 4], 32) == {1: 8, 2: 8, 3: 8, 4: 8}
+    assert not any([*concurrency._by_pool.values(), *concurrency._by_tenant.values()])
+    assert concurrency.acquire("acme", [6, 7], 32) == {6: 8, 7: 8}
 
 
 def test_a_slow_destination_becomes_quick_only_after_several_quick_pushes_in_a_row():

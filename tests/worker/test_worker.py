@@ -51,10 +51,10 @@ async def test_two_workers_send_each_delivery_once_within_their_limits(access: A
 @pytest.mark.parametrize(
     ("tenants", "hanging", "queued", "in_flight", "tenant"),
     [
-        (1, 20, 20, 128, "tenant-0"),
-        (1, 8, 500, 128, "other"),
-        (20, 20, 20, 240, "other"),
-        pytest.param(1, 8, 125_000, 128, "other", marks=[pytest.mark.soak, pytest.mark.timeout(600)]),
+        (1, 20, 20, 64, "tenant-0"),
+        (1, 8, 500, 64, "other"),
+        (20, 20, 20, 120, "other"),
+        pytest.param(1, 8, 125_000, 64, "other", marks=[pytest.mark.soak, pytest.mark.timeout(600)]),
     ],
 )
 async def test_hanging_receivers_do_not_block_a_healthy_receiver(
@@ -79,7 +79,7 @@ async def test_a_new_worker_serves_a_healthy_destination_beside_failing_ones(
     sql(access, "UPDATE destination_health SET failing_since = now()")
     healthy, sender = make_destination(access, "healthy", queued=int(is_due_at_start)), blocked()
     async with make_worker(database, sender, max_pushes=32, stop_grace_s=0.0) as one:
-        await until_async(lambda: sender.now.total() >= 10)
+        await until_async(lambda: sender.now.total() >= 6)
         fill(access, healthy, 1)
         await until_async(lambda: one.totals.delivered == 1 + is_due_at_start)
 
@@ -95,7 +95,7 @@ async def test_a_quick_receiver_keeps_its_concurrency_beside_hanging_receivers(
         await until_async(lambda: one.totals.delivered == 1)
         for n in range(10):
             make_destination(access, f"hanging-{n}", queued=16)
-        await until_async(lambda: sender.now.total() >= 128)
+        await until_async(lambda: sender.now.total() >= 64)
         sender.answer = lambda _: asyncio.Future[AttemptResult]()
         fill(access, healthy, 16)
         await until_async(lambda: sender.now["healthy"] == 16)
@@ -314,3 +314,19 @@ async def test_a_timeout_in_a_frozen_worker_costs_no_attempt(
     async with make_worker(database, FakeSender(freeze), stop_grace_s=0.0) as one:
         await until_async(lambda: one.totals.released + one.totals.dead > 0)
     assert one.totals.dead == 0
+
+
+async def test_a_slow_receiver_that_succeeds_keeps_its_concurrency_beside_hanging_receivers(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """The hanging receivers took the tenant's share of the slow pool, which left one request at a time."""
+    monkeypatch.setattr(schedule, "QUICK_S", 0.0)  # every push is slow
+    healthy, sender = make_destination(access, "healthy", queued=1), blocked()
+    async with make_worker(database, sender, max_batches=1, max_pushes=512, stop_grace_s=0.0) as one:
+        await until_async(lambda: one.totals.delivered == 1)
+        for n in range(10):
+            make_destination(access, f"hanging-{n}", queued=16)
+        await until_async(lambda: len(+sender.now) == 10)
+        sender.answer = lambda _: asyncio.Future[AttemptResult]()
+        fill(access, healthy, 16)
+        await until_async(lambda: sender.now["healthy"] == 16)

@@ -34,6 +34,8 @@ QUICK_S = 2.0
 """A push is quick if it takes less than this time."""
 QUICK_IN_A_ROW = 5
 """The quick pushes that make a slow destination quick again. A receiver may hang on only some requests."""
+HANGING = 2 * QUICK_IN_A_ROW
+"""The slowness after a slow failure. A destination counts as hanging until its slowness is down to QUICK_IN_A_ROW."""
 MIN_FREE_SHARE = 0.25
 """A busy destination waits until this share of its limit is free. Otherwise each claim would return one delivery."""
 
@@ -260,6 +262,7 @@ class Concurrency:
     """Limits one worker's pushes in flight. Each push needs a permit, which the worker acquires before it claims.
 
     Quick and slow destinations have separate pools of `total` permits, so slow receivers do not delay quick ones.
+    Hanging and untried destinations get half of the slow pool, so they do not delay slow receivers that succeed.
     A tenant gets at most as many permits of a pool as it leaves free, so other tenants always find some.
     An idle destination may take one permit beyond the share, because only a push can show that it is quick.
     Failing destinations get only half of that reserve, so they cannot keep a healthy destination from its first push.
@@ -267,11 +270,15 @@ class Concurrency:
 
     def __init__(self, *, total: int, per_destination: int, clock: Callable[[], float]) -> None:
         self.quick = defaultdict[str, set[int]](set)
-        self._total = total
+        self._sizes = {"all": 2 * total, "quick": total, "slow": total, "hanging": total // 2}
+        self._reserves = {  # by whether the destination is failing
+            False: {"all": 0, "quick": total // 2, "slow": total // 2, "hanging": total},
+            True: {"all": 0, "quick": total // 4, "slow": total // 4, "hanging": total // 4},
+        }
         self._per_destination = per_destination
         self._clock = clock
-        self._by_speed: Counter[bool] = Counter()
-        self._by_tenant: Counter[tuple[str, bool]] = Counter()
+        self._by_pool: Counter[str] = Counter()
+        self._by_tenant: Counter[tuple[str, str]] = Counter()
         self._by_destination: Counter[Position] = Counter()
         self._flows: dict[Position, Flow] = {}
         self._slowness: dict[Position, int] = {}
@@ -279,7 +286,7 @@ class Concurrency:
     @property
     def in_flight(self) -> int:
         """The number of permits in use, which is at most twice `total`."""
-        return self._by_speed.total()
+        return self._by_pool["all"]
 
     def has_room(self, due: Due) -> bool:
         """Whether enough permits are free to make a claim for the destination worthwhile."""
@@ -310,15 +317,15 @@ class Concurrency:
         for stream, count in permits.items():
             self._count(tenant, stream, -count)
 
-    def record_duration(self, tenant: str, stream: int, seconds: float) -> None:
-        """Record how long a push has taken. If the destination becomes quick or slow, its permits move with it."""
-        slowness = QUICK_IN_A_ROW if seconds >= QUICK_S else max(0, self._slowness.get((tenant, stream), 0) - 1)
-        self._slowness[tenant, stream] = slowness
-        if (not slowness) != (stream in self.quick[tenant]):
-            permits = self._by_destination[tenant, stream]
-            self._count(tenant, stream, -permits)
-            self.quick[tenant] ^= {stream}
-            self._count(tenant, stream, permits)
+    def record_duration(self, tenant: str, stream: int, seconds: float, *, has_failed: bool = False) -> None:
+        """Record a finished push. A slow push raises the destination's slowness, and other pushes lower it by one."""
+        least = 0 if seconds < QUICK_S else HANGING if has_failed else QUICK_IN_A_ROW
+        self._set_slowness(tenant, stream, max(least, self._slowness.get((tenant, stream), 0) - 1))
+
+    def record_overdue(self, tenant: str, stream: int) -> None:
+        """Record that a push is in flight after QUICK_S. A quick destination counts as hanging until a push ends."""
+        if stream in self.quick[tenant]:
+            self._set_slowness(tenant, stream, QUICK_IN_A_ROW + 1)
 
     def get_flow(self, tenant: str, stream: int) -> Flow:
         """Return the destination's flow control, which lowers its limit while the receiver is overloaded or down."""
@@ -326,15 +333,30 @@ class Concurrency:
         if flow is None:
             if len(self._flows) >= MAX_FLOWS:
                 del self._flows[oldest := next(iter(self._flows))]
-                self.record_duration(*oldest, inf)
+                self._set_slowness(*oldest, HANGING)
                 del self._slowness[oldest]
             flow = self._flows[tenant, stream] = Flow(self._per_destination, self._clock())
         return flow
 
+    def _set_slowness(self, tenant: str, stream: int, slowness: int) -> None:
+        """If the destination changes pools, its permits move with it."""
+        permits = self._by_destination[tenant, stream]
+        self._count(tenant, stream, -permits)
+        self._slowness[tenant, stream] = slowness
+        (self.quick[tenant].discard if slowness else self.quick[tenant].add)(stream)
+        self._count(tenant, stream, permits)
+
+    def _pools(self, tenant: str, stream: int) -> tuple[str, ...]:
+        """List the pools that the destination's permits count against. Moved permits can overfill any but `all`."""
+        slowness = self._slowness.get((tenant, stream), HANGING)
+        if slowness > QUICK_IN_A_ROW:
+            return "all", "slow", "hanging"
+        return "all", "slow" if slowness else "quick"
+
     def _count(self, tenant: str, stream: int, change: int) -> None:
-        is_quick = stream in self.quick[tenant]
-        self._by_speed[is_quick] += change
-        self._by_tenant[tenant, is_quick] += change
+        for pool in self._pools(tenant, stream):
+            self._by_pool[pool] += change
+            self._by_tenant[tenant, pool] += change
         self._by_destination[tenant, stream] += change
         if not self._by_destination[tenant, stream]:
             del self._by_destination[tenant, stream]
@@ -344,16 +366,12 @@ class Concurrency:
         return self._per_destination - in_flight if flow is None else flow.room(self._clock(), in_flight)
 
     def _available(self, tenant: str, stream: int, is_failing: bool) -> int:
-        is_quick = stream in self.quick[tenant]
-        used, own = self._by_speed[is_quick], self._by_tenant[tenant, is_quick]
-        share = _share(self._total - used, own)
+        """Return how many more permits make the tenant's own permits equal to the free ones, in the tightest pool."""
+        gaps = {
+            pool: self._sizes[pool] - self._by_pool[pool] - self._by_tenant[tenant, pool]
+            for pool in self._pools(tenant, stream)
+        }
+        share = (min(gaps.values()) + 1) // 2
         if share <= 0 and not self._by_destination[tenant, stream]:
-            reserve = self._total // (4 if is_failing else 2)
-            share = min(1, _share(self._total + reserve - used, own))
-        # A pool can exceed `total`, through idle destinations and through permits that change pools.
-        return min(share, _share(2 * self._total - self.in_flight, own + self._by_tenant[tenant, not is_quick]))
-
-
-def _share(free: int, own: int) -> int:
-    """Return how many more permits make a tenant's `own` permits equal to the `free` permits."""
-    return (free - own + 1) // 2
+            return int(all(gap + self._reserves[is_failing][pool] > 0 for pool, gap in gaps.items()))
+        return share

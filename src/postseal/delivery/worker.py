@@ -390,8 +390,8 @@ class Worker:
                 began_s = self._clock()
             if flow.is_paused(began_s):
                 return
-            record_duration = partial(self._concurrency.record_duration, lease.tenant, lease.stream)
-            on_slow = asyncio.get_running_loop().call_later(QUICK_S, record_duration, inf)
+            destination = lease.tenant, lease.stream
+            on_slow = asyncio.get_running_loop().call_later(QUICK_S, self._concurrency.record_overdue, *destination)
             stalls = self._count_stalls()
             try:
                 push.attempted = self._excuse(await self._send(lease, target), stalls)
@@ -401,7 +401,8 @@ class Worker:
                 raise
             finally:
                 on_slow.cancel()
-            record_duration(self._clock() - began_s)
+            has_failed = not push.attempted.delivered
+            self._concurrency.record_duration(*destination, self._clock() - began_s, has_failed=has_failed)
         if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):
             push.pause_s = pause.seconds
             if pause.is_first:
