@@ -1,9 +1,10 @@
 """Numbers, text and large payloads of a tenant's own kinds, between a device and the service."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
-from plane import Plane, send
+from plane import Opened, Plane, send
 
 from postseal.device import Device, Event, outbox, sync
 from postseal.errors import EventInvalid
@@ -57,13 +58,18 @@ def test_a_payload_above_the_service_limit_does_not_stop_the_others(plane: Plane
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["body_too_large"] * 2
 
 
-def test_acknowledged_events_are_bounded_in_bytes(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(outbox, "RETAINED_BYTES", 1_000_000)
-    define(plane)
-    for _ in range(60):
-        device.send(KIND, {"log": "x" * 20_000})
+def test_only_the_newest_acknowledged_events_of_all_projects_are_kept(
+    service: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    define(plane := service.with_tenant("apollo", "zeus"))
+    plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
+    device = opened(tmp_path / "home")
+    for project in ["apollo", "zeus"] * 30:
+        device.send(KIND, {"log": "x" * 20_000}, project=project)
     device.sync()
-    kept = [entry.sequence for entry in device.outbox.entries("acknowledged")]
+    monkeypatch.setattr(outbox, "RETAINED_BYTES", 1_000_000)
+    device.sync()
+    kept = [entry.number for entry in device.outbox.entries("acknowledged")]
     assert 30 <= len(kept) < 50
     assert kept == list(range(61 - len(kept), 61))
 

@@ -415,7 +415,8 @@ def test_a_fleet_code_enrols_a_device_again_only_if_the_service_has_lost_it(
             sent, name = send(device, 1, 2), device.status().identity.device
             device.sync()
         sent |= send(device, 3)
-        init()  # A boot without the service changes nothing.
+        with Home(tmp_path / "home").lock("syncing"):  # as by an application that sends its backlog
+            init(url=f"{plane.url}/")  # A boot without the service changes nothing.
         plane = replace(plane, access=older)
         with running(older):
             init()
@@ -426,3 +427,24 @@ def test_a_fleet_code_enrols_a_device_again_only_if_the_service_has_lost_it(
         with running(older), pytest.raises(NotEnrolled, match="is taken"):
             init()
         assert plane.query("SELECT device FROM keys WHERE tenant = %s") == [(name,)]
+
+
+def test_a_project_that_a_code_left_out_gets_its_events_back(
+    access: Access, running: Running, tmp_path: Path, opened: Opened
+):
+    """The enrolment deleted the only copies of events that the restored service had lost."""
+    home = tmp_path / "home"
+    with running(access) as fresh:
+        plane = fresh.with_tenant(PROJECT, "zeus")
+    with copied(access) as older:
+        with running(access):
+            plane.enrol(home, "sensor", PROJECT, "zeus")
+            send(device := opened(home), 1, 2, project="zeus")
+            device.sync()
+        with running(older):
+            plane = replace(plane, access=older)
+            plane.enrol(home, "sensor", PROJECT)
+            assert opened(home).sync().acknowledged == 0
+            plane.enrol(home, "sensor", PROJECT, "zeus", adds_key=True)
+            report = opened(home).sync()
+    assert (report.lost, report.acknowledged, report.filled) == (2, 2, 0)

@@ -64,19 +64,24 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
     if not is_allowed_url(url):
         raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
     home.create()
-    keys, previous = KeyStore(home), None
     _create_database(home)
-    # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
-    with closing(Store(home.database)) as store, home.lock("syncing"), ExitStack() as held:
-        with suppress(NotEnrolled):
-            previous = read_identity(store)
-        if code.startswith(FLEET_CODE_PREFIX):
-            if previous and (previous.url, previous.tenant) == (url, tenant) and device in ("", previous.device):
-                if not _is_refused(StoredSession(store, keys, previous)):
-                    return  # An installer or a boot script runs again.
-                device = previous.device  # Another name would let a revoked device back in.
+    with closing(Store(home.database)) as store:
+        is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code)
+        if is_enrolled():
+            return  # An installer or a boot script runs again, perhaps beside an application that is syncing.
+        # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
+        with home.lock("syncing"):
+            if not is_enrolled():  # Another process may have been faster.
+                _enrol(home, store, url=url, tenant=tenant, device=device, code=code, skip_sync=skip_sync)
+
+
+def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code: str, skip_sync: bool) -> None:
+    keys = KeyStore(home)
+    with ExitStack() as held:
+        previous = _find_identity(store)
+        if not device and code.startswith(FLEET_CODE_PREFIX):
             # The key stays the same after a lost response, so the name does too.
-            device = device or f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
+            device = _name_at(previous, url, tenant) or f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
         is_renamed = previous is not None and (previous.tenant, previous.device) != (tenant, device)
         if previous and is_renamed:
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
@@ -107,14 +112,29 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
                 home.conditions.clear(condition.subject)
 
 
-def _is_refused(session: Session) -> bool:
-    """Whether the service responds, and refuses the credential."""
-    with closing(HttpClient(session)) as http, suppress(Unreachable):
+def _find_identity(store: Store) -> Identity | None:
+    with suppress(NotEnrolled):
+        return read_identity(store)
+    return None
+
+
+def _name_at(identity: Identity | None, url: str, tenant: str) -> str | None:
+    """Return the device's name if it belongs to this tenant. Another name would let a revoked device back in."""
+    is_there = identity and (identity.url.rstrip("/"), identity.tenant) == (url.rstrip("/"), tenant)
+    return identity.device if identity and is_there else None
+
+
+def _is_enrolled(home: Home, store: Store, url: str, tenant: str, device: str, code: str) -> bool:
+    """Whether a fleet code has nothing to do: the home is this device, and the service does not refuse it."""
+    name = _name_at(identity := _find_identity(store), url, tenant)
+    if not code.startswith(FLEET_CODE_PREFIX) or name is None or device not in ("", name):
+        return False
+    with closing(HttpClient(StoredSession(store, KeyStore(home), identity))) as http, suppress(Unreachable):
         try:
             http.get("/v1/device/kinds")
         except NotEnrolled:
-            return True
-    return False
+            return False
+    return True
 
 
 def _create_database(home: Home) -> None:
@@ -300,8 +320,6 @@ def _save(database: sqlite3.Connection, identity: Identity, next_sequences: dict
         INSERT INTO streams (project, next, overtaken_below) VALUES (?1, ?2, ?2) ON CONFLICT (project) DO UPDATE
         SET next = max(next, ?2), overtaken_below = max(overtaken_below, ?2), blocked = NULL, open = 1"""
     database.executemany(upsert, next_sequences.items())
-    # Remove the projects that the device no longer has, unless they still hold unsent events.
-    database.execute("""
-        DELETE FROM events WHERE state = 'acknowledged'
-            AND project IN (SELECT project FROM streams WHERE NOT open AND pending + rejected = 0)""")
-    database.execute("DELETE FROM streams WHERE NOT open AND pending + rejected = 0")
+    # The same device keeps the projects that it has left: a restored service may need their acknowledged events.
+    if reset:
+        database.execute("DELETE FROM streams WHERE NOT open AND pending + rejected = 0")

@@ -161,7 +161,13 @@ ANY_KIND: Final[Kinds] = _AnyKind()
 
 _DELETE: Final = "DELETE FROM events WHERE id = :id"
 _SIZED: Final = "SELECT id, sequence, length(payload) FROM events"
-_EVICTABLE: Final = f"{_SIZED} WHERE state = 'acknowledged' ORDER BY project, sequence"
+# The oldest events of all projects. Each project contributes no more than a step can take.
+_EVICTABLE: Final = f"""
+    {_SIZED} WHERE id IN (
+        SELECT e.id FROM streams s CROSS JOIN events e WHERE e.id IN (
+            SELECT id FROM events WHERE project = s.project AND state = 'acknowledged'
+            ORDER BY sequence LIMIT {STEP_BYTES // PAGE})
+    ) ORDER BY id"""  # noqa: S608 - constants
 _EVICTABLE_IN_PROJECT: Final = f"{_SIZED} WHERE state = 'acknowledged' AND project = :project ORDER BY sequence"
 
 
@@ -192,8 +198,10 @@ class Outbox:
 
     @retry_repaired
     def streams(self) -> list[Stream]:
-        """Return all streams, ordered by project."""
-        select = "SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams ORDER BY project"
+        """Return the streams, ordered by project. A project that the device has left needs unsent events to appear."""
+        select = """
+            SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams
+            WHERE open OR pending + rejected > 0 ORDER BY project"""
         return [Stream(*row) for row in self._store.query(select)]
 
     @retry_repaired
