@@ -1,5 +1,6 @@
 """A device whose own events fill its disk goes on. Every change needs room in the WAL, also a deletion."""
 
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -11,7 +12,8 @@ from plane import PROJECT, Plane, running_plane, set_url
 from databases import copied
 from disks import in_own_namespace, mounted
 from postseal.database.access import Access
-from postseal.device import Device, Event, OutboxFull, SyncReport, outbox
+from postseal.device import Device, Event, OutboxFull, SyncReport, enrolment, outbox
+from postseal.device.home import Home
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
 
@@ -69,6 +71,64 @@ def test_a_full_disk_is_uploaded_and_reused(plane: Plane, small_home: Path | Non
             report = device.sync()
         assert (report.acknowledged, report.rejected) == (count, 0)
         then(plane, small_home)
+
+
+def repair(plane: Plane, home: Path) -> None:
+    with (home / "device.db").open("r+b") as file:
+        file.write(bytes(4_096))
+    Device(home).close()
+
+
+def rename_unsynced(plane: Plane, home: Path, code: str | None = None) -> None:
+    code = code or plane.invite("renamed")
+    enrolment.enrol(Home(home), url=plane.url, tenant=plane.tenant, device="renamed", code=code, skip_sync=True)
+
+
+@pytest.mark.parametrize("then", [repair, rename_unsynced])
+def test_acknowledged_events_leave_room_to_copy_the_pending_events(
+    plane: Plane, small_home: Path | None, then: Callable[[Plane, Path], None]
+):
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    for _ in range(30):
+        with Device(small_home) as device:
+            device.send_all([LARGE] * 2)
+            device._store.write("UPDATE events SET state = 'acknowledged'")
+    for _ in range(12):
+        with Device(small_home) as device:
+            device.send_all([LARGE] * 2)
+    then(plane, small_home)
+    assert Device.inspect(small_home).streams[0].pending == 24
+
+
+def test_a_disk_full_of_pending_events_is_repaired_on_a_larger_disk(
+    plane: Plane, small_home: Path | None, tmp_path: Path
+):
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    count = fill(small_home, [LARGE] * 2)
+    with pytest.raises(OutboxFull, match=r"too full to repair it.*move .* to a larger"):
+        repair(plane, small_home)
+    assert not list(small_home.glob("*.repaired*"))
+    with Device(shutil.move(small_home, tmp_path / "larger")) as device:
+        assert device.sync().acknowledged == count
+
+
+def test_a_disk_full_of_pending_events_is_renamed_on_a_larger_disk(
+    plane: Plane, small_home: Path | None, tmp_path: Path
+):
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    count, code = fill(small_home, [LARGE] * 2), plane.invite("renamed")
+    with pytest.raises(OutboxFull, match=r"move .* to a larger"):
+        rename_unsynced(plane, small_home, code)
+    shutil.move(small_home, larger := tmp_path / "larger")
+    rename_unsynced(plane, larger, code)
+    with Device(larger) as device:
+        assert device.sync().acknowledged == count
 
 
 def test_a_restored_service_gets_every_event_that_a_full_disk_has(

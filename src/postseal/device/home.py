@@ -34,7 +34,7 @@ DISK_FULL_MARK: Final = b"\0"  # As a sparse file, it needs no block.
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
 OWNER_ADVICE: Final = "Run this as the owner of the device's home, who must own all files in it: `chown -R`."
 DISK_ADVICE: Final = {
-    errno.ENOSPC: "Free some space on this disk.",
+    errno.ENOSPC: "Free some space, or stop the application and move the device's home to a larger disk.",
     errno.EDQUOT: "Free some space, or raise this account's quota.",
     errno.EROFS: "Mount this disk for writing. Linux makes it read-only after a fault: see `dmesg`.",
     errno.EACCES: OWNER_ADVICE,

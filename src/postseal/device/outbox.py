@@ -253,9 +253,9 @@ class Outbox:
             yield database
 
     def _make_room(self, count: int, *, only_in: str | None = None, ignores_shutdown: bool = False) -> None:
-        """If the disk has no room for `count` pages, delete acknowledged events until the database has them free."""
+        """Free `count` pages by deleting acknowledged events, if growing would leave no room for a repair."""
         pages, select = count + INDEX_PAGES, _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE
-        while self._store.spare_bytes() < 2 * pages * PAGE:
+        while not self._store.has_room_for_copy(2 * pages * PAGE):
             with self._store.transaction(durable=False, ignores_shutdown=ignores_shutdown) as database:
                 [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
                 if free_pages >= pages or not _change_step(database, _DELETE, select, project=only_in):

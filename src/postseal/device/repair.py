@@ -75,6 +75,12 @@ def delete_damaged(file: Path) -> None:
             damaged.unlink()
 
 
+def delete_unfinished(file: Path) -> None:
+    """Delete the new database of a repair that failed or was interrupted. Raises OSError."""
+    for unfinished in file.parent.glob(f"{file.name}.repaired*"):
+        unfinished.unlink()
+
+
 def can_repair(file: Path) -> bool:
     """Whether anything is left of the database."""
     names = (file.name, f"{file.name}-copy", f"{file.name}-wal", f"damaged/{file.name}")
@@ -141,8 +147,7 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
     damaged = folder / file.name
     if not (damaged.exists() and file.exists()):  # Otherwise only the folder's rename is left to do.
         _move_aside(file, damaged)
-        for suffix in ("", *SIDECARS):
-            Path(f"{rebuilt}{suffix}").unlink(missing_ok=True)
+        delete_unfinished(file)
         create_empty(rebuilt)
         with closing(sqlite3.connect(rebuilt, isolation_level=None)) as database:
             # A WAL would need the space twice, and on a full disk its rows would not reach the renamed file.

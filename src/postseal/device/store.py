@@ -262,6 +262,12 @@ class Store:
                 return free - min(reserve_bytes, total // 4)
         return math.inf
 
+    def has_room_for_copy(self, extra_bytes: int = 0) -> bool:
+        """Whether the spare space holds a copy of the database and `extra_bytes`. A repair or a rename may need it."""
+        with suppress(OSError):  # The next transaction repairs or reports a missing file.
+            extra_bytes += self._file.stat().st_size
+        return self.spare_bytes() >= extra_bytes
+
     def require_writable(self) -> None:
         """Raise HomeUnusable or OutboxFull unless a write succeeds."""
         with suppress(Repaired):
@@ -431,6 +437,8 @@ class Store:
             with _translate_errors(self._file):
                 yield
         except (OSError, OutboxFull) as error:
+            with suppress(OSError):
+                repair.delete_unfinished(self._file)
             if isinstance(error, OSError) and error.errno not in NO_SPACE:
                 raise file_error(self._file, "repaired", error) from None
             problem = f"{self._file} is damaged, and the disk is too full to repair it"
