@@ -1,5 +1,6 @@
 """Fleet codes, and the recovery of an expired credential with the device's key."""
 
+import shutil
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -294,6 +295,24 @@ def test_a_device_past_the_recovery_limit_is_told_that_its_credential_expired(pl
     with pytest.raises(NotEnrolled, match=r"credential has expired.* Ask an operator for a code"):
         device.sync()
     assert [each.code for each in device.status().conditions if each.subject == "sending"] == ["credential_refused"]
+
+
+def test_a_backup_whose_credential_was_renewed_and_has_expired_needs_a_code(plane: Plane, home: Path, tmp_path: Path):
+    """Otherwise an old backup would be enough to act as a device that is still working."""
+    backup = shutil.copytree(home, tmp_path / "backup")
+    expire(plane)
+    with Device(home) as device:
+        send(device, 1)
+        device.sync()
+    with Device(backup) as device:
+        device._store.write("UPDATE device SET credential_expires_ms = 1")
+        send(device, 2)
+        with pytest.raises(NotEnrolled, match=r"credential has expired.* old backup.* Ask an operator for a code"):
+            device.recover()
+    plane.enrol(backup, "sensor", adds_key=True)
+    with Device(backup) as device:
+        device.sync()
+    assert plane.numbers("sensor") == [1, 2]
 
 
 def test_a_recovery_cannot_be_forged_altered_or_replayed(plane: Plane, device: Device):

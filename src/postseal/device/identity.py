@@ -251,7 +251,8 @@ class StoredSession(Session):
                     return
         if (identity.contact_ms or 0) >= identity.credential_expires_ms:
             problem = "this device's credential has expired, and it cannot get a new one with its key"
-            raise NotEnrolled(problem, NEW_CODE, code="credential_refused")
+            advice = f"This is expected if the home comes from an old backup. {NEW_CODE}"
+            raise NotEnrolled(problem, advice, code="credential_refused")
 
     def _recover(self, http: HttpClient, identity: Identity, key: SigningKey) -> bool:
         for _ in range(2):
