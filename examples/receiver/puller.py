@@ -51,10 +51,10 @@ def handle(item):
     """Handle a delivery and return its settlement."""
     settlement = {name: item[name] for name in ("project", "sequence", "attempt", "token")}
     try:
-        event, identity = open_envelope(json.dumps(item["envelope"]), read_keys(os.environ["KEYS"]))
+        event = open_envelope(json.dumps(item["envelope"]), read_keys(os.environ["KEYS"]))
         require_route(event, os.environ["TENANT"], item["project"], os.environ["DEVICE"])
         with closing(sqlite3.connect(os.environ["STORE"])) as store:
-            new = store_once(store, event, identity)
+            new = store_once(store, event)
     except Refused as refused:
         print("reject", item["sequence"], refused, flush=True)
         return settlement | {"verdict": "reject"}

@@ -63,7 +63,7 @@ def read_keys(file):
 
 
 def open_envelope(body, keys):
-    """Verify the envelope. Return the event and its identity."""
+    """Verify the envelope. Return the event."""
     try:
         envelope = json.loads(body)
         [signature] = envelope["signatures"]
@@ -74,7 +74,7 @@ def open_envelope(body, keys):
         key = keys.get(signature["keyid"])
         if key is None or not is_valid(key, signed, signature["sig"]):
             raise Refused("no key of the tenant signed this envelope")
-        return json.loads(payload), hashlib.sha256(signed).hexdigest()
+        return json.loads(payload)
     except (ValueError, KeyError, TypeError):
         raise Refused("malformed envelope") from None
 
@@ -88,30 +88,30 @@ def require_route(event, tenant, project, audience):
 
 TABLE = """
 CREATE TABLE IF NOT EXISTS received (
-    tenant text, project text, audience text, sequence integer, identity text NOT NULL, event text NOT NULL,
-    PRIMARY KEY (tenant, project, audience, sequence)
+    tenant text, project text, audience text, sequence integer, fingerprint text NOT NULL UNIQUE,
+    event text NOT NULL, PRIMARY KEY (tenant, project, audience, sequence)
 )
 """
 
 
-def store_once(store, event, identity):
+def store_once(store, event):
     """Store the event. Return False for a duplicate."""
     route = event["route"]
     key = (route["tenant"], route["project"], route["audience"], event["sequence"])
+    # A restored service signs a delivery again with a new sequence and event id, but with the same key and data.
+    content = json.dumps([route, event["idempotencyKey"], event["data"]], sort_keys=True)
+    fingerprint = hashlib.sha256(content.encode()).hexdigest()
     with store:
         store.execute(TABLE)
         inserted = store.execute(
             "INSERT INTO received VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
-            (*key, identity, json.dumps(event)),
+            (*key, fingerprint, json.dumps(event)),
         )
         if inserted.rowcount == 1:
             return True
-        [before] = store.execute(
-            "SELECT identity FROM received WHERE (tenant, project, audience, sequence) = (?, ?, ?, ?)", key
-        ).fetchone()
-    if before != identity:
-        raise Refused("another event has this sequence")
-    return False
+        if store.execute("SELECT 1 FROM received WHERE fingerprint = ?", [fingerprint]).fetchone():
+            return False
+    raise Refused("another event has this sequence")
 
 
 class Receiver(BaseHTTPRequestHandler):
@@ -148,10 +148,10 @@ class Receiver(BaseHTTPRequestHandler):
         if body == b'{"probe":true}':
             return 204
         try:
-            event, identity = open_envelope(body, read_keys(settings["KEYS"]))
+            event = open_envelope(body, read_keys(settings["KEYS"]))
             require_route(event, settings["TENANT"], settings["PROJECT"], settings["AUDIENCE"])
             with closing(sqlite3.connect(settings["STORE"])) as store:
-                new = store_once(store, event, identity)
+                new = store_once(store, event)
         except Refused as refused:
             print("400", refused, flush=True)
             return 400

@@ -1,5 +1,6 @@
 """A webhook receiver for development and tests. It verifies deliveries, detects duplicates and reports the results."""
 
+import hashlib
 import math
 import re
 import socket
@@ -21,7 +22,7 @@ from postseal.delivery.push.secrets import ID, PROBE, SignatureInvalid, Verifier
 from postseal.errors import PostsealError, Reason, Refused
 from postseal.limits import Cache
 from postseal.wire import ed25519
-from postseal.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, from_base64url, unwrap
+from postseal.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, canonical_json, from_base64url, unwrap
 from postseal.wire.payload import NO_KINDS, Kinds, open_delivery
 
 MAX_KEY_SET_BYTES = 65_536
@@ -130,7 +131,8 @@ class Echo:
     ) -> None:
         self._verifier, self._keys = verifier, keys
         self._audience, self._kinds, self._fail_first = audience, kinds, fail_first
-        self._seen = Cache[tuple[object, ...], bytes](entries=MAX_TRACKED, ttl_s=math.inf, clock=time.monotonic)
+        self._seen = Cache[bytes, bool](entries=MAX_TRACKED, ttl_s=math.inf, clock=time.monotonic)
+        self._sequences = Cache[tuple[object, ...], bool](entries=MAX_TRACKED, ttl_s=math.inf, clock=time.monotonic)
         self._failures = Cache[str, int](entries=MAX_TRACKED, ttl_s=math.inf, clock=time.monotonic)
         self._lock = threading.Lock()
 
@@ -165,20 +167,24 @@ class Echo:
         if route.audience is msgspec.UNSET or self._audience not in (None, route.audience):
             raise Refused(Reason.ROUTE_MISMATCH, "the envelope is for another audience")
         position = (route.tenant, route.project, route.audience, payload.sequence)
+        data = msgspec.to_builtins(payload.data)
+        # A restored service signs a delivery again with a new sequence and event id, but with the same key and data.
+        fingerprint = hashlib.sha256(canonical_json([*position[:3], payload.idempotency_key, data])).digest()
         with self._lock:
-            previous = self._seen.peek(position)
-            if previous not in (None, envelope.identity):
+            is_duplicate = bool(self._seen.peek(fingerprint))
+            if not is_duplicate and self._sequences.peek(position):
                 raise Refused(Reason.SEQUENCE_CONFLICT, "another event already has this sequence")
-            self._seen.put(position, envelope.identity)
+            self._seen.put(fingerprint, value=True)
+            self._sequences.put(position, value=True)
         return {
             "tenant": route.tenant,
             "project": route.project,
             "audience": route.audience,
             "sequence": payload.sequence,
-            "kind": msgspec.to_builtins(payload.data)["kind"],
+            "kind": data["kind"],
             "keyid": envelope.keyid,
             "eventIdentity": envelope.identity.hex(),
-            "duplicate": previous is not None,
+            "duplicate": is_duplicate,
         }
 
 

@@ -41,7 +41,7 @@ def key_set(public_key: bytes) -> str:
     return json.dumps({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": ed25519.thumbprint(public_key), "x": x}]})
 
 
-def envelope(sequence: int, *, seed: bytes = SEED, **route: str) -> bytes:
+def envelope(sequence: int, *, seed: bytes = SEED, content: dict[str, Any] | None = None, **route: str) -> bytes:
     """Build an outbound envelope."""
     payload = {
         "protocol": "controlplane/v1",
@@ -53,7 +53,7 @@ def envelope(sequence: int, *, seed: bytes = SEED, **route: str) -> bytes:
         "issuedAtMs": 1_767_225_600_000,
         "data": decision(),
     }
-    signed = sign_payload(canonical_json(payload), seed)
+    signed = sign_payload(canonical_json(payload | (content or {})), seed)
     return wrap(signed.payload, signed.keyid, signed.signature)
 
 
@@ -132,6 +132,22 @@ def test_the_receiver_deduplicates_and_verifies_both_signatures(scheme: Scheme, 
         ),
         "204 3 proposal-decision new",
     ]
+
+
+def test_the_receiver_stores_once_what_a_restored_service_signs_again(tmp_path: Path):
+    content = {"idempotencyKey": "order:00017", "data": decision()}
+    with running([sys.executable, EXAMPLE / "receiver.py"], settings(Scheme.V1, tmp_path), tmp_path) as receiver:
+        port = line_of(receiver).removeprefix("listens on port ")
+        pusher = Pusher(f"http://127.0.0.1:{port}/", [SECRETS[Scheme.V1]])
+        for sequence, changed, outcome in (
+            (1, {}, "new"),
+            (900, {}, "duplicate"),
+            (1, {}, "duplicate"),
+            (901, {"idempotencyKey": "order:00018"}, "new"),
+            (902, {"data": content["data"] | {"note": "other"}}, "new"),
+        ):
+            assert pusher.push(envelope(sequence, content=content | changed)) == AttemptResult()
+            assert line_of(receiver) == f"204 {sequence} proposal-decision {outcome}"
 
 
 def test_a_full_receiver_gets_the_delay_it_requests(tmp_path: Path):

@@ -60,8 +60,15 @@ def test_duplicates_and_conflicts_are_detected_per_audience():
     receiver, first = make_echo(), delivery(1)
     bodies = (first, first, delivery(2), delivery(1, audience="crm"))
     assert [post(receiver, body, n).event["duplicate"] for n, body in enumerate(bodies)] == [False, True, False, False]
-    assert post(receiver, delivery(1)).why.startswith("sequence_conflict")
+    assert post(receiver, delivery(1, idempotencyKey="delivery:other")).why.startswith("sequence_conflict")
     assert post(receiver, first).event["duplicate"]
+
+
+def test_a_delivery_that_a_restored_service_signs_again_is_a_duplicate():
+    receiver, key = make_echo(), "delivery:1"
+    other = {"kind": "heartbeat", "bootId": str(UUID(int=2)), "uptimeMs": 5, "queueDepth": 0}
+    bodies = (delivery(1), delivery(900, idempotencyKey=key), delivery(901, idempotencyKey=key, data=other))
+    assert [post(receiver, body).event["duplicate"] for body in bodies] == [False, True, False]
 
 
 def test_memory_of_duplicates_is_bounded(monkeypatch: pytest.MonkeyPatch):
