@@ -574,6 +574,38 @@ def test_command_signed_again_after_a_restore_is_answered_but_not_run(
     assert device.receive(echo).handled == 1
 
 
+@pytest.mark.parametrize("old_result", ["pending", "rejected", "acknowledged"])
+def test_result_of_an_intent_that_is_signed_again_replaces_the_old_result(
+    plane: Plane, device: Device, commands: Commands, old_result: str
+):
+    """The command keeps its id and gets another identity, so the service refuses the old result."""
+
+    def receive() -> int:
+        return device._workers.receiver.receive(echo, wait_s=0, stop=threading.Event()).handled  # This does not sync.
+
+    command = send(commands, idempotency_key="once")
+    assert receive() == 1
+    if old_result == "acknowledged":  # The service has lost the result, and the device has not noticed yet.
+        device._store.write("UPDATE events SET state = 'acknowledged', ended_ms = ?", time.time_ns() // 1_000_000)
+    lose_commands(plane)
+    send(commands, idempotency_key="once")
+    for table in ("deliveries", "payloads"):
+        plane.query(f"UPDATE {table} SET delivery = '{command}' WHERE tenant = %s AND delivery IS NOT NULL")  # noqa: S608
+    if old_result == "rejected":
+        assert device.sync().rejected == 1
+    assert receive() == 0
+    device.sync()
+    assert commands.result(command, wait_s=0) == {"number": 1}
+    assert json.dumps(plane.retained("sensor")).count(command) == 1
+    [stream], conditions = device.status().streams, device.status().conditions
+    assert (stream.pending, stream.rejected, conditions) == (0, 0, [])
+    assert len(plane.retained("sensor")) == 2  # A filler has the old result's sequence.
+    lose_commands(plane)
+    again = send(commands, idempotency_key="once")
+    assert device.receive(echo).duplicates == 1
+    assert commands.result(again, wait_s=0) == {"number": 1}
+
+
 @pytest.mark.parametrize("has_arrived", [False, True])
 def test_repeated_command_whose_result_was_pruned_gets_one_result(
     plane: Plane, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch, has_arrived: bool

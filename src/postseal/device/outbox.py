@@ -252,6 +252,23 @@ class Outbox:
                 _Writer(database, self._keys).add(result, sys.maxsize)
             yield database
 
+    def drop_replaced_result(self, database: sqlite3.Connection, key: str, result: Event) -> bool:
+        """Inside `adding_result`, delete the result with `key` if it names the same command id. Return whether it did.
+
+        An intent that a restored service signs again keeps its id. The service then refuses the earlier result.
+        """
+        writer = _Writer(database, self._keys)
+        select = "SELECT id, project, sequence, state, payload FROM events WHERE project = ? AND idempotency_key = ?"
+        if (row := writer.row(select, result.project, key)) is None:
+            return False
+        number, project, sequence, state, payload = row
+        if (_read_member(payload, "data") or {}).get("command") != result.data["command"]:
+            return False
+        database.execute(_DELETE, {"id": number})
+        if state == "pending":
+            writer.fill(project, sequence)
+        return True
+
     def _make_room(self, count: int, *, only_in: str | None = None, ignores_shutdown: bool = False) -> None:
         """Free `count` pages by deleting acknowledged events, if growing would leave no room for a repair."""
         pages, select = count + INDEX_PAGES, _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE

@@ -24,7 +24,7 @@ from postseal.device.outbox import Event, Outbox
 from postseal.device.store import retry_repaired
 from postseal.errors import DeviceError, EventInvalid
 from postseal.private_files import open_private
-from postseal.wire.payload import MAX_VALUE_BYTES
+from postseal.wire.payload import MAX_VALUE_BYTES, RESULT_KEY_PREFIX
 
 FILE_BYTES: Final = 256 << 10  # About 14 of the largest results, or 250 small ones.
 DAMAGE_SHOWN_S: Final = 86_400
@@ -168,7 +168,15 @@ class Results:
             VALUES (?, ?, ?, ?, ?)"""
         row = [result.event.project, result.sequence, result.event_identity, result.fingerprint, result.is_rejected]
         with self._outbox.adding_result(result.event) as database:
-            database.execute(insert, row)
+            if database.execute(insert, row).rowcount:
+                return
+            select = """
+                SELECT id, lower(hex(event_identity)) FROM received
+                WHERE fingerprint = ?4 AND sequence < ?2 AND event_identity <> ?3"""
+            for number, earlier in database.execute(select, row[:4]).fetchall():
+                if self._outbox.drop_replaced_result(database, RESULT_KEY_PREFIX + earlier, result.event):
+                    update = "UPDATE received SET sequence = ?, event_identity = ? WHERE id = ?"
+                    database.execute(update, [result.sequence, result.event_identity, number])
 
     def _is_allocated(self) -> bool:
         with suppress(OSError):
