@@ -111,6 +111,8 @@ NAME = ("destinations_tenant_project_destination_key", {"tenant", "project", "de
 ID = ("deliveries_tenant_delivery_key", {"tenant", "delivery"})
 FENCE = ("fences_pkey", {"tenant"})
 INTENT = ("intents_pkey", {"tenant", "delivery"})
+NEW_INTENTS = ("intents_fresh", {"tenant"})
+RETRIES = ("intents_again", {"tenant", "due_at"})
 
 
 def in_queue(mode: str) -> tuple[str, set[str]]:
@@ -152,7 +154,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         ],
     ),
     ("insert sealed", INSERT_DELIVERIES, [DESTINATION]),
-    ("take intents", TAKE_INTENTS, [(f"intents_{each}", {"tenant", "due_at"}) for each in ("again", "fresh", "fresh")]),
+    ("take intents", TAKE_INTENTS, [RETRIES, NEW_INTENTS, ("intents_fresh", {"tenant", "number"})]),
     ("take intent", TAKE_INTENT, [INTENT]),
     ("drop intents", DROP_INTENTS, [INTENT]),
     ("refuse intents", REFUSE_INTENTS, [INTENT]),
@@ -261,8 +263,7 @@ def test_tenants_with_intents_are_found_by_index(database: Access):
     """The query reads each tenant's first due intent of either kind."""
     plan = planned(database, TENANTS_WITH_INTENTS)
     probes = [(node["Index Name"], columns_of(node["Index Cond"])) for node in plan.nodes if "Index Name" in node]
-    due = {"tenant", "due_at"}
-    assert in_order(probes) == in_order([("intents_fresh", due), ("intents_again", due)])
+    assert in_order(probes) == in_order([NEW_INTENTS, RETRIES])
 
 
 def test_locks_are_taken_in_order(database: Access):

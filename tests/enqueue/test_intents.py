@@ -132,6 +132,7 @@ DENIED = [
     "TRUNCATE postseal.intents",
     INSERT.format("login", MINE) % "'somebody-else'",
     INSERT.format("due_at", MINE) % "'-infinity'",
+    INSERT.format("number", MINE).replace("VALUES", "OVERRIDING SYSTEM VALUE VALUES") % "0",
     INSERT.format("code", MINE) % "'x'",
     INSERT.format("tries", MINE) % "1",
     INSERT.format("attempt_limit", MINE) % "1" + " RETURNING tenant",

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -257,6 +258,20 @@ def other(access: Access, application: Application, folder: Path, public_key: by
     application.allow(tenant="zeta")
     application.insert(new_intent(), new_intent(tenant="zeta"))
     return other
+
+
+async def test_new_intents_keep_their_order_whatever_the_clock_showed(
+    relay: Relay, database: Database, access: Access, destination: Destination, public_key: bytes
+):
+    times = ("2099-01-03Z", "2099-01-01Z", "2020-01-02Z", "2020-01-01Z", "2099-01-02Z")
+    inserted = [insert_intent(access, data=json.dumps(decision()), created_at=at, due_at=at) for at in times]
+    for options in ({"only": inserted[0]}, {"limit": 1}):
+        taken = await database.transact(partial(take_intents, tenant="acme", **options), tenant="acme")
+        assert [intent.delivery for intent in taken] == inserted[:1]
+    assert await relay.once() == len(times)
+    assert [row.delivery for row in require_whole(destination, public_key)] == inserted
+    insert_intent(access, due_at=times[0])
+    assert await relay.once() == 1
 
 
 async def test_missing_key_affects_one_tenant(relay: Relay, access: Access, other: Destination, folder: Path):

@@ -279,10 +279,7 @@ TENANTS_WITH_INTENTS: LiteralString = """
 SELECT t.tenant
 FROM unnest(%(tenants)s::text[]) AS t (tenant)
 CROSS JOIN LATERAL (
-    (
-        SELECT FROM intents i WHERE i.tenant = t.tenant AND i.tries = 0 AND i.due_at <= statement_timestamp()
-        ORDER BY i.tenant, i.due_at LIMIT 1
-    )
+    (SELECT FROM intents i WHERE i.tenant = t.tenant AND i.tries = 0 ORDER BY i.tenant, i.number LIMIT 1)
     UNION ALL
     (
         SELECT FROM intents i WHERE i.tenant = t.tenant AND i.tries > 0 AND i.due_at <= statement_timestamp()
@@ -315,38 +312,39 @@ SELECT delivery, project, destination, idempotency_key, data::text, attempt_limi
 """
 
 # New intents keep their order. The batch therefore ends before the first of the `oldest` that another relay has locked.
+# Retries are merged in by time. The running maximum keeps a clock that was set back from reordering the new intents.
 TAKE_INTENTS: LiteralString = """
 WITH again AS MATERIALIZED (
     SELECT * FROM intents
     WHERE tenant = %(tenant)s AND tries > 0 AND due_at <= statement_timestamp()
     ORDER BY tenant, due_at LIMIT %(again)s FOR UPDATE SKIP LOCKED
 ), oldest AS MATERIALIZED (
-    SELECT delivery, due_at FROM intents
-    WHERE tenant = %(tenant)s AND tries = 0 AND due_at <= statement_timestamp()
-    ORDER BY tenant, due_at LIMIT %(limit)s - (SELECT count(*) FROM again)
+    SELECT delivery, number FROM intents WHERE tenant = %(tenant)s AND tries = 0
+    ORDER BY tenant, number LIMIT %(limit)s - (SELECT count(*) FROM again)
 ), locked AS MATERIALIZED (
     SELECT * FROM intents
     WHERE tenant = %(tenant)s AND tries = 0
-      AND due_at BETWEEN (SELECT min(due_at) FROM oldest) AND (SELECT max(due_at) FROM oldest)
-    ORDER BY tenant, due_at LIMIT (SELECT count(*) FROM oldest) FOR UPDATE SKIP LOCKED
+      AND number BETWEEN (SELECT min(number) FROM oldest) AND (SELECT max(number) FROM oldest)
+    ORDER BY tenant, number LIMIT (SELECT count(*) FROM oldest) FOR UPDATE SKIP LOCKED
 ), fresh AS (
-    SELECT * FROM locked
-    WHERE due_at <= ALL (SELECT due_at FROM oldest WHERE delivery NOT IN (SELECT delivery FROM locked))
+    SELECT *, max(due_at) OVER (ORDER BY number) AS ready_at FROM locked
+    WHERE number <= ALL (SELECT number FROM oldest WHERE delivery NOT IN (SELECT delivery FROM locked))
 )
 {columns}
 FROM (
     SELECT *, sum(octet_length(data::text)) OVER before AS bytes_before
-    FROM (SELECT * FROM again UNION ALL SELECT * FROM fresh) AS taken
-    WINDOW before AS (ORDER BY due_at ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
+    FROM (SELECT *, due_at AS ready_at FROM again UNION ALL SELECT * FROM fresh) AS taken
+    WINDOW before AS (ORDER BY ready_at, number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
 ) AS sized
 WHERE coalesce(bytes_before, 0) < %(max_bytes)s
-ORDER BY due_at
+ORDER BY ready_at, number
 """.replace("{columns}", COLUMNS)
 
 TAKE_INTENT: LiteralString = """
 {columns}
 FROM intents
-WHERE tenant = %(tenant)s AND delivery BETWEEN %(delivery)s AND %(delivery)s AND due_at <= statement_timestamp()
+WHERE tenant = %(tenant)s AND delivery BETWEEN %(delivery)s AND %(delivery)s
+  AND (tries = 0 OR due_at <= statement_timestamp())
 ORDER BY delivery LIMIT 1 FOR UPDATE SKIP LOCKED
 """.replace("{columns}", COLUMNS)
 

@@ -596,7 +596,9 @@ CREATE TABLE intents (
     expires_at      timestamptz CHECK (expires_at BETWEEN '1970-01-01Z' AND '2100-01-01Z'),
     created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
     login           text COLLATE "C" NOT NULL DEFAULT session_user,
-    -- Infinity once the relay has given up.
+    -- The order of insertion. The clock cannot give it, because it may be set back.
+    number          bigint GENERATED ALWAYS AS IDENTITY,
+    -- A new intent is due regardless of this time. Infinity once the relay has given up.
     due_at          timestamptz NOT NULL DEFAULT clock_timestamp(),
     tries           integer NOT NULL DEFAULT 0 CHECK (tries >= 0),
     code            text,
@@ -604,7 +606,7 @@ CREATE TABLE intents (
     detail          text
 );
 -- New intents and retries are read separately, so that retries cannot fill a batch.
-CREATE INDEX intents_fresh ON intents (tenant, due_at) WHERE tries = 0;
+CREATE INDEX intents_fresh ON intents (tenant, number) WHERE tries = 0;
 CREATE INDEX intents_again ON intents (tenant, due_at) WHERE tries > 0;
 ALTER TABLE intents ADD PRIMARY KEY (tenant, delivery);
 GRANT INSERT (tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at)
