@@ -262,7 +262,8 @@ class Outbox:
         if (row := writer.row(select, result.project, key)) is None:
             return False
         number, project, sequence, state, payload = row
-        if (_read_member(payload, "data") or {}).get("command") != result.data["command"]:
+        data: dict[str, Any] = _read_member(payload, "data") or {}
+        if data.get("command") != result.data["command"]:
             return False
         database.execute(_DELETE, {"id": number})
         if state == "pending":
