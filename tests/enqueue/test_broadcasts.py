@@ -161,7 +161,7 @@ async def test_refusals_count_against_the_budget_of_a_transaction(
     with as_owner(access) as owner:
         owner.execute("UPDATE broadcasts SET created_at = created_at - interval '1 hour'")
         for done in range(1, 7):
-            await outbox.relay_broadcasts(TENANT)
+            await outbox.relay_broadcasts(TENANT, PROJECT)
             assert owner.execute("SELECT FROM broadcast_results").rowcount == done
     await enqueued(outbox, delivery_request("a", idempotency_key="command-4"))
     assert keys(devices[0]) == ["command-3", "command-4"]
@@ -365,7 +365,7 @@ async def test_a_signed_broadcast_does_not_count_while_others_wait(outbox: Outbo
     monkeypatch.setattr(broadcasts, "MAX_UNFINISHED", 2)
     await send(outbox, "large")
     await send(outbox, "small", ["a"])
-    await outbox.relay_broadcasts(TENANT)
+    await outbox.relay_broadcasts(TENANT, PROJECT)
     assert (await send(outbox, "third")).new
 
 
@@ -390,3 +390,27 @@ async def test_refused_commands_are_logged(outbox: Outbox, devices: list[Destina
         await drain(outbox)
     [entry] = logs
     assert (entry["event"], entry["codes"]) == ("broadcast_commands_refused", {"expired": len(devices)})
+
+
+@pytest.mark.parametrize(("project", "max_destinations"), [(PROJECT, 3), ("zeus", 1), ("zeus", 200)])
+async def test_a_backlog_does_not_hold_up_a_broadcast_to_another_device(
+    outbox: Outbox,
+    devices: list[Destination],
+    access: Access,
+    monkeypatch: pytest.MonkeyPatch,
+    project: str,
+    max_destinations: int,
+):
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_DESTINATIONS", max_destinations)
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_TARGETS", 1)
+    for number in range(3):
+        await send(outbox, f"command-{number}")
+    newer = new_destination(access, "newer", mode="pull", project=project)
+    await broadcasts.accept(outbox, TENANT, project, ["newer"], delivery_request(""), "owner-1")
+    relay = Relay(outbox, outbox.database, poll_s=1)
+    for _ in range(2):
+        await relay.serve_broadcasts()
+    assert (newer.highest(), sum(device.highest() for device in devices)) == (1, 1)
+    for _ in range(8):  # An empty round would make the relay sleep.
+        assert await relay.serve_broadcasts()
+    assert [keys(device) for device in devices] == [["command-0", "command-1", "command-2"]] * 3

@@ -28,9 +28,16 @@ class Target(Struct, gc=False):
     code: str | None = None
 
 
+# Unlike `= ANY`, `array_position` cannot become an index condition, which could make the planner sort all targets.
 LOCK_WAITING: LiteralString = """
 SELECT d.project, d.destination
-FROM (SELECT DISTINCT tenant, stream FROM broadcast_queue WHERE tenant = %(tenant)s ORDER BY tenant, stream) AS q
+FROM (
+    SELECT DISTINCT tenant, stream FROM broadcast_queue
+    WHERE tenant = %(tenant)s AND stream > %(after)s AND array_position(ARRAY(
+        SELECT number FROM broadcasts WHERE tenant = %(tenant)s AND project = %(project)s AND request IS NOT NULL
+    ), number) > 0
+    ORDER BY tenant, stream
+) AS q
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = q.tenant AND d.stream BETWEEN q.stream AND q.stream
     ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
@@ -39,10 +46,15 @@ LIMIT %(limit)s
 """
 
 
-async def lock_waiting(connection: Connection, tenant: str) -> list[tuple[str, str]]:
-    """Lock some destinations that have targets, skipping locked ones. Returns their projects and names."""
+async def lock_waiting(connection: Connection, tenant: str, project: str, after: int) -> list[tuple[str, str]]:
+    """Lock some destinations that have targets, skipping locked ones. Returns their projects and names.
+
+    The search starts beyond the stream `after`, and starts over if it finds nothing there.
+    """
     await connection.execute(f"SELECT {SET_PLANS}")
-    return await (await connection.execute(LOCK_WAITING, {"tenant": tenant, "limit": MAX_DESTINATIONS})).fetchall()
+    values = {"tenant": tenant, "project": project, "after": after, "limit": MAX_DESTINATIONS}
+    names = await (await connection.execute(LOCK_WAITING, values)).fetchall()
+    return await lock_waiting(connection, tenant, project, 0) if after and not names else names
 
 
 READ_TARGETS: LiteralString = """
@@ -157,9 +169,12 @@ async def finish(connection: Connection, tenant: str) -> None:
     await connection.execute(FINISH, {"tenant": tenant})
 
 
-async def list_tenants(connection: Connection) -> list[str]:
-    """Return the tenants that have unfinished broadcasts."""
-    cursor = await connection.execute(
-        "SELECT DISTINCT tenant FROM broadcasts WHERE request IS NOT NULL EXCEPT SELECT tenant FROM fences"
-    )
-    return [tenant for (tenant,) in await cursor.fetchall()]
+LIST_PROJECTS: LiteralString = """
+SELECT tenant, array_agg(DISTINCT project ORDER BY project) FROM broadcasts
+WHERE request IS NOT NULL AND tenant NOT IN (SELECT tenant FROM fences) GROUP BY tenant
+"""
+
+
+async def list_projects(connection: Connection) -> list[tuple[str, list[str]]]:
+    """Return the projects that have unfinished broadcasts, by tenant."""
+    return await (await connection.execute(LIST_PROJECTS)).fetchall()

@@ -265,20 +265,20 @@ class Outbox:
             raise Unavailable(_BEHIND)
         return batch.locked
 
-    async def relay_broadcasts(self, tenant: str) -> int:
-        """Enqueue a part of the tenant's broadcasts. Returns the number of destinations. Raises SigningFailed."""
+    async def relay_broadcasts(self, tenant: str, project: str, after: int = 0) -> Collection[int]:
+        """Enqueue broadcasts for the next streams beyond `after`, and return the streams. Raises SigningFailed."""
 
         async def relay(connection: Connection) -> _Batch:
-            names = await broadcast_queue.lock_waiting(connection, tenant)
+            names = await broadcast_queue.lock_waiting(connection, tenant, project, after)
             batch = await self._begin(connection, tenant, names, GROUP_BUDGET_S)
-            if len(names) < broadcast_queue.MAX_DESTINATIONS:
+            if not names:
                 await broadcast_queue.finish(connection, tenant)
             return batch
 
         batch = await self.database.transact(relay, tenant=tenant)
         if batch.signing_failure:
             raise SigningFailed(batch.signing_failure, _NO_KEY)
-        return len(batch.locked.names)
+        return batch.locked.names.keys()
 
     async def check_broadcast(
         self, connection: Connection, tenant: str, project: str, request: DeliveryRequest

@@ -7,6 +7,7 @@ The relay also signs broadcasts, in rounds of their own.
 """
 
 import asyncio
+import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -113,6 +114,8 @@ class Relay:
         self._on_commit = on_commit
         self._slow_tenants: set[str] = set()  # Their search times out, so a separate loop serves them.
         self._failed_tenants = Cache[str, bool](entries=10_000, ttl_s=BROADCAST_RETRY_S, clock=time.monotonic)
+        self._last_streams = Cache[tuple[str, str], int](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
+        self._broadcast_rounds = 0
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set, polling at least every `poll_s` when idle. Errors are logged and retried."""
@@ -127,15 +130,25 @@ class Relay:
         await asyncio.gather(repeat(self.once), repeat(self._serve_slow_tenants), repeat(self.serve_broadcasts))
 
     async def serve_broadcasts(self, stop: asyncio.Event | None = None) -> int:
-        """Give each tenant with broadcasts one transaction. Returns the number of destinations. Raises Unavailable."""
+        """Give each tenant with broadcasts one transaction. Returns the number of destinations. Raises Unavailable.
+
+        A tenant's projects take turns, and so do a project's destinations. A backlog then starves no other device.
+        """
         count = 0
-        for tenant in await self._database.transact(broadcast_queue.list_tenants, tenant=None):
+        self._broadcast_rounds += 1
+        for tenant, projects in await self._database.transact(broadcast_queue.list_projects, tenant=None):
             if self._failed_tenants.peek(tenant) or (stop and stop.is_set()):
                 continue
             try:
                 if self._is_disk_low():
                     raise Unavailable("the database's disk is low: free some space, or cancel the broadcast")
-                count += await self._outbox.relay_broadcasts(tenant)
+                first = self._broadcast_rounds % len(projects)
+                for project in projects[first:] + projects[:first]:
+                    after = self._last_streams.peek((tenant, project)) or 0
+                    if streams := await self._outbox.relay_broadcasts(tenant, project, after):
+                        self._last_streams.put((tenant, project), max(streams))
+                        count += len(streams)
+                        break
             except Exception as error:  # noqa: BLE001 - one tenant's error must not block the other tenants
                 self._failed_tenants.put(tenant, value=True)
                 _log.warning("broadcast_not_enqueued", tenant=tenant, **cause_of(error))
