@@ -414,3 +414,13 @@ async def test_a_backlog_does_not_hold_up_a_broadcast_to_another_device(
     for _ in range(8):  # An empty round would make the relay sleep.
         assert await relay.serve_broadcasts()
     assert [keys(device) for device in devices] == [["command-0", "command-1", "command-2"]] * 3
+
+
+async def test_a_smaller_payload_limit_does_not_discard_an_accepted_broadcast(
+    outbox: Outbox, devices: list[Destination]
+):
+    await send(outbox, "command-1")
+    strict = replace(outbox, max_payload_bytes=100)
+    assert isinstance(await enqueue_one(strict, delivery_request("a")), NotEnqueued)
+    await drain(strict)
+    assert [keys(device) for device in devices] == [["command-1"]] * 3

@@ -257,6 +257,7 @@ class Outbox:
         batch = _Batch(self, tenant, self.kinds, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])
         if locked.has_broadcasts:
             await batch.enqueue_broadcasts(connection)
+        batch.max_payload_bytes = self.max_payload_bytes
         return batch
 
     async def _lock_one(self, connection: Connection, tenant: str, project: str, destination: str) -> Locked:
@@ -393,6 +394,8 @@ class _Batch:
     deadline_s: float
     rows: list[DeliveryRow]
     signing_failure: EnqueueCode | None = None
+    max_payload_bytes: int = MAX_PAYLOAD_BYTES
+    """Only the protocol's limit applies to accepted broadcasts, because this process may have a lower setting."""
     signed_bytes: int = 0
     has_tried: bool = False
     is_behind: bool = False
@@ -495,7 +498,7 @@ class _Batch:
             data=msgspec.Raw(data),
         )
         try:
-            payload = encode_payload(event, self.kinds, self.outbox.max_payload_bytes)
+            payload = encode_payload(event, self.kinds, self.max_payload_bytes)
         except ValueError as error:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         lifetime_s = request.expires_in_s
