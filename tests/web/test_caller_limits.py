@@ -171,6 +171,24 @@ def test_a_broadcast_is_charged_per_device(publisher: Publisher, role: str, pref
     assert [publisher.read(CALLS[role], credential=each).status for each in credentials] == [429] * 3
 
 
+@pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])
+def test_a_broadcast_is_charged_for_each_copy_of_its_data(publisher: Publisher, role: str, prefix: str) -> None:
+    schema = {
+        "type": "object",
+        "additionalProperties": False,
+        "required": ["kind"],
+        "properties": {"kind": {"const": "jobs.run"}, "script": {"type": "string", "maxLength": 10_000}},
+    }
+    assert (
+        publisher.post("/v1/admin/kinds", {"schema": schema}, credential=publisher.credential("operator")).status == 200
+    )
+    data, credential = {"kind": "jobs.run", "script": "x" * 10_000}, publisher.credential(role)
+    body = {"kind": "jobs.run", "data": data, "devices": [f"d{number}" for number in range(20)]}
+    sent = publisher.post(f"{prefix}/projects/apollo/broadcasts", body, credential=credential, idempotency_key="k")
+    assert sent.document.keys() == {"broadcast", "idempotencyKey", "devices", "new"}
+    assert publisher.read(CALLS[role], credential=credential).status == 429
+
+
 def test_an_operator_revoked_while_the_body_arrives_is_refused(publisher: Publisher) -> None:
     """A thief could keep a request open and create a credential after the revocation."""
     body = b'{"role":"consumer","projects":["apollo"]}'

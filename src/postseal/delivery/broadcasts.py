@@ -23,6 +23,7 @@ from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
 from postseal.errors import Reason, Refused, Unavailable
+from postseal.registry.authentication import BYTES_A_PERMIT
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     Document,
@@ -52,7 +53,7 @@ REASONS: Final = (Reason.PAYLOAD_INVALID, Reason.IDEMPOTENCY_CONFLICT, Reason.SI
 DeviceList = Annotated[list[Id], Meta(min_length=1, max_length=MAX_LISTED)]
 
 
-class AcceptedBroadcast(Result):
+class AcceptedBroadcast(Result, dict=True):
     """A stored broadcast and its number of devices. `new` is false if an earlier request created it."""
 
     broadcast: str
@@ -60,6 +61,12 @@ class AcceptedBroadcast(Result):
     devices: int
     new: bool
     charged_field = "devices"
+    data_bytes = 0  # Not a field, so the response omits it.
+
+    @property
+    def permits(self) -> int:
+        """Includes the copy of the data that is signed and stored for each device."""
+        return super().permits + self.devices * self.data_bytes // BYTES_A_PERMIT
 
 
 # A concurrent request with the same key waits here until the first request has committed.
@@ -114,7 +121,7 @@ async def accept(
     outbox.require_space()
     names, key, broadcast = sorted(set(devices or ())), request.idempotency_key, str(new_id())
     try:
-        _, data_hash = check_and_encode(request)
+        data, data_hash = check_and_encode(request)
     except ValueError as error:
         raise Refused(Reason.PAYLOAD_INVALID, str(error)) from None
     content_hash = hashlib.sha256(data_hash + " ".join(names).encode()).digest()
@@ -152,7 +159,9 @@ async def accept(
         await record_event(
             connection, tenant=tenant, project=project, account=account, action="broadcast.send", detail=detail
         )
-        return AcceptedBroadcast(broadcast, key, count, new=True)
+        accepted = AcceptedBroadcast(broadcast, key, count, new=True)
+        accepted.data_bytes = len(data)
+        return accepted
 
     return await outbox.database.transact(insert, tenant=tenant)
 
