@@ -282,6 +282,13 @@ def test_pages_count_against_the_limit_of_calls(
     assert visitor.get(sample.base + "now").status == 429
 
 
+def test_a_session_is_charged_for_database_time(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    visitor = site.sign_in(site.link(sample.name))
+    monkeypatch.setattr(site.service.authenticator, "calls", RateLimiter(Rate(1, 10_000), lambda: 0))
+    monkeypatch.setattr("postseal.registry.authentication.CALLS", Rate(1e12, 1))  # Any transaction costs a burst.
+    assert [visitor.get(sample.base + "now").status for _ in range(2)] == [200, 429]
+
+
 def test_escapes_are_decoded_once_and_broken_ones_are_refused(site: ConsoleSite, sample: Tenant):
     visitor, path = site.sign_in(), sample.base + "operations/retention.place_hold?reason="
     assert ">a_ +=41%41é<" in visitor.get(path + "a_+%2b=41%2541%C3%A9").text

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import Annotated, Any, Final, LiteralString, TypeVar, cast
 from urllib.parse import urlencode, urlsplit
 
@@ -80,7 +80,9 @@ class Visit:
     def operator(self) -> Operator:
         """The session's operator. Only a session of all tenants takes its tenant from the path."""
         tenant = self.grant.tenant or (None if self.tenant == NONE else self.tenant)
-        return self.service.operator(self.grant.account, tenant, self.grant.projects)
+        operator = self.service.operator(self.grant.account, tenant, self.grant.projects)
+        operator.on_transaction = partial(self.service.authenticator.charge_time, self.grant.caller)
+        return operator
 
     async def authorise(self) -> None:
         """Raise `not_found` unless the tenant and the project exist and are open to the session."""
