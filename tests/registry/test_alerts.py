@@ -9,11 +9,13 @@ import pytest
 from structlog.testing import capture_logs
 
 from fleet import add_key, as_owner, enrol, issue, local_operator
-from outgoing import delivery_request, new_destination, new_tenant, signing_key
+from outgoing import delivery_request, insert_intent, new_destination, new_tenant, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.delivery import broadcasts
 from postseal.delivery.destinations import DestinationName, delete_destination
 from postseal.delivery.enqueue import Outbox, outbox_of
+from postseal.delivery.relay import Relay
 from postseal.errors import AdminError, Refused
 from postseal.fleet import alerts
 from postseal.fleet.alerts import AlertFeedQuery, AlertQuery, AlertWebhook, Evaluator
@@ -200,6 +202,27 @@ async def test_future_times_hide_no_problem(watched: Watched, access: Access):
     await watched.evaluate(set_back, time_passes, WAIT)
     stalled = ("device/sensor", "destination/idle", "subscription/billing")
     assert await watched.firing() == {"device_silent device/sensor", *(f"no_progress {each}" for each in stalled)}
+
+
+@pytest.mark.parametrize("tries", [0, 1])
+async def test_intents_and_broadcasts_that_no_worker_signs_are_reported(watched: Watched, access: Access, tries: int):
+    webhook = new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    new_destination(access, "robot", mode="pull")
+    insert_intent(access)
+    await broadcasts.accept(watched.outbox, "acme", "apollo", ["robot"], delivery_request(""), "test")
+    assert await watched.evaluate(f"UPDATE intents SET tries = {tries}", WAIT) == []  # noqa: S608 - the test's value
+    time_passes = """
+        UPDATE intents SET due_at = due_at - interval '1 hour';
+        UPDATE broadcasts SET created_at = created_at - interval '1 hour'"""
+    await watched.evaluate(time_passes, WAIT)
+    assert await watched.firing() == {"no_progress intents", "no_progress broadcasts"}
+    assert len(webhook.rows()) == 2
+    relay = Relay(watched.outbox, watched.outbox.database, poll_s=1)
+    await relay.once()
+    await relay.serve_broadcasts()
+    await watched.evaluate(WAIT, WAIT)
+    assert not await watched.firing()
 
 
 async def test_concurrent_evaluators_announce_and_push_once(watched: Watched, access: Access):

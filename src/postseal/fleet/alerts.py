@@ -140,6 +140,22 @@ SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that 
         AND q.due_at < now() - interval '15 minutes'
   )
 """.replace("{destinations}", PUSH_DESTINATIONS)
+# Without a worker the intents pile up, so only the oldest are read.
+INTENTS_STALLED: LiteralString = """
+SELECT project, 'intents', 'are overdue for signing by a worker' FROM (
+    (SELECT project FROM intents WHERE tenant = %(tenant)s AND tries = 0 AND due_at < now() - interval '15 minutes'
+     ORDER BY due_at LIMIT %(limit)s)
+    UNION ALL
+    (SELECT project FROM intents WHERE tenant = %(tenant)s AND tries > 0 AND due_at < now() - interval '15 minutes'
+     ORDER BY due_at LIMIT %(limit)s)
+) AS overdue
+"""
+BROADCASTS_STALLED: LiteralString = """
+SELECT project, 'broadcasts', 'are overdue for signing by a worker' FROM broadcasts
+WHERE tenant = %(tenant)s AND EXISTS (SELECT FROM broadcast_queue WHERE tenant = %(tenant)s)
+  AND created_at < now() - interval '15 minutes'
+  AND number = ANY (ARRAY(SELECT DISTINCT number FROM broadcast_queue WHERE tenant = %(tenant)s))
+"""
 SUBSCRIPTION_STALLED: LiteralString = """
 SELECT project, 'subscription/' || subscription, 'has events that no reader acknowledges' FROM subscription_cursors c
 WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
@@ -196,7 +212,13 @@ RULES: Final = (
     Rule(AlertKind.DISK_LOW, [_about_devices("has less than 100 MiB free", DEVICE_DISK_LOW), DATABASE_DISK_LOW]),
     Rule(
         AlertKind.NO_PROGRESS,
-        [_about_devices("has events that do not arrive", OUTBOX_STALLED), PUSH_STALLED, SUBSCRIPTION_STALLED],
+        [
+            _about_devices("has events that do not arrive", OUTBOX_STALLED),
+            PUSH_STALLED,
+            INTENTS_STALLED,
+            BROADCASTS_STALLED,
+            SUBSCRIPTION_STALLED,
+        ],
         delay_s=180,
     ),
 )
