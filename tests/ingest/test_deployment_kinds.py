@@ -5,6 +5,7 @@ import gc
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -98,6 +99,18 @@ async def test_a_tenants_kinds_have_a_total_size(access: Access, device: Device)
             await put_kind(operator, large_kind(f"large.k{number}"))
         with pytest.raises(AdminError, match="memory"):
             await put_kind(operator, large_kind("large.k6"))
+
+
+async def test_other_tenants_run_while_the_total_size_is_estimated(
+    access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    async with running_service(Settings(), access) as service:
+        for number in range(3):
+            monkeypatch.setattr("postseal.registry.kinds.pause_if_busy", pause := AsyncMock())
+            await put_kind(
+                local_operator(service.admin, device.tenant), NewKind(infer_schema([{"kind": f"a.k{number}"}]))
+            )
+            assert [call.args for call in pause.await_args_list] == [(device.tenant,)] * (number + 1)
 
 
 async def test_removed_kinds_do_not_pile_up_in_memory(access: Access, device: Device):

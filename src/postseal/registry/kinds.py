@@ -148,8 +148,11 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
     )
     if not rows:
         raise AdminError(Reason.CONFLICT, f"the tenant has {MAX_KINDS} kinds: remove one with `postseal kind remove`")
-    stored = await operator.fetch(KindSchema, "SELECT schema FROM kinds WHERE tenant = %(tenant)s")
-    if sum(estimate_bytes(each.schema) for each in stored) > MAX_TENANT_BYTES:
+    query, total_bytes = "SELECT schema FROM kinds WHERE tenant = %s", 0
+    async for (schema,) in await operator.connection.execute(query, [operator.tenant]):
+        await pause_if_busy(operator.tenant)
+        total_bytes += estimate_bytes(schema)
+    if total_bytes > MAX_TENANT_BYTES:
         raise AdminError(Reason.CONFLICT, "the tenant's kinds would need too much memory: remove or simplify one")
     await operator.audit("kind.put", kind=name)
     return rows[0]
