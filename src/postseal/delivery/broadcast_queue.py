@@ -28,15 +28,18 @@ class Target(Struct, gc=False):
     code: str | None = None
 
 
-# Unlike `= ANY`, `array_position` cannot become an index condition, which could make the planner sort all targets.
+# Reads more targets than it needs, because other relays may have locked the first ones.
 LOCK_WAITING: LiteralString = """
 SELECT d.project, d.destination
 FROM (
-    SELECT DISTINCT tenant, stream FROM broadcast_queue
-    WHERE tenant = %(tenant)s AND stream > %(after)s AND array_position(ARRAY(
-        SELECT number FROM broadcasts WHERE tenant = %(tenant)s AND project = %(project)s AND request IS NOT NULL
-    ), number) > 0
-    ORDER BY tenant, stream
+    SELECT DISTINCT b.tenant, t.stream FROM broadcasts b
+    CROSS JOIN LATERAL (
+        SELECT stream FROM broadcast_queue
+        WHERE tenant = b.tenant AND number BETWEEN b.number AND b.number AND number > 0 AND stream > %(after)s
+        ORDER BY number, stream LIMIT 4 * %(limit)s
+    ) AS t
+    WHERE b.tenant = %(tenant)s AND b.project = %(project)s AND b.request IS NOT NULL
+    ORDER BY b.tenant, t.stream
 ) AS q
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = q.tenant AND d.stream BETWEEN q.stream AND q.stream
@@ -156,9 +159,12 @@ async def cancel_for_destination(connection: Connection, tenant: str, stream: in
 
 FINISH: LiteralString = """
 UPDATE broadcasts SET request = NULL WHERE ctid = ANY (ARRAY(
-    SELECT ctid FROM broadcasts
-    WHERE tenant = %(tenant)s AND request IS NOT NULL
-      AND number <> ALL (ARRAY(SELECT DISTINCT number FROM broadcast_queue WHERE tenant = %(tenant)s))
+    SELECT ctid FROM broadcasts b
+    WHERE tenant = %(tenant)s AND request IS NOT NULL AND (
+        SELECT stream FROM broadcast_queue
+        WHERE tenant = b.tenant AND number BETWEEN b.number AND b.number AND number > 0
+        ORDER BY number, stream LIMIT 1
+    ) IS NULL
     FOR NO KEY UPDATE SKIP LOCKED
 ))
 """

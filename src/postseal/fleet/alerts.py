@@ -152,9 +152,15 @@ SELECT project, 'intents', 'are overdue for signing by a worker' FROM (
 """
 BROADCASTS_STALLED: LiteralString = """
 SELECT project, 'broadcasts', 'are overdue for signing by a worker' FROM broadcasts
-WHERE tenant = %(tenant)s AND EXISTS (SELECT FROM broadcast_queue WHERE tenant = %(tenant)s)
-  AND created_at < now() - interval '15 minutes'
-  AND number = ANY (ARRAY(SELECT DISTINCT number FROM broadcast_queue WHERE tenant = %(tenant)s))
+WHERE tenant = %(tenant)s AND created_at < now() - interval '15 minutes' AND number = ANY (ARRAY(
+    WITH RECURSIVE waiting (number) AS (
+        SELECT 0::bigint
+        UNION ALL
+        SELECT (SELECT min(number) FROM broadcast_queue WHERE tenant = %(tenant)s AND number > w.number AND number > 0)
+        FROM waiting w WHERE w.number IS NOT NULL
+    )
+    TABLE waiting
+)) AND EXISTS (SELECT FROM broadcast_queue WHERE tenant = %(tenant)s)
 """
 SUBSCRIPTION_STALLED: LiteralString = """
 SELECT project, 'subscription/' || subscription, 'has events that no reader acknowledges' FROM subscription_cursors c

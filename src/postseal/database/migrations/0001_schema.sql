@@ -664,6 +664,8 @@ CREATE TABLE broadcast_queue (
     number bigint NOT NULL,
     PRIMARY KEY (tenant, stream, number)
 );
+-- The condition is always true. It keeps the planner from using this index for lookups by stream.
+CREATE INDEX broadcast_queue_by_number ON broadcast_queue (tenant, number, stream) WHERE number > 0;
 GRANT SELECT, INSERT, DELETE ON broadcast_queue TO {prefix}_delivery;
 GRANT SELECT, DELETE ON broadcast_queue TO {prefix}_admin;
 
