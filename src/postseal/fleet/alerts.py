@@ -143,12 +143,11 @@ SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that 
 # Without a worker the intents pile up, so only the oldest are read.
 INTENTS_STALLED: LiteralString = """
 SELECT project, 'intents', 'are overdue for signing by a worker' FROM (
-    (SELECT project FROM intents WHERE tenant = %(tenant)s AND tries = 0 AND due_at < now() - interval '15 minutes'
-     ORDER BY due_at LIMIT %(limit)s)
+    (SELECT project, due_at FROM intents WHERE tenant = %(tenant)s AND tries = 0 ORDER BY number LIMIT %(limit)s)
     UNION ALL
-    (SELECT project FROM intents WHERE tenant = %(tenant)s AND tries > 0 AND due_at < now() - interval '15 minutes'
-     ORDER BY due_at LIMIT %(limit)s)
-) AS overdue
+    (SELECT project, due_at FROM intents WHERE tenant = %(tenant)s AND tries > 0 ORDER BY due_at LIMIT %(limit)s)
+) AS oldest
+WHERE due_at < now() - interval '15 minutes'
 """
 BROADCASTS_STALLED: LiteralString = """
 SELECT project, 'broadcasts', 'are overdue for signing by a worker' FROM broadcasts
