@@ -1,6 +1,7 @@
 """A stuck project or an optional request delays no other work, and the status names every cause."""
 
 import base64
+import re
 import resource
 import shutil
 import threading
@@ -10,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from hostile import answer, between, forward, listening
+from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
@@ -20,6 +21,7 @@ from until import until
 
 PROJECTS = ("apollo", "hermes", "mars", "venus", "zeus")
 FORBIDDEN = answer("403 Forbidden", b"<html>")
+UNAVAILABLE = answer("503 X", problem("unavailable", retryable=True))
 
 
 @pytest.fixture
@@ -116,6 +118,48 @@ def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Dev
         [(1,)],
         [],
     )
+
+
+@pytest.mark.parametrize("failure", [b"", UNAVAILABLE], ids=["lost", "unavailable"])
+def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Plane, device: Device, failure: bytes):
+    """The next claim replaced the token, so the command waited for its lease and lost an attempt."""
+    is_down = True
+
+    def fail(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return failure if is_down and b"/claim" in request else response
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, fail)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for _ in range(2):
+            with pytest.raises(Unreachable):
+                device.receive(print)
+        is_down = False
+        assert device.receive(print).handled == 1
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+    assert device.status().conditions == []
+
+
+def test_a_command_that_arrives_too_late_to_start_is_reported(plane: Plane, device: Device):
+    """On a slow link the device released the command again and again, and reported nothing."""
+
+    def end_lease(request: bytes) -> bytes:
+        return re.sub(
+            rb'(?<="leaseS":)[\d.]+',
+            lambda found: b"0".ljust(len(found[0])),
+            forward(plane.url, request.replace(b"gzip", b"none")),
+        )
+
+    [late] = plane.deliver("sensor")
+    with listening(between(plane.url, end_lease)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print).deferred == 1
+    [condition] = device.status().conditions
+    assert (condition.code, f"{late.delivery} in apollo" in condition.text) == ("link_too_slow", True)
+    set_url(device, plane.url)
+    plane.make_due()
+    assert (device.receive(print).handled, device.status().conditions) == (1, [])
 
 
 def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(

@@ -149,6 +149,7 @@ class Receiver:
         self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self._claim_number, self._claim_token = 0, ""
+        self._is_claim_lost = False  # The latest claim may have leases that this device has not seen.
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._keyset: keyset.Keyset | None = None  # The latest key set. A full disk may have refused it.
@@ -208,16 +209,14 @@ class Receiver:
         for _ in range(MAX_CLAIMS):
             if stop.is_set():
                 return
-            try:
-                self._store.require_writable()
-            except (OutboxFull, HomeUnusable):
-                with self._handlers.lock:
-                    if not self._results.is_writable():
-                        raise  # A command that cannot be recorded could run again.
-            if not self._has_room():
-                problem = "too many results of commands wait outside the outbox"
-                raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
+            self._require_room()
             self._refresh_keyset(KEYSET_MAX_AGE_S)
+            if self._unconfirmed:
+                with suppress(Unreachable):  # Settle first: the claim would count their expired leases as failures.
+                    self._settle([])
+            if self._is_claim_lost and self._recover_claim(handler, report, stop):
+                wait_s = 0
+                continue
             try:
                 claim, received_s = self._claim(0 if report.claimed else wait_s)
             except RequestLost:
@@ -235,6 +234,18 @@ class Receiver:
             is_stuck = report.deferred - deferred_before == len(claim.items)
             if is_stuck or self._handlers.has_threads or not any(item.ordered for item in claim.items):
                 return
+
+    def _require_room(self) -> None:
+        """Raise unless the result of another command can be stored."""
+        try:
+            self._store.require_writable()
+        except (OutboxFull, HomeUnusable):
+            with self._handlers.lock:
+                if not self._results.is_writable():
+                    raise  # A command that cannot be recorded could run again.
+        if not self._has_room():
+            problem = "too many results of commands wait outside the outbox"
+            raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
 
     def _resume(self) -> None:
         """Store the waiting results, and discard the signing keys of an earlier enrolment."""
@@ -301,16 +312,15 @@ class Receiver:
         self._keyset_fetched_s = time.monotonic()
 
     def _claim(self, wait_s: int) -> tuple[_Claim, float]:
-        if self._unconfirmed:
-            with suppress(Unreachable):  # Settle first: the claim would count their expired leases as failures.
-                self._settle([])
         started_s = time.monotonic()
         try:
             response = self._post_claim(wait_s)
             if response.problem and response.problem.highest == self._claim_number:
                 return _Claim([], math.inf), response.received_s  # A proxy repeated the claim, which leased nothing.
+            self._is_claim_lost = response.reason == Reason.UNAVAILABLE
             claim = response.read(_Claim)
         except RequestLost:
+            self._is_claim_lost = True
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
             raise
         # Drop the settlements of expired leases, which may never get through. The service offers those commands again.
@@ -366,7 +376,7 @@ class Receiver:
     def _recover_claim(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> bool:
         """Fetch and handle the leases of a lost claim by project, because a firewall may refuse a single command.
 
-        Return whether the claim had any leases.
+        Return whether the claim had any leases. After an error the claim is still lost, and keeps its token.
         """
 
         def repeat(skip: set[str]) -> tuple[_Claim, float]:
@@ -395,6 +405,7 @@ class Receiver:
             else:
                 if claim.items:
                     self._handle_claim(claim, received_s, handler, report, stop)
+        self._is_claim_lost = False
         return bool(first)
 
     def _post(self, path: str, document: dict[str, Any], wait_s: float = 0.0) -> Response:
@@ -411,6 +422,10 @@ class Receiver:
     ) -> None:
         last_start_s = received_s + max(claim.lease_s - LEASE_MARGIN_S, claim.lease_s / 2)
         report.projects.update(delivery.project for delivery in claim.items)
+        if len(claim.items) == 1 and time.monotonic() > last_start_s:  # No smaller claim can help.
+            problem = f"a command arrives too late to start within its lease of {claim.lease_s:.0f} s"
+            advice = "Use a faster link, or ask the service's operator to raise lease_s or cancel the command."
+            self._report_failure(claim.items[0], "link_too_slow", problem, advice)
 
         def handle_all(deliveries: list[_Delivery], settlements: _Settlements) -> None:
             released = 0
