@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from msgspec.structs import replace
@@ -222,9 +223,9 @@ async def test_a_pusher_that_lost_its_lease_changes_nothing(project: Project):
     await project.create(Receiver(url="http://127.0.0.1:1/"))
     transact = partial(project.service.delivery.transact, tenant=None)
     [due] = await transact(pusher.find_due)
-    lost = await transact(partial(pusher.claim, webhook=due, lease_s=0))
+    lost = await transact(partial(pusher.claim, webhook=due, lease_s=0, token=uuid4()))
     assert lost
-    assert await transact(partial(pusher.claim, webhook=due, lease_s=600))
+    assert await transact(partial(pusher.claim, webhook=due, lease_s=600, token=uuid4()))
     before = await project.status()
     for result in (AttemptResult(), AttemptResult(Code.STATUS_5XX), AttemptResult(Code.STATUS_4XX, status=413)):
         await transact(partial(pusher.settle, lease=lost, result=result, items=3, reached=3))
@@ -437,6 +438,27 @@ async def test_a_result_is_recorded_once_despite_a_database_error(
     assert (len(receiver.requests), (await project.status()).position) == (2, 3)
 
 
+async def test_a_claim_with_a_lost_response_is_released(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """After a restart of the database, the webhook waited until its lease expired."""
+    transact, calls = Database.transact, itertools.count()
+
+    async def fail_after_the_claim(database: Database, work: Any, **options: Any) -> Any:
+        number = next(calls) if options["tenant"] else None
+        result = None if number == 1 else await transact(database, work, **options)
+        if number in (0, 1):
+            raise Unavailable("a fault")
+        return result
+
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        monkeypatch.setattr(Database, "transact", fail_after_the_claim)
+        with pytest.raises(Unavailable):
+            await project.pusher.once()
+        monkeypatch.setattr(Database, "transact", transact)
+        await project.drain()
+    assert (positions(receiver), (await project.status()).failures) == ([[1, 2, 3]], 0)
+
+
 async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatch: pytest.MonkeyPatch):
     """Each restart delayed the webhook by a minute."""
     monkeypatch.setattr(pusher, "RELEASE_TIMEOUT_S", 30.0, raising=False)
@@ -483,7 +505,7 @@ async def test_a_request_in_flight_does_not_undo_send_now(project: Project):
         owner.execute("UPDATE webhooks SET failures = 20")
     transact = partial(project.service.delivery.transact, tenant="acme")
     [due] = await transact(pusher.find_due)
-    lease = await transact(lambda connection: pusher.claim(connection, due, 60))
+    lease = await transact(lambda connection: pusher.claim(connection, due, 60, uuid4()))
     assert lease
     await project.run(webhooks.send_webhook_now)
     await transact(lambda connection: pusher.settle(connection, lease, AttemptResult(Code.SEND_TIMEOUT), 3, 3))

@@ -8,11 +8,11 @@ import asyncio
 import random
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from http import HTTPStatus
-from typing import Final, Literal, LiteralString, NamedTuple
-from uuid import UUID, uuid5
+from typing import Final, Literal, LiteralString, NamedTuple, TypeVar
+from uuid import UUID, uuid4, uuid5
 
 import msgspec
 import structlog
@@ -44,6 +44,8 @@ DRAIN_S: Final = 1.0
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
 TIMEOUT_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT)
 UNANSWERED_CODES: Final = (Code.SEND_TIMEOUT, Code.ANSWER_INVALID)
+
+T = TypeVar("T")
 
 _log = structlog.get_logger("postseal.pusher")
 
@@ -146,7 +148,14 @@ class Pusher:
     async def _push(self, webhook: DueWebhook) -> bool:
         """Attempt one batch. Returns False if the webhook is no longer due."""
         tenant, lease_ends_s = webhook.tenant, asyncio.get_running_loop().time() + self._lease_s
-        lease = await self._database.transact(partial(claim, webhook=webhook, lease_s=self._lease_s), tenant=tenant)
+        token = uuid4()
+        release_lease = partial(release, webhook=webhook, token=token)
+        try:
+            claim_lease = partial(claim, webhook=webhook, lease_s=self._lease_s, token=token)
+            lease = await self._database.transact(claim_lease, tenant=tenant)
+        except Unavailable:  # The claim may have committed.
+            await self._end_lease(release_lease, tenant, lease_ends_s)
+            raise
         if lease is None:
             return False
         feed, selection = FeedKey(tenant, lease.project), Selection(lease.device, lease.kind)
@@ -165,26 +174,29 @@ class Pusher:
         except asyncio.CancelledError:  # The process stops. Another one should not have to wait for the lease.
             with logging_errors("webhook_not_pushed", tenant=tenant):
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):
-                    await self._database.transact(lambda c: c.execute(RELEASE, structs.asdict(lease)), tenant=tenant)
+                    await self._database.transact(release_lease, tenant=tenant)
             raise
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             items, reached, result = [], lease.position, AttemptResult(Code.SENDER_FAILED)
         record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
-        while True:  # Giving up would pause the webhook until the lease expires, and repeat the batch.
-            try:
-                is_failing = await self._database.transact(record, tenant=tenant)
-                break
-            except Unavailable as error:
-                if isinstance(error, TenantFenced) or asyncio.get_running_loop().time() >= lease_ends_s:
-                    raise
-            await asyncio.sleep(SETTLE_EVERY_S)
+        is_failing = await self._end_lease(record, tenant, lease_ends_s)
         path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
         if is_failing not in (None, lease.was_failing):
             self._reports.add("failing" if is_failing else "recovered", path, result.code)
         elif result.throttled and is_failing is False:
             self._reports.add("paused", path, result.code)
         return True
+
+    async def _end_lease(self, work: Callable[[Connection], Awaitable[T]], tenant: str, lease_ends_s: float) -> T:
+        """Retry `work` while the lease lasts. Giving up would pause the webhook until then."""
+        while True:
+            try:
+                return await self._database.transact(work, tenant=tenant)
+            except Unavailable as error:
+                if isinstance(error, TenantFenced) or asyncio.get_running_loop().time() >= lease_ends_s:
+                    raise
+            await asyncio.sleep(SETTLE_EVERY_S)
 
     async def _send(self, lease: WebhookLease, items: list[FeedItem], commits: dict[int, str]) -> AttemptResult:
         feed, name = FeedKey(lease.tenant, lease.project), lease.subscription
@@ -274,7 +286,7 @@ async def find_due(connection: Connection) -> list[DueWebhook]:
 # even after a crash and although the feed has grown. Every transaction locks the webhook before the cursor.
 CLAIM: LiteralString = """
 WITH due AS MATERIALIZED (
-    SELECT tenant, project, subscription, c.position, f.head, s.device, s.kind, gen_random_uuid() AS token,
+    SELECT tenant, project, subscription, c.position, f.head, s.device, s.kind, %(token)s::uuid AS token,
            w.batch IS NOT NULL AND c.reader = w.token AS is_retry
     FROM webhooks w
     JOIN subscription_cursors c USING (tenant, project, subscription)
@@ -296,10 +308,20 @@ RETURNING w.tenant, w.stream, w.project, w.subscription, w.token, d.position, w.
 """.replace("{is_due}", IS_DUE)
 
 
-async def claim(connection: Connection, webhook: DueWebhook, lease_s: float) -> WebhookLease | None:
+async def claim(connection: Connection, webhook: DueWebhook, lease_s: float, token: UUID) -> WebhookLease | None:
     """Lease a webhook if it is still due."""
-    row = await (await connection.execute(CLAIM, webhook._asdict() | {"lease_s": lease_s})).fetchone()
+    row = await (await connection.execute(CLAIM, webhook._asdict() | {"lease_s": lease_s, "token": token})).fetchone()
     return WebhookLease(*row) if row else None
+
+
+RELEASE: LiteralString = """
+UPDATE webhooks SET leased_until = NULL WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
+"""
+
+
+async def release(connection: Connection, webhook: DueWebhook, token: UUID) -> None:
+    """End the lease with this token, if there is one. No failure is recorded."""
+    await connection.execute(RELEASE, webhook._asdict() | {"token": token})
 
 
 # A reduced batch size grows again by a tenth with each full batch.
@@ -314,9 +336,6 @@ WITH released AS (
 )
 UPDATE subscription_cursors c SET position = %(reached)s, acknowledged_at = now()
 FROM released r WHERE (c.tenant, c.project, c.subscription, c.reader) = (r.tenant, r.project, r.subscription, r.token)
-"""
-RELEASE: LiteralString = """
-UPDATE webhooks SET leased_until = NULL WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 SHRINK: LiteralString = """
 UPDATE webhooks SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2)
