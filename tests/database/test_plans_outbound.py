@@ -30,7 +30,7 @@ from postseal.delivery.deliveries import LOCK_QUEUED, PAGE_BY_KEY, PAGE_OF_LEASE
 from postseal.delivery.deliveries import PAGE as FOUND
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
 from postseal.delivery.pending import CANCEL_LISTED, EXPIRE_LISTED, SEND_NOW
-from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE
+from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_CLAIMED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE
 from postseal.delivery.relay import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.store import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
@@ -138,6 +138,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("claim pull", CLAIM["pull"], claim_in("pull")),
     ("settle", SETTLE, [QUEUE, QUEUE, QUEUE, DESTINATION, DESTINATION, HEALTH, HEALTH]),
     ("read fences", READ_FENCES, [QUEUE]),
+    ("find claimed", FIND_CLAIMED, [("queue_push", {"tenant", "stream", "stage"})]),
     ("renew", RENEW, [QUEUE, QUEUE]),
     ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [FENCE, DESTINATION, HEALTH] + [in_queue("push"), HEAD]),
     ("lock", LOCK_DESTINATIONS, [NAME, DESTINATION]),

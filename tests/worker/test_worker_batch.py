@@ -18,6 +18,7 @@ from queueing import (
     fill,
     make_all_due,
     make_destination,
+    make_worker,
     run_batch,
     sql,
     stages,
@@ -278,6 +279,26 @@ async def test_a_claim_with_a_lost_response_sends_nothing(access: Access, faulty
     make_all_due(access)
     assert (await run_batch(batch_worker(faulty, sender))).delivered == 5
     assert {request.attempt for request in sender.begun} == {2}
+
+
+async def test_a_claim_with_a_lost_response_is_released_after_the_outage(
+    access: Access, database: Database, faulty: Faulty, monkeypatch: pytest.MonkeyPatch
+):
+    """After a restart of the database, the deliveries waited until their leases expired."""
+    monkeypatch.setattr(worker, "DATABASE_RETRY_S", 0.01)
+    make_destination(access, queued=3)
+    others = blocked()
+    other = asyncio.create_task(batch_worker(database, others, destination_concurrency=1).run_once())
+    await until_async(lambda: bool(others.begun))
+    faulty.forgets, faulty.fails = {CLAIM}, set(range(CLAIM + 1, CLAIM + 6))
+    one = make_worker(faulty, at_once(), poll_s=0.01)
+    with pytest.raises(Unavailable):
+        await one.run_once()
+    async with one:
+        await until_async(lambda: stages(access) == {"leased": 1, "delivered": 2})
+    assert sql(access, "SELECT attempt, attempt_limit FROM settlements") == [(2, 9)] * 2
+    other.cancel()
+    await asyncio.wait({other})
 
 
 async def test_a_failed_target_lookup_releases_the_batch(access: Access, faulty: Faulty):

@@ -453,6 +453,21 @@ async def settle(
     )
 
 
+FIND_CLAIMED: LiteralString = """
+SELECT q.stream, q.sequence, q.attempt FROM queue q
+WHERE q.tenant = %(tenant)s AND q.stream = ANY (%(streams)s::bigint[]) AND q.mode = 'push' AND q.stage = 'leased'
+  AND q.token = %(token)s
+"""
+
+
+async def release_claim(connection: Connection, tenant: str, streams: Sequence[int], token: UUID) -> None:
+    """Release the leases of a push claim whose result never arrived. Their attempt does not count."""
+    rows = await _execute(connection, FIND_CLAIMED, {"tenant": tenant, "streams": list(streams), "token": token})
+    if rows:
+        released = [Settlement(stream, sequence, attempt, token, Verdict.RELEASE) for stream, sequence, attempt in rows]
+        await settle(connection, tenant, released)
+
+
 DISABLE_GONE: LiteralString = """
 WITH disabled AS (
     UPDATE destinations d SET disabled_at = clock_timestamp(), disabled_reason = 'gone'

@@ -16,6 +16,7 @@ from math import inf
 from pathlib import Path
 from typing import Literal, Self, get_args
 from urllib.parse import urlsplit
+from uuid import UUID, uuid4
 
 import msgspec
 import structlog
@@ -137,6 +138,15 @@ class _Batch:
     """A lease that got a 410 after its destination had failed for three days, by stream."""
 
 
+@dataclass(frozen=True, slots=True)
+class _LostClaim:
+    """A claim that may have committed."""
+
+    tenant: str
+    streams: Sequence[int]
+    leased_until_s: float
+
+
 class Worker:
     """Pushes deliveries while its context is entered. Leaving the context stops it gracefully (see `stop`)."""
 
@@ -173,6 +183,7 @@ class Worker:
         self.outcomes = Outcomes()
         self._batch_permits = asyncio.Semaphore(config.max_batches)
         self._running: set[_Batch] = set()
+        self._lost_claims: dict[UUID, _LostClaim] = {}  # by token
         self._finished = Counts()
         self._loop_tasks: set[asyncio.Task[None]] = set()
         self._watching = ExitStack()
@@ -196,7 +207,8 @@ class Worker:
         return self._concurrency.in_flight
 
     async def __aenter__(self) -> Self:
-        self._loop_tasks = {asyncio.create_task(loop()) for loop in (self._dispatch, self._expire, self._watch_stalls)}
+        loops = self._dispatch, self._expire, self._release_lost_claims, self._watch_stalls
+        self._loop_tasks = {asyncio.create_task(loop()) for loop in loops}
         self._watching.enter_context(watching(*self._loop_tasks))
         return self
 
@@ -341,17 +353,38 @@ class Worker:
         if not permits:
             return dues
         limits = [_split_permits(due, permits[due.stream], self._chance) for due in dues if due.stream in permits]
-        batch.renewed_s = self._clock()
+        batch.renewed_s, token = self._clock(), uuid4()
         claim = partial(queue.claim, tenant=tenant, limits=limits, mode="push", lease_s=lease_s, commit=True)
         try:
-            claimed = await self._database.exchange(claim, tenant=tenant)
+            claimed = await self._database.exchange(partial(claim, token=token), tenant=tenant)
             permits -= Counter(lease.stream for lease in claimed.leases)
+        except Unavailable as error:
+            if not isinstance(error, TenantFenced):
+                self._lost_claims[token] = _LostClaim(tenant, list(permits), self._clock() + lease_s)
+            raise
         finally:
             self._release_permits(tenant, permits)
         batch.unsettled = {_Push(lease, batch.renewed_s + lease_s) for lease in claimed.leases}
         batch.counts.claimed, batch.counts.ended = len(claimed.leases), claimed.ended
         self._reports.add_ended(tenant, claimed)
         return _find_still_due(dues, limits, claimed)
+
+    async def _release_lost_claims(self) -> None:
+        """Release the leases of lost claims once the database is back, so that they need not expire first."""
+        while not self._is_stopping:
+            await asyncio.sleep(DATABASE_RETRY_S)
+            failed: set[str] = set()  # In an outage, each tenant is tried once per pass.
+            for token, lost in list(self._lost_claims.items()):
+                if self._clock() >= lost.leased_until_s:
+                    del self._lost_claims[token]
+                elif lost.tenant not in failed:
+                    failed.add(lost.tenant)
+                    release = partial(queue.release_claim, tenant=lost.tenant, streams=lost.streams, token=token)
+                    with logging_errors("batch_failed"), suppress(Unavailable):  # The pool logs an outage.
+                        await self._database.transact(release, tenant=lost.tenant)
+                        del self._lost_claims[token]
+                        failed.remove(lost.tenant)
+                        self.wake()
 
     async def _start_pushes(self, batch: _Batch) -> None:
         permits = Counter(push.lease.stream for push in batch.unsettled)
