@@ -612,8 +612,8 @@ ALTER TABLE intents ADD PRIMARY KEY (tenant, delivery);
 GRANT INSERT (tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at)
     ON intents TO {prefix}_enqueue;
 GRANT SELECT, UPDATE (due_at, tries, code, detail), DELETE ON intents TO {prefix}_delivery;
-GRANT SELECT (tenant, delivery, project, destination, idempotency_key, expires_at, created_at, due_at, tries, code,
-    detail), DELETE ON intents TO {prefix}_admin;
+GRANT SELECT (tenant, delivery, project, destination, idempotency_key, expires_at, created_at, number, due_at, tries,
+    code, detail), DELETE ON intents TO {prefix}_admin;
 
 -- An application reads nothing, and inserts only into its own projects.
 CREATE FUNCTION may_enqueue(wanted_tenant text, wanted_project text) RETURNS boolean
