@@ -374,7 +374,7 @@ def _log_blocked_once(code: Code) -> None:
 
 @lru_cache(maxsize=1_000)
 def _log_resolver_busy_once(tenant: str, _hour: float) -> None:
-    advice = "Hanging DNS lookups delay other names too. Look up the hosts with dns_failed, and fix those that hang."
+    advice = "Hanging DNS lookups delay other names too. Test each host that shows dns_failed."
     _log.warning("look_ups_delayed", tenant=tenant, advice=advice)
 
 
