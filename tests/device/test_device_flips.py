@@ -93,6 +93,20 @@ def test_a_damaged_value_stops_nothing(plane: Plane, home: Path, opened: Opened,
     assert list(filter(None, plane.numbers("sensor"))) == [1, 2]
 
 
+@pytest.mark.parametrize("change", ["id = 0", "project = 'a@ollo'"])
+def test_a_damaged_rejected_event_stays_listed_and_stops_no_report(
+    plane: Plane, home: Path, opened: Opened, change: str
+):
+    with Device(home) as device:
+        device.send("acme.unknown", {})
+        device.sync()
+    with closing(sqlite3.connect(home / "device.db")) as database, database:
+        database.execute(f"UPDATE events SET {change} WHERE state = 'rejected'")  # noqa: S608 - constants
+    if change.startswith("id"):
+        flip(home, 63, 4)  # This causes a repair.
+    require_working(plane, opened(home), 1)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("case", range(60))
 def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int, case: int):

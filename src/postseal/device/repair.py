@@ -237,7 +237,8 @@ def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot, 
                     if row.get("state") == "acknowledged" and not keeps_acknowledged:
                         database.execute("INSERT OR IGNORE INTO omitted VALUES (:project, :sequence)", row)
                         continue
-                    is_new = _insert(database, table, row, "IGNORE")  # The file may hold two versions of a page.
+                    # The file may hold two versions of a page. Listings would miss an id below 1.
+                    is_new = (table != "events" or rowid > 0) and _insert(database, table, row, "IGNORE")
                     if table == "events" and not is_new:
                         conflicting.append(row)
     for row in conflicting:  # On a damaged page, SQLite can give two events the same id.

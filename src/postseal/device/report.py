@@ -91,6 +91,7 @@ class Reporter:
                 each.number, each.project, *map(_printable, (each.data.get("kind"), each.reason, each.detail))
             )
             for each in self._outbox.entries("rejected", limit=report.MAX_LISTED)
+            if any(each.project == stream.project for stream in streams)  # A damaged name would fail the whole report.
         ]
         spare_bytes = self._store.spare_bytes()
         free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
