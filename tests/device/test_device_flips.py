@@ -75,6 +75,7 @@ def test_a_flipped_counter_is_repaired(plane: Plane, home: Path, opened: Opened,
         "events SET keyid = char(10) || substr(keyid, 2) WHERE state = 'pending'",
         "events SET project = 'apollm' WHERE state = 'rejected'",
         "events SET reason = CAST(reason AS blob), detail = CAST(detail AS blob) WHERE state = 'rejected'",
+        "events SET payload = 7 WHERE state = 'rejected'",
         "streams SET blocked = x'ff'",
     ],
 )

@@ -153,7 +153,7 @@ async def call(app: App, path: str, credential: str) -> int:
 async def test_a_flood_does_not_keep_out_other_callers_of_its_tenant(
     access: Access, monkeypatch: pytest.MonkeyPatch, is_busy: bool
 ) -> None:
-    """Other callers waited behind a flood and got 503, so nobody could revoke its credential."""
+    """Other callers waited behind a flood and got 503, so no operator could revoke the flooding credential."""
     enrol(access)
     flooding, other = (issue(access, "acme", None, ["apollo"], "sender").reveal() for _ in range(2))
     path, order = f"/v1/projects/apollo/deliveries/{uuid4()}", list[str]()

@@ -95,7 +95,7 @@ def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
         if is_replacement:
-            _make_room(home, store, keys, is_same_tenant=is_same_tenant)
+            _make_room(store, keys, is_same_tenant=is_same_tenant)
         with home.lock("renewing"):
             with store.transaction() as database:
                 if not is_same_tenant:
@@ -191,9 +191,9 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
         )
 
 
-def _make_room(home: Home, store: Store, keys: KeyStore, *, is_same_tenant: bool) -> None:
+def _make_room(store: Store, keys: KeyStore, *, is_same_tenant: bool) -> None:
     """Delete the acknowledged events in advance if the disk has no room to do that in the enrolment's transaction."""
-    if store.spare_bytes() < home.database.stat().st_size:
+    if not store.has_room_for_copy():
         if not is_same_tenant:  # Fail before anything is deleted.
             with store.reading() as database:
                 _require_empty_outbox(database)

@@ -322,7 +322,8 @@ class Outbox:
             with self._store.transaction() as database:
                 writer = _Writer(database, self._keys)
                 with closing(database.execute(select, [*values, after])) as cursor:
-                    if not (rows := _take_step(cursor, lambda row: len(row[2] or b"") + PAGE)):
+                    # `len` would raise for a payload whose type is damaged.
+                    if not (rows := _take_step(cursor, lambda row: sys.getsizeof(row[2]) + PAGE)):
                         return count
                 for number, project, payload in rows:
                     writer.renumber_if_intact(number, project, payload)
