@@ -138,7 +138,7 @@ class TenantFenced(Unavailable):
     """The tenant is not active in this cell. Nothing was changed."""
 
     def __init__(self) -> None:
-        super().__init__("the tenant is moving or has moved to another cell")
+        super().__init__("the tenant is moving, has moved to another cell, or was deleted")
 
 
 class AdminError(Refused):

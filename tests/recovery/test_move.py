@@ -37,6 +37,7 @@ from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.authentication import TokenVerifier
+from postseal.registry.enrolment import find_proven_key
 from postseal.registry.feed import FeedKey
 from postseal.registry.tenants import NewProject, create_project
 from postseal.service.compose import running_service
@@ -448,3 +449,55 @@ def test_a_backup_keeps_the_number_of_its_cell(access: Access, target: Access, a
     back_up(access, archive)
     restore(target, archive, "os:ada")
     assert enrol(target).stream >> 40 == 4095
+
+
+async def delete(access: Access) -> None:
+    async with open_cell(access, "acme") as cell:
+        await move.delete_tenant(cell, "os:ada", "contract ended")
+
+
+async def test_a_deleted_tenant_leaves_only_its_name_and_cannot_move(cells: Cells, copy: Access) -> None:
+    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
+    device, neighbour = enrol(copy, "late"), rows_of(copy, "umbra")
+    command = [Path(sys.executable).with_name("postseal"), "tenant", "delete", "acme", "--reason", "contract ended"]
+    command += ["--database-url", copy.owner]
+    await asyncio.to_thread(subprocess.run, command, input=b"y\n", capture_output=True, check=True)
+    await delete(copy)
+    assert rows_of(copy).keys() == {"tenants"}
+    assert rows_of(copy, "umbra") == neighbour
+    assert execute(copy, "SELECT FROM platform_audit_events WHERE detail->>'reason' = 'contract ended'") == 2
+    assert (await verify(copy.owner)).violations == []
+    async with running_service(cells.settings, copy) as service:
+        with pytest.raises(Unavailable, match="was deleted"):
+            await service.inbox.receive(device.inbound(device.envelope(1)))
+    async with Database(copy.of(Part.ADMIN), prepare=True) as database:  # A recovery gets a refusal, not "retry".
+        key = await find_proven_key(database, tenant="acme", device="late", public_key=bytes(32), proof=b"", code="")
+    assert key is None
+    for abort in (False, True):
+        with pytest.raises(AdminError, match="was deleted in cell 0"):
+            await cells.move(abort=abort)
+    assert rows_of(copy).keys() == {"tenants"}
+
+
+async def test_a_legal_hold_that_is_placed_during_the_pause_stops_the_deletion(copy: Access) -> None:
+    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
+    before = rows_of(copy)
+    with psycopg.connect(copy.of(Part.ADMIN)) as operator:
+        operator.execute("INSERT INTO postseal.holds (tenant, hold, reason, account) VALUES ('acme', 'h', 'r', 'a')")
+        deleting = asyncio.create_task(delete(copy))
+        await until_async(lambda: execute(copy, "SELECT FROM fences") == 1)
+    with pytest.raises(AdminError, match="legal hold"):
+        await deleting
+    assert execute(copy, "SELECT FROM fences") == 0
+    assert execute(copy, "DELETE FROM holds WHERE tenant = 'acme'") == 1
+    assert rows_of(copy) == before
+
+
+async def test_a_moving_tenant_is_not_deleted(cells: Cells) -> None:
+    execute(cells.source, "DELETE FROM holds")
+    await cells.stop_at("verified")
+    for cell in (cells.source, cells.target):
+        before = rows_of(cell)
+        with pytest.raises(AdminError, match="in a move"):
+            await delete(cell)
+        assert rows_of(cell) == before

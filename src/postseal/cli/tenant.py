@@ -1,4 +1,4 @@
-"""`postseal tenant move`, which needs two databases. The other `tenant` commands are operations."""
+"""`postseal tenant move` and `delete`, which need the owner's login. The other `tenant` commands are operations."""
 
 # ruff: noqa: PLC0415 - the other `tenant` commands start faster without these imports
 
@@ -8,7 +8,7 @@ from typing import Annotated
 from typer import BadParameter, Option, Typer
 
 from postseal.cli.command import Session, TenantName, command
-from postseal.cli.output import say
+from postseal.cli.output import confirm, say
 from postseal.database.access import Access
 from postseal.process import run_until_signal
 from postseal.settings import Settings, load_settings
@@ -69,3 +69,30 @@ def move_tenant(
             with Session(settings, session.as_json).access(migrates=False) as there:
                 cell = run_until_signal(run(here, there, settings))
     session.print({"tenant": tenant, "cell": cell})
+
+
+@command(app, "delete")
+def delete_tenant(
+    session: Session,
+    tenant: TenantName,
+    *,
+    reason: Annotated[str, Option(metavar="TEXT", help="The reason, for the platform's audit log.")],
+    yes: Annotated[bool, Option("--yes", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Delete a tenant with all its events, deliveries, credentials and audit events. This cannot be undone."""
+    from postseal.recovery import move
+    from postseal.recovery.cells import open_cell
+    from postseal.registry.signing_keys import folder_of
+
+    async def run(access: Access) -> None:
+        async with open_cell(access, tenant) as cell:
+            await move.delete_tenant(cell, session.account, reason)
+
+    if not reason.strip() or not reason.isprintable():
+        raise BadParameter("Give --reason as one line of text.")
+    if not yes:
+        confirm(f"Delete all data of tenant {tenant}, including unread events? This cannot be undone.")
+    with session.access(migrates=False) as access:
+        run_until_signal(run(access))
+    say(f"Remove the tenant's signing keys from {folder_of(session.settings)} on every machine, and its archive files.")
+    session.print({"tenant": tenant, "state": "deleted"})

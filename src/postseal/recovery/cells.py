@@ -118,7 +118,7 @@ async def _lock_tenant(connection: Connection, tenant: str, owner: str) -> None:
             return
         await connection.execute("SELECT pg_advisory_unlock_all()")
         if time.monotonic() > deadline_s:
-            problem = f"Another command is moving or archiving tenant {tenant}. Wait until it ends."
+            problem = f"Another command is moving, archiving or deleting tenant {tenant}. Wait until it ends."
             raise TenantLocked(Reason.CONFLICT, problem)
         await asyncio.sleep(secrets.randbelow(200) / 1000)  # Two sessions that saw each other must not meet again.
 

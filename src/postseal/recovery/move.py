@@ -1,4 +1,4 @@
-"""Move a tenant to another cell while the services of both cells run.
+"""Move a tenant to another cell, or delete it, while the services run.
 
 A tenant is active in a cell that has its row in `tenants` and none in `fences`. Each step commits in one cell:
 
@@ -11,6 +11,9 @@ A tenant is active in a cell that has its row in `tenants` and none in `fences`.
 
 The switch decides the move. Before it, a repeated command copies again and an abort resumes the source. After it, the
 move can only be finished. Tables and sequences come from the catalogue, so a new table needs no change here.
+
+A deleted tenant keeps its row in `tenants` and a fence. Its name is never reused, so no cache, archive or key file of
+the old tenant can serve a new one.
 """
 
 import asyncio
@@ -29,6 +32,7 @@ from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import sort_tables
 from postseal.recovery.cells import CELL_BITS, Cell, conflict
 from postseal.registry.operation import record_event
+from postseal.registry.retention import is_on_hold
 from postseal.registry.signing_keys import PemFolder, SigningFailed, folder_of, path_of
 from postseal.settings import Settings
 
@@ -192,6 +196,40 @@ class Move:
                 await target.query(advance, sequence=sequence)
 
 
+async def delete_tenant(cell: Cell, account: str, reason: str) -> None:
+    """Pause a tenant and delete its rows. After any error or crash, run it again.
+
+    Raises AdminError if the tenant has a legal hold, or is in a move.
+    """
+
+    async def refuse_legal_hold() -> None:
+        if await is_on_hold(cell.connection, cell.tenant):
+            async with cell.transaction():
+                await cell.query("DELETE FROM fences WHERE tenant = %(tenant)s AND state = 'deleting'")
+            raise conflict(f"Tenant {cell.tenant} has a legal hold, so nothing was deleted. See `postseal hold list`.")
+
+    await _find_tenant(cell)
+    await refuse_legal_hold()
+    async with cell.transaction():
+        if not await cell.query(FENCE_FOR_DELETION):
+            raise conflict(
+                f"Tenant {cell.tenant} is in a move, or has moved. Delete it in the cell where it is active: "
+                "see `postseal tenant list`."
+            )
+    await _drain(cell)
+    await refuse_legal_hold()  # A transaction that missed the fence may have placed one.
+    async with cell.transaction():
+        await _delete_rows(cell, keep=("tenants",))
+        await cell.query("UPDATE fences SET state = 'deleted' WHERE tenant = %(tenant)s")
+        detail = {"tenant": cell.tenant, "reason": reason}
+        await record_event(cell.connection, tenant=None, account=account, action="tenant.delete", detail=detail)
+
+
+FENCE_FOR_DELETION: LiteralString = """
+INSERT INTO fences (tenant, state) VALUES (%(tenant)s, 'deleting')
+ON CONFLICT (tenant) DO UPDATE SET state = fences.state WHERE fences.move IS NULL
+RETURNING state
+"""
 SET_FENCE: LiteralString = """
 INSERT INTO fences (tenant, state, move, peer) VALUES (%(tenant)s, %(state)s, %(move)s, %(peer)s)
 ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move, peer = excluded.peer
@@ -230,8 +268,12 @@ FROM (SELECT max({}) AS used FROM {} WHERE tenant = %(tenant)s) AS t WHERE nextv
 
 
 async def read_fence(cell: Cell) -> Fence | None:
-    """Return the tenant's fence in a cell."""
+    """Return the fence of the tenant's move in a cell. Raises AdminError if the tenant was deleted there."""
     rows = await cell.query("SELECT state, move, peer FROM fences WHERE tenant = %(tenant)s")
+    if rows and rows[0][0] in ("deleting", "deleted"):
+        raise conflict(
+            f"Tenant {cell.tenant} was deleted in cell {cell.number}, so it cannot move from or to that cell."
+        )
     return Fence(*rows[0]) if rows else None
 
 
@@ -350,7 +392,7 @@ async def _drain(source: Cell) -> None:
         older = set(await source.query(query, prefix=source.prefix))
         while older := older.intersection(await source.query(query, prefix=source.prefix)):
             if time.monotonic() > give_up_s:
-                raise conflict(f"The tenant is paused, but {min(older)[1]} is still open. End it and repeat, or abort.")
+                raise conflict(f"The tenant is paused, but {min(older)[1]} is still open. End it, then try again.")
             await asyncio.sleep(DRAIN_POLL_S)
 
 

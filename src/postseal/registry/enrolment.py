@@ -287,7 +287,7 @@ WHERE (c.expires_at <= clock_timestamp() OR c.created_at < (SELECT max(began_at)
 """
 FIND_KEYS: LiteralString = """
 SELECT name, (SELECT device FROM keys WHERE tenant = split_part(name, '/', 1) AND keyid = split_part(name, '/', 2)),
-       (SELECT true FROM fences WHERE tenant = split_part(name, '/', 1))
+       (SELECT true FROM fences WHERE tenant = split_part(name, '/', 1) AND state <> 'deleted')
 FROM unnest(%s::text[]) AS wanted (name)
 """
 

@@ -1,6 +1,6 @@
 """Tenants, their projects, and the database logins that may insert intents for them.
 
-Tenants and projects are never deleted. The database administrator creates each login, as a member of the role
+`recovery/move.py` moves and deletes tenants. The database administrator creates each login, as a member of the role
 `<role prefix>_enqueue`.
 """
 
@@ -22,14 +22,19 @@ class NewTenant(Request):
 async def create_tenant(operator: Operator, request: NewTenant) -> None:
     """Create a tenant."""
     if not await operator.execute("INSERT INTO tenants (tenant) VALUES (%(name)s) ON CONFLICT DO NOTHING", request):
-        raise AdminError(Reason.CONFLICT, f"tenant {request.name!r} exists already: choose another name")
+        raise AdminError(
+            Reason.CONFLICT, f"tenant {request.name!r} exists already, or was deleted: choose another name"
+        )
     # The event goes to the platform's log and to the tenant's own.
     await operator.audit("tenant.create", tenant=request.name)
     await operator.for_tenant(request.name).audit("tenant.create")
 
 
 class Tenant(Result):
-    """A tenant. Its `state` in this cell is active, leaving, arriving or moved; `peerCell` is the other cell."""
+    """A tenant. Its `state` in this cell is active, leaving, arriving, moved, deleting or deleted.
+
+    `peerCell` is the other cell of a move.
+    """
 
     tenant: str
     created_at_ms: int

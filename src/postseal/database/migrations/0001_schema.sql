@@ -37,13 +37,13 @@ GRANT SELECT ON tenants TO {prefix}_ingest;
 GRANT SELECT (tenant) ON tenants TO {prefix}_delivery;
 GRANT SELECT (tenant), UPDATE (sweep_lock) ON tenants TO {prefix}_sweep;
 
--- Tenants that this cell must not serve, because they are moving or have moved. Only `postseal tenant move` writes here.
+-- Tenants that this cell must not serve. Only `postseal tenant move` and `postseal tenant delete` write here.
 CREATE TABLE fences (
     tenant text COLLATE "C" PRIMARY KEY,
-    state  text NOT NULL CHECK (state IN ('leaving', 'arriving', 'moved')),
-    move   uuid NOT NULL,
+    state  text NOT NULL CHECK (state IN ('leaving', 'arriving', 'moved', 'deleting', 'deleted')),
+    move   uuid CHECK ((move IS NULL) = (state IN ('deleting', 'deleted'))),
     -- The number of the other cell.
-    peer   integer NOT NULL
+    peer   integer CHECK ((peer IS NULL) = (move IS NULL))
 );
 GRANT SELECT ON fences TO {prefix}_admin, {prefix}_delivery, {prefix}_ingest, {prefix}_sweep;
 
