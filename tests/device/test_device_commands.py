@@ -32,7 +32,8 @@ from postseal.delivery.destinations import delete_destination
 from postseal.device import Command, Device, DeviceError, HomeUnusable, OutboxFull, Reject, enrolment, results
 from postseal.device.home import Home
 from postseal.device.store import Store
-from postseal.errors import PostsealError
+from postseal.errors import AdminError, PostsealError
+from postseal.fleet.rejected_events import EventsToRetry, retry_rejected_events
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
 from postseal.wire.payload import MAX_VALUE_BYTES
@@ -402,7 +403,7 @@ def test_commands_stay_within_their_project_and_role(service: Plane, tmp_path: P
     new_destination(plane.access, "webhook", tenant=plane.tenant)
     with Commands(plane.url, credential(plane), PROJECT) as commands:
         command = send(commands)
-        with pytest.raises(Refused, match="no such device"):
+        with pytest.raises(Refused, match=r"push destination.*--mode pull"):
             send(commands, device="webhook")
     for secret, project, reason in (
         (credential(stranger), PROJECT, "not_found"),
@@ -414,6 +415,20 @@ def test_commands_stay_within_their_project_and_role(service: Plane, tmp_path: P
             for call in (partial(other.status, command), partial(other.cancel, command), partial(send, other)):
                 with pytest.raises(Refused, match=reason):
                     call()
+
+
+@pytest.mark.usefixtures("device")
+def test_push_destination_with_the_name_of_a_device_is_named_in_errors(plane: Plane):
+    plane.query("UPDATE destinations SET mode = 'push', url = 'https://example.com' WHERE tenant = %s")
+    with pytest.raises(AdminError, match="push destination"):
+        plane.operate(retry_rejected_events, EventsToRetry("sensor", PROJECT))
+    plane.invite("sensor", adds_key=True)  # A device that is in the project can still replace its key.
+
+    new_destination(plane.access, "webhook", tenant=plane.tenant)
+    with pytest.raises(AdminError, match=r"push destination 'webhook'.*destination delete"):
+        plane.invite("webhook")
+    plane.operate(delete_destination, delete_destination.request_type(PROJECT, "webhook"))
+    plane.invite("webhook")
 
 
 def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):

@@ -179,7 +179,12 @@ async def enqueue(operator: Operator, request: DataToEnqueue) -> StoredDelivery:
     item = DeliveryRequest(
         destination=request.destination, data=request.data, idempotency_key=key, attempt_limit=request.attempt_limit
     )
-    [result] = await operator_outbox(operator).enqueue(operator.tenant, request.project, [item], operator.account)
+    return await enqueue_one(operator, request.project, item)
+
+
+async def enqueue_one(operator: Operator, project: str, item: DeliveryRequest) -> StoredDelivery:
+    """Sign and enqueue a request. Raises AdminError if it is refused."""
+    [result] = await operator_outbox(operator).enqueue(operator.tenant, project, [item], operator.account)
     if isinstance(result, NotEnqueued):
         raise AdminError(result.reason, f"{result.code}: {result.detail}")
     return _stored(result)

@@ -83,6 +83,10 @@ _NO_DEVICE = (
     "the project has no such device: see `postseal device list`. "
     "If only its destination was deleted, run `postseal destination create` with `--mode pull`"
 )
+_NOT_A_DEVICE = (
+    "this name belongs to a push destination, which takes no commands: use `postseal delivery enqueue`. If a device "
+    "has the same name, run `postseal destination delete`, then `postseal destination create` with `--mode pull`"
+)
 _RETIRED = "the destination's device is retired"
 _NO_KEY = "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file"
 _BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"
@@ -469,7 +473,7 @@ class _Batch:
         delivery, key = request.delivery, request.idempotency_key
         destination = self.locked.destinations.get((project, request.destination))
         if destination is None or (request.is_command and destination.mode != "pull"):
-            detail = _NO_DEVICE if request.is_command else _NO_DESTINATION
+            detail = _NOT_A_DEVICE if destination else _NO_DEVICE if request.is_command else _NO_DESTINATION
             return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, detail)
         if (destination.stream, key) not in self.found.by_key and (deferred := self._defer(delivery)):
             return deferred  # Before hashing, which is slow for large data.

@@ -235,7 +235,8 @@ def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> t
             if code.startswith(FLEET_CODE_PREFIX):
                 raise NotEnrolled(
                     f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",
-                    "Choose another name, or ask an operator to check `postseal fleet-code list`.",
+                    "Choose a name that no device or destination has, "
+                    "or ask an operator to check `postseal fleet-code list`.",
                 )
             raise NotEnrolled(
                 "the code is wrong, expired, already used, or not for this tenant and device:"

@@ -6,7 +6,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.delivery.deliveries import ENQUEUE_REASONS, DataToEnqueue, StoredDelivery, enqueue
+from postseal.delivery.deliveries import ENQUEUE_REASONS, StoredDelivery, enqueue_one
+from postseal.delivery.enqueue import DeliveryRequest
 from postseal.delivery.store import new_id
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.registry.devices import DeviceName, require_visible
@@ -96,10 +97,10 @@ async def retry_rejected_events(operator: Operator, request: EventsToRetry) -> S
     """Send the command that makes a device queue its rejected events again."""
     await operator.transact(require_visible, request.device)
     data = {"kind": OUTBOX_RETRY} | ({"number": request.number} if request.number else {})
-    command = DataToEnqueue(
-        project=request.project, destination=request.device, data=data, idempotency_key=f"{KEY_PREFIX}{new_id()}"
+    command = DeliveryRequest(
+        destination=request.device, data=data, idempotency_key=f"{KEY_PREFIX}{new_id()}", is_command=True
     )
-    return await enqueue(operator, command)
+    return await enqueue_one(operator, request.project, command)
 
 
 FIND_DUE_COMMANDS: LiteralString = """

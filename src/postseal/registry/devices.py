@@ -139,6 +139,13 @@ class OpenInvitation(Result):
     expires_at_ms: int
 
 
+# A device gets its commands through the destination that has its name.
+FIND_PUSH_DESTINATION: LiteralString = """
+SELECT project FROM destinations
+WHERE tenant = %s AND project = ANY (%s) AND destination = %s AND mode = 'push'
+  AND disabled_reason IS DISTINCT FROM 'deleted'
+ORDER BY project LIMIT 1
+"""
 # `reach` records the projects for which the operator was authorised. Enrolment refuses the code if the device has
 # joined another project since.
 INSERT_INVITATION: LiteralString = """
@@ -183,6 +190,15 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
                 f"device {device!r} exists or existed already, and ids are never used again: choose another, "
                 "or add a key to it with --add-key (`addsKey` over HTTP)",
             )
+    joined = await projects_of(operator.connection, operator.tenant, device)
+    joining = [project for project in projects if project not in joined]
+    cursor = await operator.connection.execute(FIND_PUSH_DESTINATION, (operator.tenant, joining, device))
+    if clash := await cursor.fetchone():
+        raise AdminError(
+            Reason.CONFLICT,
+            f"project {clash[0]!r} has a push destination {device!r}, so a device with this name would get no "
+            "commands: choose another name, or run `postseal destination delete`",
+        )
     code = new_code()
     [invitation] = await operator.fetch(
         OpenInvitation,
@@ -191,7 +207,7 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
         code_hash=code_hash(code),
         account=account,
         projects=projects,
-        reach=sorted({*projects, *await projects_of(operator.connection, operator.tenant, device)}),
+        reach=sorted({*projects, *joined}),
         minutes=operator.settings.invitation_minutes,
     )
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
