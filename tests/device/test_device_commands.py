@@ -443,6 +443,34 @@ def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device
     assert states(plane) == ["expired", "cancelled", "succeeded", "succeeded"]
 
 
+@pytest.mark.parametrize("state", ["cancelled", "expired", "replaced"])
+def test_command_that_ends_while_its_handler_outlasts_the_lease_may_have_run(
+    plane: Plane, device: Device, commands: Commands, state: str
+):
+    command, unclaimed = send(commands, replace_key="a"), send(commands)
+
+    def explain() -> str:
+        return str(plane.operate(show_delivery, TenantDelivery(command)).why)
+
+    def outlast(_command: Command) -> None:
+        plane.make_due()
+        assert "may be running" in explain()
+        if state == "cancelled":
+            assert commands.cancel(command).may_have_run
+        elif state == "expired":
+            plane.query("UPDATE queue SET expires_at = now() WHERE tenant = %s AND sequence = 1")
+        else:
+            commands.cancel(send(commands, replace_key="a"))
+        assert "may be running" in explain()
+        with pytest.raises(CommandFailed, match=f"is {state}.*may be running") as raised:
+            commands.result(command, wait_s=0)
+        assert raised.value.may_have_run
+        assert not commands.cancel(unclaimed).may_have_run
+
+    assert device.receive(outlast).handled == 1
+    assert commands.status(command).state == "succeeded"
+
+
 def test_only_the_newest_command_with_a_key_is_delivered(
     plane: Plane, device: Device, commands: Commands, tmp_path: Path
 ):

@@ -35,7 +35,10 @@ class CommandOptions(TypedDict, total=False):
 
 
 class CommandStatus(Struct, frozen=True, rename="camel"):
-    """The state of a command, and the device's result. `done` is false while either is on its way."""
+    """The state of a command, and the device's result. `done` is false while either is on its way.
+
+    `may_have_run` is true once the device has claimed the command, even if the command then expires or is cancelled.
+    """
 
     command: str
     device: str
@@ -44,6 +47,7 @@ class CommandStatus(Struct, frozen=True, rename="camel"):
     value: dict[str, Any] | None
     code: str | None
     text: str | None
+    may_have_run: bool = False
 
 
 class Broadcast(Struct, frozen=True, rename="camel"):
@@ -80,6 +84,7 @@ class CommandError(PostsealError):
     def __init__(self, status: CommandStatus) -> None:
         super().__init__(status)
         self.command, self.state, self.code, self.text = status.command, status.state, status.code, status.text
+        self.may_have_run = status.may_have_run
 
     def __str__(self) -> str:
         return ": ".join(filter(None, (f"command {self.command} is {self.state}", self.code, self.text)))
@@ -90,10 +95,14 @@ class CommandRejected(CommandError):
 
 
 class CommandFailed(CommandError):
-    """No result will come.
+    """The command ended without a result. If `may_have_run` is true, a result can still arrive.
 
     The command expired, was replaced, cancelled or dead-lettered, its device is retired, or its result has expired.
     """
+
+    def __str__(self) -> str:
+        warning = ". The device has claimed it, so its handler may be running or may have run."
+        return super().__str__() + (warning if self.may_have_run else "")
 
 
 class CommandTimeout(CommandError, TimeoutError):
@@ -217,9 +226,12 @@ class Commands:
             if (after := page.next) is None:
                 return
 
-    def cancel(self, command: str) -> None:
-        """Cancel a pending command. Raises Refused (`conflict`) if the device is handling it or has handled it."""
-        self._request("POST", f"/commands/{command}/cancel", CommandStatus)
+    def cancel(self, command: str) -> CommandStatus:
+        """Cancel a pending command. Check `may_have_run` in the status, because a handler can outlast its lease.
+
+        Raises Refused (`conflict`) if the device holds the lease, or if the command has ended in another way.
+        """
+        return self._request("POST", f"/commands/{command}/cancel", CommandStatus)
 
     def cancel_all(self, broadcast: Broadcast) -> None:
         """Cancel a broadcast for all devices that have not handled it. A command in flight may still run."""

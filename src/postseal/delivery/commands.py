@@ -59,7 +59,8 @@ class Command(Result):
 
     `value` is the handler's return value. `code` and `text` come from the device's result. Without a result, `code` is
     the cause of the last failed attempt, or `device_retired` if that ended the wait. `kind` and the result disappear
-    with their payloads, after the retention.
+    with their payloads, after the retention. `mayHaveRun` is true once the device has claimed the command: a handler
+    can outlast its lease, and neither expiry nor cancellation stops it.
     """
 
     command: str
@@ -71,6 +72,7 @@ class Command(Result):
     created_at_ms: int
     expires_at_ms: int | None
     answered_at_ms: int | None
+    may_have_run: bool
     done: bool = False
     value: dict[str, Any] | None = None
     text: str | None = None
@@ -91,6 +93,7 @@ class _ResultEvent(Struct):
 READ: LiteralString = """
 SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {state} AS state,
        coalesce(s.code, q.code) AS code, v.signed_at AS created_at, v.expires_at, c.answered_at, c.result,
+       coalesce(s.attempt, q.attempt) > 0 OR c.answered_at IS NOT NULL AS may_have_run,
        (
            SELECT n.signed_at < coalesce(v.expires_at, 'infinity') FROM deliveries n
            WHERE n.tenant = v.tenant AND n.stream = v.stream AND n.replace_key BETWEEN v.replace_key AND v.replace_key
@@ -164,6 +167,8 @@ class OneCommand(Request):
 
 def _view(command: Document) -> View:
     record = {name: command.get(name) for name in Command.__struct_encode_fields__ if name != "done"}
+    if record["answeredAtMs"] is not None:  # The result says what happened.
+        del record["mayHaveRun"]
     if record["value"] is not None:
         record["value"] = msgspec.json.encode(record["value"]).decode()
     return {name: value for name, value in record.items() if value is not None}
@@ -212,6 +217,8 @@ class SentCommand(Result):
 def _failure(command: Document) -> str | None:
     if command.get("state", "succeeded") == "succeeded":  # Only --wait reads the state.
         return None
+    if command["done"] and command["mayHaveRun"] and command["answeredAtMs"] is None:
+        return f"the command is {command['state']} without a result. {deliveries.MAY_HAVE_RUN}"
     if command["done"]:
         return f"the command did not succeed: it is {command['state']}"
     return "the device has not answered yet: check later with `postseal command show`"
@@ -280,11 +287,17 @@ async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList
     return CommandList(await _read(connection, tenant, project, [item.delivery for item in page.items]), page.next)
 
 
-async def cancel_as(connection: Connection, account: str, tenant: str, project: str, command: str) -> None:
+async def cancel_as(connection: Connection, account: str, tenant: str, project: str, command: str) -> Command:
     """Cancel a pending command, with an audit event. Raises `not_found`, and `conflict` if it is too late."""
     if (await find_command(connection, tenant, project, command)).answered_at_ms is not None:
         raise AdminError(Reason.CONFLICT, "the device has answered the command already: see `postseal command show`")
     await deliveries.cancel_as(connection, account, tenant, project, UUID(command))
+    return await find_command(connection, tenant, project, command)
+
+
+def _format_cancelled(command: Document) -> str:
+    warning = f" again. {deliveries.MAY_HAVE_RUN}" if command["mayHaveRun"] else ""
+    return f"command {command['command']} will not be sent{warning}"
 
 
 @operation(
@@ -293,8 +306,8 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     errors=[Reason.CONFLICT],
     may_do_nothing=True,
     command="command cancel TENANT PROJECT COMMAND",
-    show="command {command} will not be sent",
+    show=_format_cancelled,
 )
-async def cancel_command(operator: Operator, request: OneCommand) -> None:
-    """Cancel a pending command."""
-    await cancel_as(operator.connection, operator.account, operator.tenant, request.project, request.command)
+async def cancel_command(operator: Operator, request: OneCommand) -> Command:
+    """Cancel a pending command. This does not stop a handler that has started."""
+    return await cancel_as(operator.connection, operator.account, operator.tenant, request.project, request.command)

@@ -48,6 +48,7 @@ MAX_PAGE_ROWS = 100
 MAX_SCANNED = 10_000
 """Deliveries and empty destinations that one page examines. At least 2, or paging would not advance."""
 PATH = "/v1/admin/projects/{project}/deliveries"
+MAY_HAVE_RUN = "The device has claimed it, so its handler may be running or may have run."
 ENQUEUE_REASONS = (
     Reason.PAYLOAD_INVALID,
     Reason.IDEMPOTENCY_CONFLICT,
@@ -216,7 +217,7 @@ async def next_sequence(operator: Operator, request: DestinationName) -> NextSeq
 
 
 class Wait(StrEnum):
-    """Stable codes for why a delivery has not been sent yet."""
+    """Stable codes for why a delivery has not been sent yet, or why its outcome is unknown."""
 
     NOT_SIGNED = "not_sealed"
     SIGNING_FAILED = "sealing_failed"
@@ -229,6 +230,7 @@ class Wait(StrEnum):
     WAITS_FOR_DEVICE = "waits_for_device"
     WAITS_FOR_WORKER = "waits_for_turn"
     BEING_DELIVERED = "being_delivered"
+    MAY_HAVE_RUN = "may_have_run"
 
 
 class Why(Result):
@@ -355,8 +357,10 @@ _DISABLED = {
 def _explain(delivery: DeliveryDetails) -> Why | None:
     if delivery.state == "delivering":
         return Why(Wait.BEING_DELIVERED, f"Attempt {delivery.attempt} is in flight.")
+    is_claimed = delivery.mode == "pull" and delivery.attempt > 0
     if delivery.state != "pending":
-        return None
+        is_unknown = is_claimed and delivery.state in ("expired", "cancelled")
+        return Why(Wait.MAY_HAVE_RUN, f"{MAY_HAVE_RUN} See `postseal command show`.") if is_unknown else None
     if delivery.destination_disabled_at_ms is not None:
         cause = _DISABLED[delivery.destination_disabled_reason or "operator"]
         return Why(Wait.DESTINATION_DISABLED, f"The destination was disabled {cause}.")
@@ -365,7 +369,7 @@ def _explain(delivery: DeliveryDetails) -> Why | None:
     if delay := _explain_delay(delivery):
         return delay
     if delivery.mode == "pull":
-        return Why(Wait.WAITS_FOR_DEVICE, "Waiting for the device to pull it.")
+        return Why(Wait.WAITS_FOR_DEVICE, MAY_HAVE_RUN if is_claimed else "Waiting for the device to pull it.")
     return Why(Wait.WAITS_FOR_WORKER, "Waiting for a worker.")
 
 
@@ -695,7 +699,7 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     may_do_nothing=True,
     for_senders=True,
     command="delivery cancel TENANT PROJECT DELIVERY",
-    show="delivery {delivery} will not be sent",
+    show="delivery {delivery} is cancelled; an earlier attempt may still take effect",
 )
 async def cancel_delivery(operator: Operator, request: OneDelivery) -> None:
     """Cancel a pending delivery or an intent."""

@@ -253,13 +253,12 @@ class SenderEndpoints:
         return command
 
     async def cancel_command(self, request: ApiRequest[Nothing, Nothing]) -> Command:
-        """Cancel a pending command."""
+        """Cancel a pending command. This does not stop a handler that has started."""
         caller, project, command = request.caller, request.project, request.path["command"]
-        await self._service.admin.transact(
+        return await self._service.admin.transact(
             lambda connection: commands.cancel_as(connection, caller.account, caller.tenant, project, command),
             tenant=caller.tenant,
         )
-        return await self._find_command(request)
 
     async def _find_command(self, request: ApiRequest[Any, Nothing]) -> Command:
         tenant, project, command = request.caller.tenant, request.project, request.path["command"]
