@@ -140,6 +140,27 @@ def test_handler_does_not_start_near_lease_expiry(plane: Plane, device: Device, 
     assert (report.handled, report.deferred) == (1, 1)
 
 
+@pytest.mark.usefixtures("unordered")
+@pytest.mark.parametrize("is_lost", [False, True], ids=["claim", "repeated claim"])
+def test_handler_does_not_start_after_the_commands_expiry(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, *, is_lost: bool
+):
+    plane.deliver("sensor")
+    for expires_in_s in (25, 3600):
+        plane.deliver("sensor", expires_in_s=expires_in_s)
+    receiver, seen = device._workers.receiver, list[int]()
+
+    def take_long(command: Command) -> None:
+        seen.append(command.sequence)
+        monkeypatch.setattr(receive, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 25))
+
+    if is_lost:
+        receiver._post_claim(0)
+        receiver._is_claim_lost = True
+    assert device.receive(take_long).deferred == 1
+    assert seen == [1, 3]
+
+
 @pytest.mark.parametrize("clock_ms", [0, 4_102_444_800_000])
 def test_wrong_clock_does_not_block_deliveries(
     plane: Plane, device: Device, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, clock_ms: int

@@ -52,7 +52,7 @@ SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device
 FIND_LEASES: LiteralString = """
 SELECT q.tenant, q.stream, q.sequence, b.delivery, q.attempt, q.attempt_limit, q.schedule_attempt, d.project,
        d.destination, b.keyid, b.payload, b.signature, false, q.token, q.due_at, NOT d.unordered, b.traceparent,
-       extract(epoch FROM q.due_at - statement_timestamp())::float8
+       q.expires_at, extract(epoch FROM q.due_at - statement_timestamp())::float8
 FROM queue q JOIN destinations d USING (tenant, stream)
 CROSS JOIN LATERAL (
     SELECT b.delivery, b.keyid, b.payload, b.signature, b.traceparent FROM payloads b

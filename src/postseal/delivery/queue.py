@@ -81,6 +81,7 @@ class Lease(Struct, frozen=True, gc=False):
     is_ordered: bool = False
     """Whether the destination's next delivery waits for this one."""
     traceparent: str | None = None
+    expires_at: datetime | None = None
     url: str | None = None
     """The URL of a push destination at the time of the claim."""
     resumes: int = 0
@@ -230,12 +231,12 @@ SELECT NULL AS dead_destination, true AS is_leased,
        c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
        c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long,
        %(token)s::uuid, statement_timestamp() + %(lease)s::interval AS lease_ends,
-       NOT c.unordered, c.traceparent, c.url, c.resumes
+       NOT c.unordered, c.traceparent, c.expires_at, c.url, c.resumes
 FROM claimed c WHERE c.payload IS NOT NULL
 UNION ALL
 SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
        NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
-       NULL, NULL, NULL
+       NULL, NULL, NULL, NULL
 FROM ended e
 """
 _CLAIMED_COLUMNS: LiteralString = """

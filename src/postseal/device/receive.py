@@ -88,6 +88,7 @@ class _Delivery(_Attempt, frozen=True):
     token: str
     envelope: msgspec.Raw
     ordered: bool = False
+    expires_in_s: float = msgspec.field(default=math.inf, name="expiresInS")  # Counted from the response.
     traceparent: str | None = None
 
 
@@ -430,7 +431,8 @@ class Receiver:
         def handle_all(deliveries: list[_Delivery], settlements: _Settlements) -> None:
             released = 0
             for delivery in deliveries:
-                if stop.is_set() or time.monotonic() > last_start_s or not self._has_room():
+                is_late = time.monotonic() > min(last_start_s, received_s + delivery.expires_in_s)
+                if stop.is_set() or is_late or not self._has_room():
                     verdict = "release"
                     released += 1
                 else:

@@ -434,6 +434,7 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
     event_identity: str
     envelope: RawEnvelope
     ordered: Annotated[bool, Meta(description="The project's next delivery waits until this one is settled.")]
+    expires_in_s: Annotated[float, Meta(description="Do not start to handle it after this time.")] | UnsetType = UNSET
     traceparent: Annotated[str, Meta(description="The W3C trace context of this attempt.")] | UnsetType = UNSET
 
 
@@ -534,7 +535,7 @@ class PullEndpoints:
                 if each not in leases
             ]
             return ClaimedDeliveries(
-                list(map(_describe_lease, leases)), lease_s, destinations.disabled, omitted or UNSET
+                [_describe_lease(lease, lease_s) for lease in leases], lease_s, destinations.disabled, omitted or UNSET
             )
         leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait, skip=claim.skip, token=token)
         if leases and claim.wait:
@@ -543,7 +544,8 @@ class PullEndpoints:
             except (Refused, Unavailable):
                 await self._queue.release(caller.tenant, leases)
                 raise
-        return ClaimedDeliveries([_describe_lease(lease) for lease in leases], self._lease_s, destinations.disabled)
+        items = [_describe_lease(lease, self._lease_s) for lease in leases]
+        return ClaimedDeliveries(items, self._lease_s, destinations.disabled)
 
     async def settle(self, request: ApiRequest[Nothing, Settlements]) -> SettledDeliveries:
         """Report the results of claimed deliveries."""
@@ -557,7 +559,7 @@ class PullEndpoints:
         return SettledDeliveries([Settled(item.project, item.sequence, not is_settled) for item, is_settled in results])
 
 
-def _describe_lease(lease: Lease) -> ClaimedDelivery:
+def _describe_lease(lease: Lease, remaining_s: float) -> ClaimedDelivery:
     with tracing.span("pull", "PRODUCER", [lease.traceparent, tracing.current_traceparent()]):
         lease.describe_span()
         traceparent = tracing.current_traceparent()
@@ -572,5 +574,6 @@ def _describe_lease(lease: Lease) -> ClaimedDelivery:
         lease.event_identity.hex(),
         msgspec.Raw(wrap(lease.payload, lease.keyid, lease.signature)),
         lease.is_ordered,
+        remaining_s + (lease.expires_at - lease.lease_ends).total_seconds() if lease.expires_at else UNSET,
         traceparent or UNSET,
     )
