@@ -26,7 +26,14 @@ from postseal.delivery.dead_letters import (
     REDRIVE_ONE,
     REDRIVE_SOME,
 )
-from postseal.delivery.deliveries import LOCK_QUEUED, PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE, SHOW
+from postseal.delivery.deliveries import (
+    LOCK_QUEUED,
+    PAGE_BY_KEY,
+    PAGE_OF_BROADCAST,
+    PAGE_OF_LEASED,
+    PAGE_OF_QUEUE,
+    SHOW,
+)
 from postseal.delivery.deliveries import PAGE as FOUND
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
 from postseal.delivery.pending import CANCEL_LISTED, EXPIRE_LISTED, SEND_NOW
@@ -175,6 +182,15 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         [*((f"queue_{mode}", {"tenant", "stream", "stage"}) for mode in ("push", "pull")), *FOUND_IN],
     ),
     ("found by key", PAGE_BY_KEY, [KEY, *FOUND_IN]),
+    (
+        "found by broadcast",
+        PAGE_OF_BROADCAST,
+        [
+            ("broadcasts_pkey", {"tenant", "project", "broadcast"}),
+            ("broadcast_results_pkey", {"tenant", "number", "stream"}),
+            *FOUND_IN,
+        ],
+    ),
     ("show", SHOW, [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT, HEAD]),
     ("replace", EXPIRE_REPLACED, [REPLACED, QUEUE, QUEUE]),
     ("replaceable", FIND_REPLACEABLE, [(REPLACED[0], REPLACED[1] - {"sequence"}), QUEUE]),

@@ -581,6 +581,15 @@ def test_broadcast_results_omit_other_devices_with_the_same_key(
 
 
 @pytest.mark.usefixtures("device")
+def test_broadcast_results_omit_a_later_device_with_the_same_key(plane: Plane, commands: Commands, tmp_path: Path):
+    broadcast = commands.send_all("heartbeat", beat(1), idempotency_key="rollout")
+    plane.enrol(tmp_path / "later", "later")
+    send(commands, 2, "later", idempotency_key="rollout")
+    send(commands, 3)  # This signs the broadcast.
+    assert list(commands.results(broadcast, wait_s=0)) == ["sensor"]
+
+
+@pytest.mark.usefixtures("device")
 def test_an_empty_idempotency_key_is_refused(plane: Plane, commands: Commands):
     """A random key in its place would let a repeated call take effect twice."""
     with pytest.raises(ValueError, match="idempotency key"):

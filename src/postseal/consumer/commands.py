@@ -8,7 +8,7 @@ from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 from uuid import uuid4
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from postseal.consumer.transport import Transport, run_in_thread
 from postseal.errors import PATTERNS, PostsealError, Refused, Unavailable
@@ -51,12 +51,11 @@ class CommandStatus(Struct, frozen=True, rename="camel"):
 
 
 class Broadcast(Struct, frozen=True, rename="camel"):
-    """A command that was accepted for a number of devices. `names` is None if it went to all of them."""
+    """A command that was accepted for a number of devices."""
 
     broadcast: str
     idempotency_key: str
     devices: int
-    names: frozenset[str] | None = None
 
 
 class _Sent(Struct):
@@ -166,8 +165,7 @@ class Commands:
     ) -> Broadcast:
         """Send a command to each of these devices in one request."""
         names = [devices] if isinstance(devices, str) else list(devices)
-        broadcast = self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
-        return structs.replace(broadcast, names=frozenset(names))
+        return self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
 
     def send_all(self, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> Broadcast:
         """Send a command to every device of the project."""
@@ -206,7 +204,7 @@ class Commands:
         while True:
             progress = self._request("GET", f"/broadcasts/{broadcast.broadcast}", _Progress)
             statuses = {status.device: status for status in self._list(broadcast)}
-            for each in progress.refused:  # After a conflict, the listed command is not the broadcast's.
+            for each in progress.refused:
                 statuses[each.device] = CommandStatus(
                     "", each.device, "refused", done=True, value=None, code=each.code, text=None
                 )
@@ -216,13 +214,12 @@ class Commands:
             self._closed.wait(MIN_POLL_S)
 
     def _list(self, broadcast: Broadcast) -> Iterable[CommandStatus]:
-        """A key is unique only per device, so commands to other devices can have the broadcast's key."""
-        key, names, after = broadcast.idempotency_key, broadcast.names, None
+        after = None
         while True:
             page = self._request(
-                "GET", "/commands", _Page, query={"idempotencyKey": key, "after": after}, limit=PAGE_ITEMS
+                "GET", "/commands", _Page, query={"broadcast": broadcast.broadcast, "after": after}, limit=PAGE_ITEMS
             )
-            yield from (status for status in page.items if names is None or status.device in names)
+            yield from page.items
             if (after := page.next) is None:
                 return
 

@@ -262,6 +262,11 @@ class CommandsQuery(Request):
     idempotency_key: Annotated[IdempotencyKey | None, doc("Only this idempotency key.", metavar="KEY")] = None
     after: Annotated[Cursor | None, doc("The `next` of the previous page, such as agent-1:17.", metavar="NEXT")] = None
     limit: PageLimit = deliveries.MAX_PAGE_ROWS
+    broadcast: Annotated[Uuid | None, doc("Only the commands of this broadcast.")] = None
+
+    def __post_init__(self) -> None:
+        if self.broadcast and self.idempotency_key:
+            raise ValueError("choose either a broadcast or an idempotency key")
 
 
 class CommandList(Result):
@@ -283,7 +288,7 @@ async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList
     """List commands with their results, by device and oldest first."""
     connection, tenant, project = operator.connection, operator.tenant, query.project
     filters = DeliveriesQuery(query.device, idempotency_key=query.idempotency_key, after=query.after, limit=query.limit)
-    page = await deliveries.find_page(connection, tenant, project, filters, pull_only=True)
+    page = await deliveries.find_page(connection, tenant, project, filters, pull_only=True, broadcast=query.broadcast)
     return CommandList(await _read(connection, tenant, project, [item.delivery for item in page.items]), page.next)
 
 

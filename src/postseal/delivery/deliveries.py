@@ -553,10 +553,28 @@ PAGE_BY_KEY: LiteralString = _PAGE.replace(
     ) AS w WHERE w.sequence > d.since
 """,
 )
+PAGE_OF_BROADCAST: LiteralString = _PAGE.replace(
+    "{walk}",
+    """
+    SELECT w.sequence FROM broadcast_results w
+    WHERE w.tenant = d.tenant AND w.stream BETWEEN d.stream AND d.stream AND w.sequence > d.since AND w.number = (
+        SELECT number FROM broadcasts
+        WHERE tenant = %(tenant)s AND project = %(project)s AND broadcast BETWEEN %(broadcast)s AND %(broadcast)s
+        ORDER BY broadcast LIMIT 1
+    )
+    ORDER BY w.stream LIMIT 1
+""",
+)
 
 
 async def find_page(
-    connection: Connection, tenant: str, project: str, query: DeliveriesQuery, *, pull_only: bool = False
+    connection: Connection,
+    tenant: str,
+    project: str,
+    query: DeliveriesQuery,
+    *,
+    pull_only: bool = False,
+    broadcast: str | None = None,
 ) -> DeliveryList:
     """Return a page of a project's deliveries. Raises `not_found` for an unknown destination."""
     await Scope(tenant, [project], query.destination).require_destination(connection)
@@ -569,13 +587,15 @@ async def find_page(
         "first": max(destination, query.destination or ""),
         "last": query.destination or LAST_ID,
         "key": query.idempotency_key,
+        "broadcast": broadcast and UUID(broadcast),
         "state": query.state,
         "pull_only": pull_only,
         "max_scanned": MAX_SCANNED,
         "rows": query.limit,
     }
     by_state: dict[str | None, LiteralString] = {"pending": PAGE_OF_QUEUE, "delivering": PAGE_OF_LEASED}
-    statement = PAGE_BY_KEY if query.idempotency_key else by_state.get(query.state, PAGE)
+    without_key = PAGE_OF_BROADCAST if broadcast else by_state.get(query.state, PAGE)
+    statement = PAGE_BY_KEY if query.idempotency_key else without_key
     rows = await decode_rows(await execute_indexed(connection, statement, parameters), DeliveryItem)
     items = [row for row in rows if row.delivery]
     is_last = len(items) == len(rows) < query.limit
