@@ -33,7 +33,6 @@ from postseal.device import Command, Device, DeviceError, HomeUnusable, OutboxFu
 from postseal.device.home import Home
 from postseal.device.store import Store
 from postseal.errors import AdminError, PostsealError
-from postseal.fleet.rejected_events import EventsToRetry, retry_rejected_events
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
 from postseal.wire.payload import MAX_VALUE_BYTES
@@ -418,10 +417,8 @@ def test_commands_stay_within_their_project_and_role(service: Plane, tmp_path: P
 
 
 @pytest.mark.usefixtures("device")
-def test_push_destination_with_the_name_of_a_device_is_named_in_errors(plane: Plane):
+def test_device_cannot_join_under_the_name_of_a_push_destination(plane: Plane):
     plane.query("UPDATE destinations SET mode = 'push', url = 'https://example.com' WHERE tenant = %s")
-    with pytest.raises(AdminError, match="push destination"):
-        plane.operate(retry_rejected_events, EventsToRetry("sensor", PROJECT))
     plane.invite("sensor", adds_key=True)  # A device that is in the project can still replace its key.
 
     new_destination(plane.access, "webhook", tenant=plane.tenant)

@@ -115,6 +115,13 @@ def retry(plane: Plane, number: int | None = None) -> None:
     plane.operate(run, EventsToRetry("sensor", PROJECT, number))
 
 
+@pytest.mark.usefixtures("device")
+def test_retry_does_not_go_to_a_push_destination_with_the_devices_name(plane: Plane):
+    plane.query("UPDATE destinations SET mode = 'push', url = 'https://example.com' WHERE tenant = %s")
+    with pytest.raises(AdminError, match="push destination"):
+        retry(plane)
+
+
 @pytest.mark.parametrize("has_handler", [False, True])
 def test_an_operator_retries_rejected_events(plane: Plane, device: Device, *, has_handler: bool):
     plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.note", "text": 1}])))
