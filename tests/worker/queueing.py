@@ -13,10 +13,11 @@ from fleet import as_owner
 from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.delivery.destination_secrets import Targets
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.push.secrets import DeploymentKey, Scheme, Secret
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
-from postseal.delivery.worker import Counts, Targets, Worker, WorkerConfig
+from postseal.delivery.worker import Counts, Worker, WorkerConfig
 from postseal.rules.delivery import AttemptResult, Backoff
 
 KEY = DeploymentKey(bytes(range(32)))

@@ -7,7 +7,8 @@ from structlog.testing import capture_logs
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import worker
-from postseal.delivery.worker import OutageDetector, Reports
+from postseal.delivery.reports import Reports
+from postseal.delivery.worker import OutageDetector
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.anyio
 
 
 async def test_ten_thousand_dead_letters_are_one_line(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(worker, "REPORT_EVERY_S", 0.0)
+    monkeypatch.setattr("postseal.delivery.reports.REPORT_EVERY_S", 0.0)
     collected = Reports()
     with capture_logs() as logs:
         for n in range(10_000):
@@ -127,7 +128,7 @@ def test_a_failed_proxy_is_our_fault_with_a_single_receiver():
 async def test_expired_deliveries_are_logged(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, is_claimed: bool
 ):
-    monkeypatch.setattr(worker, "REPORT_EVERY_S", 0.0)
+    monkeypatch.setattr("postseal.delivery.reports.REPORT_EVERY_S", 0.0)
     monkeypatch.setattr(worker, "EXPIRE_EVERY_S", 3600.0 if is_claimed else 0.01)
     destination = make_destination(access, queued=3)
     sql(access, "UPDATE queue SET expires_at = now()")

@@ -10,8 +10,8 @@ from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import destinations
+from postseal.delivery.destination_secrets import TARGET_TTL_S, Target, Targets
 from postseal.delivery.push.secrets import DeploymentKey, for_receiver
-from postseal.delivery.worker import TARGET_TTL_S, Target, Targets
 from postseal.private_files import write_private
 from postseal.registry.operation import Operator
 from postseal.rules.delivery import Code

@@ -30,10 +30,11 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery import schedule, worker
+from postseal.delivery.destination_secrets import Target, Targets
 from postseal.delivery.destinations import resume
 from postseal.delivery.push.http import HttpSender, PushRequest
 from postseal.delivery.push.secrets import DeploymentKey
-from postseal.delivery.worker import Counts, Target, Targets
+from postseal.delivery.worker import Counts
 from postseal.errors import Unavailable
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult, Backoff, Code

@@ -1,11 +1,12 @@
-"""Storage and rotation of the secrets that sign requests to destinations and webhooks.
+"""Storage, caching and rotation of the secrets that sign requests to destinations and webhooks.
 
 Secrets are encrypted with the deployment key and shown once, when they are created. The database stores the key's
 fingerprint, so that a process with the wrong key file notices.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Final, Literal, LiteralString, NamedTuple
@@ -19,14 +20,27 @@ from psycopg import sql
 from postseal.database.embedded import home_of
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT
-from postseal.delivery.push.secrets import DeploymentKey, Scheme, for_receiver, load_deployment_key, make_secret
+from postseal.delivery.push.secrets import (
+    RESTORE_KEY,
+    DeploymentKey,
+    Scheme,
+    Secret,
+    SecretUnusable,
+    for_receiver,
+    load_deployment_key,
+    make_secret,
+)
 from postseal.errors import AdminError, Reason, StartupError, Unavailable
+from postseal.limits import Cache
 from postseal.registry.operation import Document, Operator, Result, SecretResult, View, doc
+from postseal.rules.delivery import Code
 from postseal.settings import Settings
 
 MAX_OVERLAP_HOURS: Final = 30 * 24
 MAX_SECRETS: Final = 8
 """Secrets of a destination that can be valid at once. Each adds a signature to every request."""
+TARGET_TTL_S: Final = 5.0
+MAX_TARGETS: Final = 10_000
 
 Schemes = Literal["v1", "v1a", "both"]
 
@@ -160,6 +174,62 @@ async def read_targets(connection: Connection, tenant: str, streams: Sequence[in
         if scheme is not None:
             target.secrets.append(EncryptedSecret(scheme, encrypted))
     return targets
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A destination's signing secrets, or the `fault` on our side that prevents sending."""
+
+    secrets: Sequence[Secret] = field(default=(), repr=False)
+    fault: Code | None = None
+
+
+class Targets:
+    """A cache of targets. A changed secret takes effect with a new version, or else within TARGET_TTL_S."""
+
+    def __init__(
+        self, database: Database, key: DeploymentKey, clock: Callable[[], float], key_file: Path | None = None
+    ) -> None:
+        self._database = database
+        self._key = key
+        self._key_file = key_file
+        self._clock = clock
+        self._key_read_s = clock()
+        self._cache = Cache[tuple[str, int, int], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
+
+    async def get(self, tenant: str, versions: Mapping[int, int]) -> dict[int, Target]:
+        """Return the targets by stream, omitting disabled and deleted destinations. Raises Unavailable."""
+        targets = {stream: hit for stream in versions if (hit := self._cache.get((tenant, stream, versions[stream])))}
+        missing = [stream for stream in versions if stream not in targets]
+        if not missing:
+            return targets
+        await self._reload_key()
+        rows = await self._database.transact(lambda c: read_targets(c, tenant, missing), tenant=tenant)
+        unusable = 0
+        for stream, row in rows.items():
+            if row.disabled or row.url is None:
+                continue
+            try:
+                secrets = self._key.open_all(tenant, stream, [(each.scheme, each.encrypted) for each in row.secrets])
+                targets[stream] = Target(secrets)
+            except SecretUnusable:
+                targets[stream] = Target(fault=Code.SECRET_UNUSABLE)
+                unusable += 1
+            self._cache.put((tenant, stream, versions[stream]), targets[stream])
+        if unusable:
+            file = str(self._key_file)
+            _log.error("secrets_not_opened", tenant=tenant, destinations=unusable, file=file, advice=RESTORE_KEY)
+        return targets
+
+    async def _reload_key(self) -> None:
+        """Pick up a replaced key file without a restart. Keep the current key while the file is unreadable or wrong."""
+        if self._key_file is not None and self._clock() - self._key_read_s >= TARGET_TTL_S:
+            self._key_read_s = self._clock()
+            fingerprint = await self._database.transact(read_fingerprint, tenant=None)
+            with suppress(StartupError):
+                self._key = await asyncio.to_thread(
+                    load_deployment_key, self._key_file, make=False, fingerprint=fingerprint
+                )
 
 
 def expand_schemes(choice: Schemes) -> list[Scheme]:

@@ -18,7 +18,7 @@ from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.delivery import queue
 from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement, StateChange
-from postseal.delivery.worker import Reports
+from postseal.delivery.reports import Reports
 from postseal.errors import Reason, Refused
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, VerifiedIdentity

@@ -7,14 +7,13 @@ clock decides what is due, leased or expired.
 import asyncio
 import random
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from math import inf
-from pathlib import Path
-from typing import Literal, Self, get_args
+from typing import Self
 from urllib.parse import urlsplit
 from uuid import UUID, uuid4
 
@@ -25,14 +24,14 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.database.pool import Database
 from postseal.delivery import queue
-from postseal.delivery.destination_secrets import read_fingerprint, read_targets
+from postseal.delivery.destination_secrets import Target, Targets
 from postseal.delivery.pending import EXPIRE_LISTED, end_listed, find_expired
 from postseal.delivery.push.http import PushRequest, Sender
-from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, Secret, SecretUnusable, load_deployment_key
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
+from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_S, Concurrency, Due, TenantScheduler
-from postseal.errors import StartupError, TenantFenced, Unavailable
-from postseal.limits import Cache, Rate, RateLimiter
+from postseal.errors import TenantFenced, Unavailable
+from postseal.limits import Rate, RateLimiter
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
@@ -53,13 +52,9 @@ LONG_FAILURE_S = 60.0
 """When a destination recovers from a longer failure, its waiting retries are brought forward."""
 SPREAD_S = 20.0
 MAX_SPREAD_STEPS = 180
-TARGET_TTL_S = 5.0
-MAX_TARGETS = 10_000
 OUTAGE_HOSTS = 3
 STALL_S = 2.0
 """A process that does not run for this time may miss responses and deadlines, which is not the receivers' fault."""
-REPORT_EVERY_S = 10.0
-REPORT_EXAMPLES = 5
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.worker")
 
@@ -155,7 +150,7 @@ class Worker:
         database: Database,
         scheduler: TenantScheduler,
         sender: Sender,
-        targets: "Targets",
+        targets: Targets,
         config: WorkerConfig,
         *,
         clock: Callable[[], float] = time.monotonic,
@@ -408,7 +403,7 @@ class Worker:
             task = batch.sending[push] = asyncio.create_task(self._push(batch, push, targets.get(push.lease.stream)))
             task.add_done_callback(partial(on_done, push))
 
-    async def _push(self, batch: _Batch, push: _Push, target: "Target | None") -> None:
+    async def _push(self, batch: _Batch, push: _Push, target: Target | None) -> None:
         """Make one attempt under the destination's flow control. Returning early releases the delivery."""
         lease = push.lease
         if target is None or self._is_stopping or self._clock() >= push.leased_until_s:
@@ -446,7 +441,7 @@ class Worker:
         is_ours = result.code and not result.status and self._count_stalls() > stalls_before
         return msgspec.structs.replace(result, ours=True) if is_ours else result
 
-    async def _send(self, lease: Lease, target: "Target") -> AttemptResult:
+    async def _send(self, lease: Lease, target: Target) -> AttemptResult:
         url, body = lease.url or "", wrap(lease.payload, lease.keyid, lease.signature)
         request = PushRequest(
             lease.delivery, lease.tenant, lease.project, lease.destination, url, body, target.secrets, lease.attempt
@@ -611,62 +606,6 @@ def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: 
     return [*unserved.values(), *served]
 
 
-@dataclass(frozen=True, slots=True)
-class Target:
-    """A destination's signing secrets, or the `fault` on our side that prevents sending."""
-
-    secrets: Sequence[Secret] = field(default=(), repr=False)
-    fault: Code | None = None
-
-
-class Targets:
-    """A cache of targets. A changed secret takes effect with a new version, or else within TARGET_TTL_S."""
-
-    def __init__(
-        self, database: Database, key: DeploymentKey, clock: Callable[[], float], key_file: Path | None = None
-    ) -> None:
-        self._database = database
-        self._key = key
-        self._key_file = key_file
-        self._clock = clock
-        self._key_read_s = clock()
-        self._cache = Cache[tuple[str, int, int], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
-
-    async def get(self, tenant: str, versions: Mapping[int, int]) -> dict[int, Target]:
-        """Return the targets by stream, omitting disabled and deleted destinations. Raises Unavailable."""
-        targets = {stream: hit for stream in versions if (hit := self._cache.get((tenant, stream, versions[stream])))}
-        missing = [stream for stream in versions if stream not in targets]
-        if not missing:
-            return targets
-        await self._reload_key()
-        rows = await self._database.transact(lambda c: read_targets(c, tenant, missing), tenant=tenant)
-        unusable = 0
-        for stream, row in rows.items():
-            if row.disabled or row.url is None:
-                continue
-            try:
-                secrets = self._key.open_all(tenant, stream, [(each.scheme, each.encrypted) for each in row.secrets])
-                targets[stream] = Target(secrets)
-            except SecretUnusable:
-                targets[stream] = Target(fault=Code.SECRET_UNUSABLE)
-                unusable += 1
-            self._cache.put((tenant, stream, versions[stream]), targets[stream])
-        if unusable:
-            file = str(self._key_file)
-            _log.error("secrets_not_opened", tenant=tenant, destinations=unusable, file=file, advice=RESTORE_KEY)
-        return targets
-
-    async def _reload_key(self) -> None:
-        """Pick up a replaced key file without a restart. Keep the current key while the file is unreadable or wrong."""
-        if self._key_file is not None and self._clock() - self._key_read_s >= TARGET_TTL_S:
-            self._key_read_s = self._clock()
-            fingerprint = await self._database.transact(read_fingerprint, tenant=None)
-            with suppress(StartupError):
-                self._key = await asyncio.to_thread(
-                    load_deployment_key, self._key_file, make=False, fingerprint=fingerprint
-                )
-
-
 class OutageDetector:
     """Blames our own network when connections to several hosts fail and no receiver responds in between."""
 
@@ -682,62 +621,6 @@ class OutageDetector:
         if len(self._hosts) < OUTAGE_HOSTS:
             self._hosts.add(urlsplit(url).netloc)
         return msgspec.structs.replace(attempted, ours=attempted.ours or len(self._hosts) >= OUTAGE_HOSTS)
-
-
-ReportKind = Literal["paused", "failing", "disabled", "dead", "expired", "recovered"]
-
-
-class Reports:
-    """Logs dead letters, expiries and destination state changes, as one line per kind every REPORT_EVERY_S."""
-
-    def __init__(self) -> None:
-        self._destinations = defaultdict[ReportKind, Counter[str]](Counter)
-        self._codes = defaultdict[ReportKind, Counter[str]](Counter)
-        self._timer: asyncio.TimerHandle | None = None
-
-    def add(self, kind: ReportKind, destination: str, code: str | None = None, count: int = 1) -> None:
-        """Record an event. `destination` has the form `tenant/project/destination`, or `tenant` for an expiry."""
-        self._destinations[kind][destination] += count
-        if kind in ("failing", "disabled"):  # Recoveries are logged last, so they must still be true.
-            self._destinations["recovered"].pop(destination, None)
-        if code is not None:
-            self._codes[kind][code] += count
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(REPORT_EVERY_S, self.flush)
-
-    def add_ended(self, tenant: str, claimed: Claimed) -> None:
-        """Record the deliveries that a claim has settled."""
-        for destination, count in claimed.dead.items():
-            self.add("dead", destination, Code.ATTEMPTS_EXHAUSTED, count)
-        if expired := claimed.ended - claimed.dead.total():
-            self.add("expired", tenant, count=expired)
-
-    def flush(self) -> None:
-        """Log the recorded events now."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        kinds: tuple[ReportKind, ...] = get_args(ReportKind)
-        for kind in kinds:
-            if not (destinations := self._destinations[kind]):
-                continue
-            count = {"tenants" if kind == "expired" else "destinations": len(destinations)}
-            log = _log.bind(**count, examples=sorted(destinations)[:REPORT_EXAMPLES])
-            codes = dict(self._codes.pop(kind, {}))
-            match kind:
-                case "failing":
-                    log.warning("destinations_failing", codes=codes)
-                case "paused":
-                    log.warning("destinations_paused", codes=codes)
-                case "disabled":
-                    log.warning("destinations_disabled", codes=codes)
-                case "recovered":
-                    log.info("destinations_recovered")
-                case "expired":
-                    log.info("deliveries_expired", deliveries=destinations.total())
-                case "dead":
-                    log.warning("deliveries_dead", deliveries=destinations.total(), codes=codes)
-        self._destinations.clear()
 
 
 def _cancel(tasks: Collection[asyncio.Task[None]]) -> None:

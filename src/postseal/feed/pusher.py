@@ -20,9 +20,11 @@ from msgspec import Struct, structs
 
 from postseal import tracing
 from postseal.database.pool import Connection, Database
+from postseal.delivery.destination_secrets import Targets
 from postseal.delivery.push.http import PushRequest, Sender
+from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import QUICK_IN_A_ROW, QUICK_S
-from postseal.delivery.worker import SETTLE_EVERY_S, Reports, Targets
+from postseal.delivery.worker import SETTLE_EVERY_S
 from postseal.errors import TenantFenced, Unavailable
 from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
 from postseal.logs import cause_of, logging_errors

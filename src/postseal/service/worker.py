@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery.destination_secrets import deployment_key_file, load_key_at_start
+from postseal.delivery.destination_secrets import Targets, deployment_key_file, load_key_at_start
 from postseal.delivery.enqueue import Outbox, outbox_of
 from postseal.delivery.push.http import Sender
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
-from postseal.delivery.worker import BatchReport, Targets, Worker, WorkerConfig
+from postseal.delivery.worker import BatchReport, Worker, WorkerConfig
 from postseal.feed.pusher import MAX_IN_FLIGHT, Pusher
 from postseal.limits import Rate
 from postseal.process import file_share
