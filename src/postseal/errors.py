@@ -106,6 +106,8 @@ class Refusal(Struct, frozen=True, gc=False):
     highest: int | None = None
     event_identity: bytes | None = None
     """For logging. None if the envelope was refused before its identity was known."""
+    is_fenced: bool = False
+    """Whether the tenant is not active in this cell, so that a retry here cannot succeed."""
 
 
 Verdict = Receipt | Refusal

@@ -63,7 +63,6 @@ KEY_USE_INTERVAL_S = 60.0
 KEY_USE_CACHE_ENTRIES = 50_000
 TRACED_EVENTS = 100
 """A span names at most this many events."""
-FENCED = str(TenantFenced())
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.commit")
 
@@ -381,7 +380,8 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
     """
     if isinstance(entry, AuditOnly):
         if entry.caller.tenant in group.fenced:
-            return Refusal(Reason.UNAVAILABLE, entry.correlation_id, FENCED, event_identity=entry.event_identity)
+            refusal = unavailable(entry.correlation_id, entry.event_identity)
+            return replace(refusal, detail=str(TenantFenced()), is_fenced=True)
         group.audits.append((entry, "refused", entry.reason))
         return Refusal(entry.reason, entry.correlation_id, entry.detail, event_identity=entry.event_identity)
     key, identity = entry.stream, entry.event_identity

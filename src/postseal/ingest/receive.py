@@ -29,10 +29,10 @@ from structlog.typing import FilteringBoundLogger
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import UNKNOWN_TENANT, Database
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
-from postseal.ingest.commit import FENCED, Committer
+from postseal.ingest.commit import Committer
 from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry, find_addressee
 from postseal.limits import Cache, Lookups, Rate, RateLimiter, share_of
-from postseal.logs import logging_errors
+from postseal.logs import cause_of
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
 from postseal.registry.kinds import TenantKinds
@@ -366,25 +366,32 @@ class RefusalAudit:
             self._audit(subject, occurrences, new_correlation_id())
 
     def _audit(self, subject: _Subject, occurrences: int, correlation_id: bytes) -> None:
-        task = asyncio.create_task(self._commit(subject, occurrences, correlation_id))
+        if subject.caller.tenant:
+            task = asyncio.create_task(self._commit_for_tenant(subject, occurrences, correlation_id))
+        else:
+            task = asyncio.create_task(self._commit_for_platform(subject, occurrences))
         self._commits.add(task)
         task.add_done_callback(self._commits.discard)
 
-    async def _commit(self, subject: _Subject, occurrences: int, correlation_id: bytes) -> None:
+    async def _commit_for_tenant(self, subject: _Subject, occurrences: int, correlation_id: bytes) -> None:
         caller, reason, action = subject.caller, subject.reason, subject.action
-        if caller.tenant:
-            entry = AuditOnly(caller, reason, correlation_id, subject.project, occurrences=occurrences, action=action)
-            refusal = await self._committer.audit(entry)
-        else:  # A console session for all tenants. Only the admin role writes to the platform's log.
-            detail = {"reason": reason, "occurrences": occurrences}
-            record = partial(record_event, tenant=None, account=caller.account, action=action, detail=detail)
-            refusal = unavailable(correlation_id, None)
-            with logging_errors("task_failed", task="audit"):
-                await self._admin.transact(record, tenant=UNKNOWN_TENANT)
-                return
-        if refusal.reason is not Reason.UNAVAILABLE:
-            return
-        if self._is_closed or refusal.detail == FENCED:
-            _log.warning("audit_lost", reason=reason.value)
+        entry = AuditOnly(caller, reason, correlation_id, subject.project, occurrences=occurrences, action=action)
+        refusal = await self._committer.audit(entry)
+        if refusal.reason is Reason.UNAVAILABLE:
+            self._on_failure(subject, occurrences, is_fenced=refusal.is_fenced)
+
+    async def _commit_for_platform(self, subject: _Subject, occurrences: int) -> None:
+        """Audit a console session for all tenants. Only the admin role writes to the platform's log."""
+        account, detail = subject.caller.account, {"reason": subject.reason, "occurrences": occurrences}
+        record = partial(record_event, tenant=None, account=account, action=subject.action, detail=detail)
+        try:
+            await self._admin.transact(record, tenant=UNKNOWN_TENANT)
+        except Exception as error:  # noqa: BLE001 - background work must outlive any error
+            _log.warning("task_failed", task="audit", **cause_of(error))
+            self._on_failure(subject, occurrences)
+
+    def _on_failure(self, subject: _Subject, occurrences: int, *, is_fenced: bool = False) -> None:
+        if self._is_closed or is_fenced:
+            _log.warning("audit_lost", reason=subject.reason.value)
         else:
             self._add(subject, occurrences)
