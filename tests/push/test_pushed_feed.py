@@ -120,6 +120,24 @@ async def test_the_documented_receiver_gets_ordered_batches_under_both_secrets(p
         assert db.execute("SELECT kind FROM events").fetchall() == [("heartbeat",)] * 3
 
 
+@pytest.mark.parametrize("overlap_s", [0, 3600, None])
+async def test_the_next_batch_has_the_new_secret(project: Project, overlap_s: int | None):
+    """After a rotation, only the cached secret signed for five more seconds."""
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        await project.drain()
+        if overlap_s is None:
+            await project.run(webhooks.delete_webhook)
+            secret = await project.create(receiver)
+        else:
+            secret = (await project.run(webhooks.rotate_webhook_secret, overlap_s=overlap_s)).secrets[0].receiver
+        await project.send(4)
+        await project.drain()
+    request = receiver.requests[-1]
+    Webhook(secret).verify(request.body, request.headers)
+    assert len(request.headers["webhook-signature"].split()) == (2 if overlap_s else 1)
+
+
 async def test_cloudevents_of_one_device(project: Project):
     project.device = enrol(project.access, "wanted")
     async with receiving(NO_CONTENT) as receiver:

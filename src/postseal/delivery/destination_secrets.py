@@ -195,9 +195,9 @@ class Targets:
         self._key_file = key_file
         self._clock = clock
         self._key_read_s = clock()
-        self._cache = Cache[tuple[str, int, int], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
+        self._cache = Cache[tuple[str, int, int | str], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
 
-    async def get(self, tenant: str, versions: Mapping[int, int]) -> dict[int, Target]:
+    async def get(self, tenant: str, versions: Mapping[int, int | str]) -> dict[int, Target]:
         """Return the targets by stream, omitting disabled and deleted destinations. Raises Unavailable."""
         targets = {stream: hit for stream in versions if (hit := self._cache.get((tenant, stream, versions[stream])))}
         missing = [stream for stream in versions if stream not in targets]

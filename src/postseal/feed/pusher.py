@@ -81,6 +81,8 @@ class WebhookLease(Struct, frozen=True):
     kind: str | None
     was_failing: bool
     slowness: int
+    secret_ids: str
+    """Changes with each rotation, so that no batch is signed with outdated secrets from the cache."""
 
     def __repr__(self) -> str:
         return f"WebhookLease({self.stream})"  # keeps the URL out of logs
@@ -202,7 +204,7 @@ class Pusher:
 
     async def _send(self, lease: WebhookLease, items: list[FeedItem], commits: dict[int, str]) -> AttemptResult:
         feed, name = FeedKey(lease.tenant, lease.project), lease.subscription
-        target = (await self._targets.get(feed.tenant, {lease.stream: 0})).get(lease.stream)
+        target = (await self._targets.get(feed.tenant, {lease.stream: lease.secret_ids})).get(lease.stream)
         if target is None or target.fault:
             return AttemptResult(Code.SECRET_UNUSABLE)
         if lease.format == "cloudevents":
@@ -306,7 +308,8 @@ SET token = d.token, claimed_at = now(), leased_until = now() + make_interval(se
     batch_end = CASE WHEN is_retry THEN w.batch_end ELSE d.head END
 FROM due d WHERE w.tenant = %(tenant)s AND w.stream = %(stream)s
 RETURNING w.tenant, w.stream, w.project, w.subscription, w.token, d.position, w.batch, w.batch_end, w.batch_items,
-          w.failures, w.url, w.format, w.envelopes, d.device, d.kind, w.failing_since IS NOT NULL, w.slowness
+          w.failures, w.url, w.format, w.envelopes, d.device, d.kind, w.failing_since IS NOT NULL, w.slowness,
+          ARRAY(SELECT secret FROM destination_secrets s WHERE (s.tenant, s.stream) = (w.tenant, w.stream))::text
 """.replace("{is_due}", IS_DUE)
 
 
