@@ -18,7 +18,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from databases import empty_database
 from fleet import as_owner, enrol
-from outgoing import new_destination
+from outgoing import insert_intent, new_destination
 from postseal.database.access import Access
 from postseal.database.migrate import Migration, migrations
 from postseal.errors import ArchiveError
@@ -236,18 +236,20 @@ def inconsistent(access: Access, archive: Path) -> Path:
         )
         owner.execute("SELECT setval('platform_audit_events_id_seq', 1)")
         owner.execute("ALTER SEQUENCE stream_ids RESTART")
+        insert_intent(access)
+        owner.execute("ALTER TABLE intents ALTER number RESTART")
     back_up(access, archive)
     return archive
 
 
 def test_an_archive_with_violations_needs_allow_violations(access: Access, inconsistent: Path, target: Access):
-    with pytest.raises(ArchiveError, match=r"has 3 violations, the first: [a-z_]+: .*--allow-violations"):
+    with pytest.raises(ArchiveError, match=r"has 4 violations, the first: [a-z_]+: .*--allow-violations"):
         restore(target, inconsistent, "os:tester")
     assert is_unused(target)
     restored = restore(target, inconsistent, "os:tester", allow_violations=True)
-    assert restored.report.counts == {"highest_wrong": 1, "numbers_behind": 2}
+    assert restored.report.counts == {"highest_wrong": 1, "numbers_behind": 3}
     assert contents(target)["streams"] == contents(access)["streams"]
-    assert [event["violations"] for event in events(target, "database.restore")] == [3]
+    assert [event["violations"] for event in events(target, "database.restore")] == [4]
     assert asyncio.run(verify(target.owner)).counts == {"highest_wrong": 1}
 
 

@@ -54,7 +54,8 @@ CHECKS: dict[str, LiteralString] = {}
 # * No sequence is behind a column that it fills. Sequences ignore snapshots, so being ahead is normal. Stream ids
 #   from the range of another cell came with a tenant, and do not count.
 # * Each row's tenant exists.
-# Tables with row security are left out, because a read-only login cannot scan them.
+#   An intent is exempt, because the owner may insert one for any name.
+# A table is left out if row security applies to the login, which then cannot scan it.
 _COLUMNS: LiteralString = """
 WITH columns AS (
     SELECT c.relname, a.attname, a.attnotnull,
@@ -62,7 +63,7 @@ WITH columns AS (
                 ELSE substring(pg_get_expr(d.adbin, d.adrelid) FROM '^nextval[(]''(.+)''') END::regclass AS generator
     FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid AND NOT a.attisdropped
     LEFT JOIN pg_attrdef d ON d.adrelid = c.oid AND d.adnum = a.attnum
-    WHERE c.relnamespace = 'postseal'::regnamespace AND c.relkind = 'r' AND NOT c.relrowsecurity
+    WHERE c.relnamespace = 'postseal'::regnamespace AND c.relkind = 'r' AND NOT row_security_active(c.oid)
 )
 """
 _SEQUENCES_BEHIND: LiteralString = """string_agg(format($$
@@ -83,7 +84,7 @@ UNION ALL
 SELECT 'tenants', string_agg(format($$
     SELECT 'reference_broken', tenant, NULL, NULL, NULL, NULL, concat(%1$L, ' refers to an unknown tenant')
     FROM (SELECT tenant FROM %1$I EXCEPT SELECT tenant FROM tenants) AS t
-$$, relname), 'UNION ALL') FROM columns WHERE attname = 'tenant' AND attnotnull
+$$, relname), 'UNION ALL') FROM columns WHERE attname = 'tenant' AND attnotnull AND relname <> 'intents'
 """  # noqa: S608 - constants
 
 # Inbound and outbound streams share one range of ids.
