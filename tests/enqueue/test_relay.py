@@ -25,6 +25,7 @@ from postseal.delivery.enqueue import Outbox
 from postseal.delivery.failover import detect_rollback
 from postseal.delivery.relay import Relay, drop_intents, take_intents
 from postseal.registry.kind_schemas import infer_schema
+from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.wire import ed25519
 from until import until_async
@@ -200,6 +201,68 @@ async def test_refused_intent_is_retried_when_due(
     assert await relay.once() == 4
     assert waiting(access) == {fourth.delivery: (EnqueueCode.DESTINATION_FULL, 1)}
     assert [len(require_whole(each, public_key)) for each in (destination, small, later)] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("code", ["destination_unknown", "destination_full", "signing_key_missing"])
+async def test_intent_that_must_wait_is_not_overtaken(
+    relay: Relay, access: Access, destination: Destination, public_key: bytes, folder: Path, code: str
+):
+    def insert(name: str = "erp") -> UUID:
+        return insert_intent(access, destination=name, data=json.dumps(decision()))
+
+    erp = new_destination(access, "erp", max_pending=1 if code == "destination_full" else 9)
+    inserted = [insert()]
+    await relay.once()
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET unordered = false")
+        if code == "destination_unknown":
+            owner.execute("UPDATE destinations SET destination = 'away' WHERE destination = 'erp'")
+        inserted.append(insert())
+        keys = PemFolder(folder / "empty") if code == "signing_key_missing" else relay._outbox.keys
+        await Relay(replace(relay._outbox, keys=keys), relay._database, poll_s=1).once()
+        owner.execute("UPDATE intents SET due_at = now() + interval '1 hour'")
+        owner.execute("UPDATE destinations SET destination = 'erp', max_pending = 9 WHERE stream = %s", [erp.stream])
+
+        inserted.append(insert())
+        insert(destination.name)
+        assert await relay.once() == 2
+        assert (erp.highest(), destination.highest()) == (1, 1)
+        assert waiting(access) == dict.fromkeys(inserted[1:], (code, 1))
+
+        owner.execute("UPDATE intents SET due_at = now() WHERE delivery = %s", inserted[2:])
+        assert (await relay.once(), await relay.once(), erp.highest()) == (1, 0, 1)
+
+        inserted.append(insert())
+        owner.execute("UPDATE intents SET due_at = now() - number * interval '1 second'")  # due in reverse order
+    assert await relay.once() == 3
+    assert [row.delivery for row in require_whole(erp, public_key)] == inserted
+
+
+@pytest.mark.usefixtures("public_key")
+@pytest.mark.parametrize(("code", "is_unordered"), [("payload_invalid", False), ("destination_full", True)])
+async def test_intent_is_overtaken_if_it_is_invalid_or_its_destination_is_unordered(
+    relay: Relay, access: Access, destination: Destination, code: str, is_unordered: bool
+):
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET unordered = %s", [is_unordered])
+    insert_intent(access, tries=1, code=code, due_at="2099-01-01Z")
+    insert_intent(access, data=json.dumps(decision()))
+    assert (await relay.once(), destination.highest()) == (1, 1)
+
+
+async def test_waiting_intents_keep_their_order_across_batches_and_relays(
+    relay: Relay, access: Access, destination: Destination, public_key: bytes, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.relay.take_intents", partial(take_intents, limit=4))
+    refused = {"tries": 1, "code": "destination_full", "due_at": "2020-01-01Z"}
+    inserted = [insert_intent(access, data=json.dumps(decision()), **each) for each in [refused] * 5 + [{}] * 3]
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET unordered = false")
+        with owner.transaction():
+            owner.execute("SELECT FROM intents WHERE delivery = %s FOR UPDATE", inserted[:1])
+            assert [await relay.once() for _ in range(3)] == [2, 1, 0]  # The relay does not spin behind the lock.
+    assert [await relay.once() for _ in range(5)] == [2, 2, 2, 2, 0]
+    assert [row.delivery for row in require_whole(destination, public_key)] == inserted
 
 
 async def test_round_takes_at_most_100_intents_per_tenant(relay: Relay, application: Application, other: Destination):

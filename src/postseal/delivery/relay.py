@@ -2,6 +2,7 @@
 
 In each round every tenant gets one transaction, which locks up to 100 intents, enqueues and deletes them. An intent
 that cannot be enqueued is retried with backoff. If a retry cannot help, the intent stays until it is cancelled.
+On an ordered destination, later intents wait behind a refused intent, unless that intent itself is at fault.
 
 The relay also signs broadcasts, in rounds of their own.
 """
@@ -155,7 +156,7 @@ class Relay:
         return count
 
     async def once(self, stop: asyncio.Event | None = None) -> int:
-        """Run one round and return the number of intents enqueued or refused. Raises Unavailable."""
+        """Run one round and return the number of intents enqueued, refused or postponed. Raises Unavailable."""
         stop = stop or asyncio.Event()
         count, after = 0, ""
 
@@ -209,10 +210,13 @@ class Relay:
     async def _relay(self, tenant: str, only: UUID | None = None) -> int:
         """Commit one batch, or `only` one intent. If the database rejects a value, retry each intent separately."""
         intents: list[WaitingIntent] = []
+        blocked: dict[UUID, bool] = {}
 
         async def publish(connection: Connection) -> tuple[int, list[RefusedIntent]]:
-            intents[:] = await take_intents(connection, tenant, only=only)
-            return await self._publish(connection, tenant, intents)
+            nonlocal intents, blocked
+            intents = await take_intents(connection, tenant, only=only)
+            blocked = await postpone_blocked(connection, tenant, [intent.delivery for intent in intents])
+            return await self._publish(connection, tenant, [each for each in intents if each.delivery not in blocked])
 
         async def refuse(connection: Connection) -> list[RefusedIntent]:
             detail = "data, or another column, has a value that the database cannot store, such as \\u0000"
@@ -235,7 +239,7 @@ class Relay:
                 _log.warning("intent_refused", tenant=tenant, **_summarise(first))
             if last := [each for each in failed if each.is_abandoned]:
                 _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
-        return enqueued + len(refused)
+        return enqueued + len(refused) + sum(blocked.values())
 
     async def _publish(
         self, connection: Connection, tenant: str, intents: Sequence[WaitingIntent]
@@ -325,12 +329,13 @@ SELECT delivery, project, destination, idempotency_key, data::text, attempt_limi
 """
 
 # New intents keep their order. The batch therefore ends before the first of the `oldest` that another relay has locked.
-# Retries are merged in by time. The running maximum keeps a clock that was set back from reordering the new intents.
+# New intents and retries share the size limit by time. The running maximum keeps a clock that was set back from
+# reordering the new intents.
 TAKE_INTENTS: LiteralString = """
 WITH again AS MATERIALIZED (
     SELECT * FROM intents
     WHERE tenant = %(tenant)s AND tries > 0 AND due_at <= statement_timestamp()
-    ORDER BY tenant, due_at LIMIT %(again)s FOR UPDATE SKIP LOCKED
+    ORDER BY tenant, due_at, number LIMIT %(again)s FOR UPDATE SKIP LOCKED
 ), oldest AS MATERIALIZED (
     SELECT delivery, number FROM intents WHERE tenant = %(tenant)s AND tries = 0
     ORDER BY tenant, number LIMIT %(limit)s - (SELECT count(*) FROM again)
@@ -350,7 +355,7 @@ FROM (
     WINDOW before AS (ORDER BY ready_at, number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
 ) AS sized
 WHERE coalesce(bytes_before, 0) < %(max_bytes)s
-ORDER BY ready_at, number
+ORDER BY number
 """.replace("{columns}", COLUMNS)
 
 TAKE_INTENT: LiteralString = """
@@ -374,6 +379,48 @@ async def take_intents(
         await connection.execute(f"SELECT {SET_PLANS}")
         cursor = await connection.execute(TAKE_INTENTS if only is None else TAKE_INTENT, parameters)
     return [WaitingIntent(*row) for row in await cursor.fetchall()]
+
+
+# An intent is blocked by the nearest earlier intent that waits for the same destination outside this batch. It takes
+# over the blocker's due time, so both are next taken in order. Waiting is not a try, and does not lengthen the backoff.
+# A blocked retry needs no change if it is already due after its blocker, which another relay has then locked.
+# The list of codes must match the index `intents_blocking`.
+POSTPONE_BLOCKED: LiteralString = """
+WITH blocked AS MATERIALIZED (
+    SELECT i.ctid AS row_id, i.delivery, b.code, b.due_at, i.tries = 0 OR i.due_at < b.due_at AS is_early
+    FROM unnest(%(tenants)s::text[], %(deliveries)s::uuid[]) AS n (tenant, delivery)
+    CROSS JOIN LATERAL (
+        SELECT i.ctid, i.* FROM intents i WHERE i.tenant = n.tenant AND i.delivery BETWEEN n.delivery AND n.delivery
+        ORDER BY i.delivery LIMIT 1
+    ) AS i
+    CROSS JOIN LATERAL (
+        SELECT b.code, b.due_at FROM intents b
+        WHERE b.tenant = i.tenant AND b.project = i.project AND b.destination = i.destination AND b.number < i.number
+          AND b.code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed')
+          AND b.delivery <> ALL (%(deliveries)s::uuid[])
+        ORDER BY b.number DESC LIMIT 1
+    ) AS b
+    LEFT JOIN LATERAL (
+        SELECT d.unordered FROM destinations d
+        WHERE d.tenant = i.tenant AND d.project = i.project AND d.destination BETWEEN i.destination AND i.destination
+        ORDER BY d.destination LIMIT 1
+    ) AS d ON true
+    WHERE d.unordered IS NOT TRUE
+), postponed AS (
+    UPDATE intents i
+    SET code = b.code, detail = 'an earlier intent for this destination must go first', tries = greatest(i.tries, 1),
+        due_at = greatest(b.due_at, statement_timestamp())
+    FROM blocked b WHERE i.ctid = b.row_id AND b.is_early
+)
+SELECT delivery, is_early FROM blocked
+"""
+
+
+async def postpone_blocked(connection: Connection, tenant: str, deliveries: Sequence[UUID]) -> dict[UUID, bool]:
+    """Find the locked intents that would overtake a refused intent. Returns for each whether it was rescheduled."""
+    ids = arrays.uuids([delivery.bytes for delivery in deliveries])
+    parameters = {"tenants": arrays.repeated(tenant, len(deliveries)), "deliveries": ids}
+    return dict(await (await connection.execute(POSTPONE_BLOCKED, parameters)).fetchall())
 
 
 # This transaction has locked the intents, so their `ctid` cannot change.

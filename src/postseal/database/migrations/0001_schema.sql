@@ -607,7 +607,10 @@ CREATE TABLE intents (
 );
 -- New intents and retries are read separately, so that retries cannot fill a batch.
 CREATE INDEX intents_fresh ON intents (tenant, number) WHERE tries = 0;
-CREATE INDEX intents_again ON intents (tenant, due_at) WHERE tries > 0;
+CREATE INDEX intents_again ON intents (tenant, due_at, number) WHERE tries > 0;
+-- Refused intents that later intents for an ordered destination must not overtake.
+CREATE INDEX intents_blocking ON intents (tenant, project, destination, number)
+    WHERE code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed');
 ALTER TABLE intents ADD PRIMARY KEY (tenant, delivery);
 GRANT INSERT (tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at)
     ON intents TO {prefix}_enqueue;
