@@ -14,7 +14,7 @@ import pytest
 from receivers import DELIVERED, NO_CONTENT, local_sender, push, receiving, response, to
 
 from postseal.delivery.push import addresses, http
-from postseal.delivery.push.addresses import MAX_THREADS, MAX_THREADS_PER_TENANT, AddressRefused, Resolver, ResolverBusy
+from postseal.delivery.push.addresses import MAX_THREADS, SHARED_THREADS, AddressRefused, Resolver, ResolverBusy
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
 from until import LoopClock, until_async
@@ -27,6 +27,7 @@ REFUSED_HOSTS = [
     "[2002:7f00:1::]", "[fe80::1]", "169.254.169.254", "10.0.0.1", "[fd00:ec2::254]", "[::]", "0", "127.0.0.1.",
 ]  # fmt: skip
 PUBLIC = ["1.1.1.1"]
+MAX_THREADS_PER_TENANT = SHARED_THREADS // 2
 ONLY_LOCALHOST = [ip_network("127.0.0.1")]
 
 
@@ -133,9 +134,9 @@ async def test_hanging_lookups_cost_no_attempt_and_log_once(
     monkeypatch.setattr(http, "_log", log := Mock())
     http._log_resolver_busy_once.cache_clear()
     async with local_sender(connect_timeout_s=0.2, proxy=proxy) as sender:
-        results = await asyncio.gather(*(sender.send(to(f"http://slow-{n}.example/")) for n in range(11)))
+        results = await asyncio.gather(*(sender.send(to(f"http://slow-{n}.example/")) for n in range(27)))
         assert {tenant for tenant, _ in sender._resolver._running} == {"acme"}
-    assert [result.code for result in results] == [Code.DNS_FAILED] * 11
+    assert [result.code for result in results] == [Code.DNS_FAILED] * 27
     assert all(result.ours for result in results)
     assert [call.kwargs["tenant"] for call in log.mock_calls if call.args == ("look_ups_delayed",)] == ["acme"]
 
@@ -187,6 +188,16 @@ async def test_hanging_names_use_only_their_tenants_threads(resolver: Resolver, 
         await resolver.resolve("acme", "fast")
 
 
+@pytest.mark.parametrize(("tenants", "names"), [(1, 20), (20, 30)])
+async def test_new_name_does_not_wait_behind_hanging_names(
+    resolver: Resolver, release: threading.Event, tenants: int, names: int
+):
+    """Eight hanging names blocked their tenant's new names, and eight such tenants blocked all tenants."""
+    for n in range(tenants):
+        await start_hanging(resolver, names, f"tenant-{n}")
+    assert await resolver.resolve("tenant-0" if tenants == 1 else "acme", "new") == PUBLIC
+
+
 async def test_total_threads_are_limited(resolver: Resolver, release: threading.Event):
     for n in range(MAX_THREADS):
         await start_hanging(resolver, 1, f"tenant-{n}")
@@ -198,10 +209,10 @@ async def test_total_threads_are_limited(resolver: Resolver, release: threading.
 async def test_waiting_lookups_start_when_threads_are_free(resolver: Resolver, release: threading.Event):
     resolver._queue_timeout_s = 30
     await start_hanging(resolver, MAX_THREADS_PER_TENANT)
-    waiting = asyncio.gather(*(resolver.resolve("acme", f"fast-{n}") for n in range(24)))
+    waiting = asyncio.gather(*(resolver.resolve("acme", f"fast-{n}") for n in range(72)))
     await asyncio.sleep(0)
     release.set()
-    assert await waiting == [PUBLIC] * 24
+    assert await waiting == [PUBLIC] * 72
 
 
 async def test_known_slow_names_leave_threads_free(

@@ -24,7 +24,8 @@ MAX_URL_CHARACTERS = 2_048
 MAX_HOST_CHARACTERS = 253
 MAX_PORT = 65_535
 MAX_THREADS = 64
-MAX_THREADS_PER_TENANT = 8
+SHARED_THREADS = 48
+"""The other threads are reserved for tenants that have no lookup running."""
 SLOW_LOOKUP_S = 2.0
 USE_RECENT_AFTER_S = 0.25
 
@@ -152,8 +153,9 @@ def _targets(address: Address) -> Iterator[Address]:
 class Resolver:
     """Resolves hosts to vetted addresses, and shares its threads fairly between tenants.
 
-    `getaddrinfo` cannot be cancelled, so a hanging lookup keeps its thread. Each tenant therefore has a thread limit,
-    and names that were slow last time get half of it. Without a free thread, a name's recent addresses are used.
+    `getaddrinfo` cannot be cancelled, so a hanging lookup keeps its thread. A tenant therefore gets at most as many of
+    the shared threads as it leaves free. Names that were slow last time can use only half of the shared threads.
+    Without a free thread, a name's recent addresses are used.
     A slow name also gets its recent addresses, while its lookup refreshes them in the background.
     A lookup waits `queue_timeout_s` for a thread, then `timeout_s` for the result.
     """
@@ -218,10 +220,9 @@ class Resolver:
             return await asyncio.shield(self._running[query])  # Other attempts may wait for the same lookup.
 
     def _has_thread(self, query: _Query) -> bool:
-        share = 0.5 if self._is_slow.peek(query) else 1
+        shared = SHARED_THREADS // 2 if self._is_slow.peek(query) else SHARED_THREADS
         used = sum(tenant == query[0] for tenant, _ in self._running)
-        # A tenant's first thread does not compete with the slow names of other tenants.
-        return used < MAX_THREADS_PER_TENANT * share and len(self._running) < MAX_THREADS * (share if used else 1)
+        return used < (shared if used else MAX_THREADS) - len(self._running)
 
     def _on_done(self, query: _Query, started_s: float) -> None:
         lookup = self._running.pop(query)
