@@ -5,6 +5,7 @@ import socket
 import time
 from collections.abc import Generator
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import count, repeat
 from pathlib import Path
 from ssl import SSLContext
@@ -18,6 +19,7 @@ from postseal.delivery.push.http import classify_response
 from postseal.device import Device, NotEnrolled, Unreachable, http
 from postseal.device.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
+from until import WAIT_LIMIT_S
 
 SECRET = "ps_secret"
 
@@ -75,6 +77,19 @@ def test_timeout_covers_the_whole_response(script: Script, monkeypatch: pytest.M
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
     with calling(script) as client, pytest.raises(Unreachable, match="timed out"):
         client.send("/", bytes(8 << 20), "application/x-ndjson")
+
+
+@pytest.mark.parametrize("is_long_poll", [False, True])
+def test_the_pause_after_a_throttled_request_can_be_aborted(monkeypatch: pytest.MonkeyPatch, *, is_long_poll: bool):
+    def pause_s(*_: object) -> float:
+        http.start_timer(0, partial(client.abort, only_long_poll=True) if is_long_poll else client.close)
+        return WAIT_LIMIT_S
+
+    monkeypatch.setattr(http.Backoff, "pause_s", pause_s)
+    started_s = time.monotonic()
+    with calling(responding(answer("429 X", LOGIN))) as client, pytest.raises(RequestLost):
+        client.post("/", {}, wait_s=is_long_poll)
+    assert time.monotonic() - started_s < WAIT_LIMIT_S
 
 
 @pytest.mark.parametrize("proxy", [True, False])

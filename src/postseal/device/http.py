@@ -227,6 +227,7 @@ class HttpClient:
         self.session = session
         self._lock = threading.Lock()
         self._is_closed = self._is_long_poll = self._is_failing = False
+        self._aborted = threading.Event()  # Each request has its own.
         self._url = ""
         self._connection: http.client.HTTPConnection | None = None
         self._socket: socket.socket | None = None
@@ -244,7 +245,7 @@ class HttpClient:
     def after_fork() -> None:
         """Close a child's copies of all sockets. It would otherwise read the responses to its parent's requests."""
         for self in _clients:
-            self._lock = threading.Lock()
+            self._lock, self._aborted = threading.Lock(), threading.Event()
             if self._socket is not None:
                 with suppress(OSError):  # Another thread has just closed it.
                     os.close(self._socket.detach())  # `close` would wait for a response that a thread was reading.
@@ -252,7 +253,10 @@ class HttpClient:
 
     def abort(self, *, only_long_poll: bool = False) -> None:
         """Make another thread's request fail now."""
-        if (sock := self._socket) is not None and (self._is_long_poll or not only_long_poll):
+        if only_long_poll and not self._is_long_poll:
+            return
+        self._aborted.set()
+        if (sock := self._socket) is not None:
             with suppress(OSError):
                 # After SSLSocket.shutdown, the socket would send further data in plain text.
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)
@@ -306,20 +310,24 @@ class HttpClient:
     ) -> Response:
         """Repeat a throttled request, except in an outage. A flow that started again would fail at the same request."""
         backoff, repeats = Backoff(), 0 if self._is_failing else self.throttled_repeats
-        while True:
+        headers = {"User-Agent": self.user_agent, **headers}
+        with self._lock:
             try:
-                with self._lock:
-                    return self._exchange(method, url, path, body, {"User-Agent": self.user_agent, **headers}, wait_s)
-            except _Throttled:
-                if not repeats:
-                    raise
-            repeats -= 1
-            time.sleep(backoff.pause_s(None))
+                self._aborted, self._is_long_poll = threading.Event(), wait_s > 0
+                for _ in range(repeats):
+                    try:
+                        return self._exchange(method, url, path, body, headers, wait_s)
+                    except _Throttled:
+                        if self._aborted.wait(backoff.pause_s(None)):
+                            raise
+                return self._exchange(method, url, path, body, headers, wait_s)
+            finally:
+                self._is_long_poll = False
 
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
-        self._is_long_poll, connection, target = wait_s > 0, None, urlsplit(url)
+        connection, target = None, urlsplit(url)
         nonce = echo = uuid4().hex
         # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
         headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
@@ -363,8 +371,6 @@ class HttpClient:
                 )
             failure = RequestLost if connection else Unreachable
             raise failure(problem, advice=f"{RETRIES} {remedy}.") from None
-        finally:
-            self._is_long_poll = False
         self._is_failing = False
         limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s))

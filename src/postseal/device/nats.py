@@ -5,7 +5,6 @@
 
 import asyncio
 import logging
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -44,19 +43,11 @@ class NatsClient(HttpClient):
         self._nats_url = nats_url
         self._service_key: bytes | None = None
         self._fallback_until_s = 0.0
-        self._aborted = threading.Event()
-
-    def abort(self, *, only_long_poll: bool = False) -> None:
-        """Make another thread's request fail now."""
-        if not only_long_poll:
-            self._aborted.set()
-        super().abort(only_long_poll=only_long_poll)
 
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
         if path == BATCH_PATH and body and not self._is_closed and time.monotonic() >= self._fallback_until_s:
-            self._aborted = aborted = threading.Event()
             try:
                 if self._service_key is None:
                     key = super()._exchange("GET", url, KEY_PATH, None, headers, 0.0).read(NatsKey)
@@ -66,7 +57,7 @@ class NatsClient(HttpClient):
                 if response := self._send_batch(Exchange.start(self._service_key), headers["Authorization"], body):
                     return response
             except Exception as error:  # noqa: BLE001 - HTTP does not depend on the broker
-                if aborted.is_set():
+                if self._aborted.is_set():
                     raise Unreachable("the request was aborted") from None
                 self._service_key = None  # The service may have a new key.
                 self._fallback_until_s = time.monotonic() + FALLBACK_S
