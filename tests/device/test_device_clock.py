@@ -68,6 +68,31 @@ def test_a_clock_that_was_set_raises_no_false_alarm(device: Device, monkeypatch:
     assert shift(YEAR_S) == {"credential_may_have_ended"}
 
 
+def test_a_slow_response_neither_shows_nor_hides_a_wrong_clock(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    passed_s, ahead_s = 0, 0
+    clock = SimpleNamespace(
+        monotonic=lambda: time.monotonic() + passed_s, time_ns=lambda: time.time_ns() + ahead_s * 10**9
+    )
+
+    def delay(request: bytes) -> bytes:
+        nonlocal passed_s, ahead_s
+        passed_s, ahead_s = passed_s + 3_600, ahead_s + 3_600
+        return forward(plane.url, request)
+
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 10_000.0)
+    for module in (http, identity):
+        monkeypatch.setattr(module, "time", clock)
+    with listening(between(plane.url, delay)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for skew_ms in (0, 1_000_000):
+            ahead_s = skew_ms // 1_000
+            device._store.write("UPDATE device SET skew_ms = ?", skew_ms)
+            device._with_workers(lambda workers: workers.down.get("/v1/keys").read(object))
+            assert abs(device.status().identity.skew_ms - skew_ms) < 600_000
+
+
 @pytest.mark.parametrize("shift_s", [-3600, 3600], ids=["behind", "ahead"])
 def test_deliveries_are_handled_when_host_and_database_clocks_differ(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, shift_s: int

@@ -114,8 +114,8 @@ class Session:
         """Estimate the service's time."""
         return time.time_ns() // 1_000_000
 
-    def on_contact(self, now_ms: int, *, is_authenticated: bool) -> None:  # noqa: ARG002 - for subclasses
-        """Record the service's time from a verified response."""
+    def on_contact(self, now_ms: int, *, is_authenticated: bool, elapsed_s: float) -> None:  # noqa: ARG002 - for subclasses
+        """Record the time in a verified response. The service read its clock within the last `elapsed_s`."""
         self.contact_ms = now_ms
 
     def switch_credential(self, refused: str) -> None:
@@ -228,6 +228,7 @@ class HttpClient:
         self._lock = threading.Lock()
         self._is_closed = self._is_long_poll = self._is_failing = False
         self._aborted = threading.Event()  # Each request has its own.
+        self._started_s = 0.0  # The start of the latest request.
         self._url = ""
         self._connection: http.client.HTTPConnection | None = None
         self._socket: socket.socket | None = None
@@ -313,7 +314,7 @@ class HttpClient:
         headers = {"User-Agent": self.user_agent, **headers}
         with self._lock:
             try:
-                self._aborted, self._is_long_poll = threading.Event(), wait_s > 0
+                self._aborted, self._is_long_poll, self._started_s = threading.Event(), wait_s > 0, time.monotonic()
                 for _ in range(repeats):
                     try:
                         return self._exchange(method, url, path, body, headers, wait_s)
@@ -376,13 +377,14 @@ class HttpClient:
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s))
 
     def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes, received_s: float) -> Response:
-        now_ms = _date_ms(headers.get("date"))
+        now_ms, started_s = _date_ms(headers.get("date")), self._started_s
         media_type, is_ok = headers.get_content_type(), status in self.success_statuses
 
         def on_verified() -> None:
             # Some gateways drop the Date header. Without any time the credential would never be renewed.
             contact_ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
-            self.session.on_contact(contact_ms, is_authenticated=status != HTTPStatus.UNAUTHORIZED)
+            elapsed_s = time.monotonic() - started_s
+            self.session.on_contact(contact_ms, is_authenticated=status != HTTPStatus.UNAUTHORIZED, elapsed_s=elapsed_s)
 
         if is_ok and media_type in ("application/json", "application/x-ndjson"):
             return Response(None, raw, None, now_ms, received_s, on_verified)

@@ -217,7 +217,7 @@ class StoredSession(Session):
         """Return the current key. Raises HomeUnusable."""
         return self._keys.find(self._read_own().keyid).seed
 
-    def on_contact(self, now_ms: int, *, is_authenticated: bool) -> None:
+    def on_contact(self, now_ms: int, *, is_authenticated: bool, elapsed_s: float) -> None:
         """Store the time and the skew. A gateway may have sent a wrong time before, so the renewal can move earlier."""
         local_ms = time.time_ns() // 1_000_000
         # Events are also sent from a full or read-only disk.
@@ -225,10 +225,12 @@ class StoredSession(Session):
             [expires_ms] = database.execute("SELECT credential_expires_ms FROM device").fetchone()
             if is_authenticated and now_ms > expires_ms:  # The credential still works, so the time is a gateway's.
                 now_ms = local_ms
-            database.execute(
-                "UPDATE device SET contact_ms = ?, skew_ms = ?, credential_renews_ms = min(credential_renews_ms, ?)",
-                [now_ms, local_ms - now_ms, renewal_time_ms(now_ms, expires_ms)],
-            )
+            # A slow request gives only a range for the skew. The known skew changes only if it is outside that range.
+            update = """
+                UPDATE device SET contact_ms = ?1, skew_ms = min(max(coalesce(skew_ms, 0), ?2 - ?3), ?2),
+                                  credential_renews_ms = min(credential_renews_ms, ?4)"""
+            values = [now_ms, local_ms - now_ms, int(elapsed_s * 1_000), renewal_time_ms(now_ms, expires_ms)]
+            database.execute(update, values)
         self._offset_ms = now_ms - time.monotonic() * 1_000
 
     def switch_credential(self, refused: str) -> None:
