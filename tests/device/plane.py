@@ -180,7 +180,7 @@ class Plane:
         """Run a statement whose first parameter is the tenant, and return its rows."""
         with as_owner(self.access) as owner:
             cursor = owner.execute(statement.encode(), [self.tenant, *values])
-            return cursor.fetchall() if cursor.description else []
+            return [] if cursor.description is None else cursor.fetchall()
 
     def make_due(self) -> None:
         """Make all deliveries claimable now, including leased ones."""
