@@ -311,6 +311,24 @@ def test_repeated_claim_gets_only_the_running_leases_of_its_token(puller: Puller
     assert puller.publisher.site.ask(recorded).reason == "claim_repeated"
 
 
+def test_a_renewal_restarts_only_the_leases_of_its_device_and_cannot_be_replayed(puller: Puller) -> None:
+    def end_lease() -> None:
+        with as_owner(puller.publisher.site.access) as owner:
+            owner.execute("UPDATE queue SET due_at = now() WHERE token = %s", [renewal["token"]])
+
+    puller.enqueue()
+    renewal = {"token": str(uuid4()), "renew": True}
+    [item] = puller.ask(CLAIM, {"token": renewal["token"]}).document["items"]
+    end_lease()
+    assert new_puller(puller.publisher, "device-02").ask(CLAIM, renewal).document["omitted"] == []
+    recorded = puller.request(CLAIM, renewal)
+    renewed = puller.publisher.site.ask(recorded).document
+    assert (renewed["items"], [each["delivery"] for each in renewed["omitted"]]) == ([], [item["delivery"]])
+    assert puller.claim() == []
+    end_lease()
+    assert puller.publisher.site.ask(recorded).reason == "claim_repeated"
+
+
 def test_claim_costs_one_permit_regardless_of_size(puller: Puller) -> None:
     puller.enqueue()
     statuses = [puller.ask(CLAIM, {"limit": 1}).status for _ in range(101)]

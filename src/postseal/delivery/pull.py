@@ -48,7 +48,8 @@ ON CONFLICT (tenant, device, keyid) DO UPDATE SET number = excluded.number WHERE
 HIGHEST_NUMBER: LiteralString = """
 SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device)s AND keyid = %(keyid)s
 """
-# The columns are those of `Lease`, followed by the seconds that remain.
+# The columns are those of `Lease`, followed by the seconds that remain. A lease that has run out can be renewed, unless
+# its delivery has expired or was replaced.
 FIND_LEASES: LiteralString = """
 SELECT q.tenant, q.stream, q.sequence, b.delivery, q.attempt, q.attempt_limit, q.schedule_attempt, d.project,
        d.destination, b.keyid, b.payload, b.signature, false, q.token, q.due_at, NOT d.unordered, b.traceparent,
@@ -60,7 +61,9 @@ CROSS JOIN LATERAL (
     ORDER BY b.sequence LIMIT 1
 ) AS b
 WHERE q.tenant = %(tenant)s AND q.stream = ANY (%(streams)s) AND q.mode = 'pull' AND q.stage = 'leased'
-  AND q.due_at > statement_timestamp() AND q.token = %(token)s AND d.disabled_at IS NULL AND b.payload IS NOT NULL
+  AND CASE WHEN %(renews)s THEN q.expires_at <= statement_timestamp() IS NOT TRUE
+           ELSE q.due_at > statement_timestamp() END
+  AND q.token = %(token)s AND d.disabled_at IS NULL AND b.payload IS NOT NULL
 ORDER BY q.stream, q.sequence LIMIT %(limit)s
 """
 
@@ -178,15 +181,21 @@ class PullQueue:
                 self._destinations.put(key, destinations, weight=1 + len(caller.projects) // 4)
         return destinations
 
-    async def find_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[Lease, float]]:
-        """Return the device's running leases with this token, and their remaining seconds. Nothing changes."""
+    async def find_leases(self, caller: VerifiedIdentity, token: UUID, *, renews: bool) -> list[tuple[Lease, float]]:
+        """Return the device's running leases with this token, and their remaining seconds.
+
+        With `renews`, the leases start again, even if they have run out. Otherwise nothing changes.
+        """
         streams = list((await self.find_destinations(caller)).streams.values())
         parameters = {"tenant": caller.tenant, "streams": streams, "token": token, "limit": MAX_CLAIMED}
 
         async def read(connection: Connection) -> list[tuple[Lease, float]]:
-            rows = await (await connection.execute(FIND_LEASES, parameters)).fetchall()
-            found = [(Lease(*row[:-1]), row[-1]) for row in rows]
-            return [each for each in found if each[0].destination == caller.device]
+            rows = await (await connection.execute(FIND_LEASES, parameters | {"renews": renews})).fetchall()
+            found = [(lease, row[-1]) for row in rows if (lease := Lease(*row[:-1])).destination == caller.device]
+            if not (renews and found):
+                return found
+            fenced = await queue.renew(connection, caller.tenant, [lease for lease, _ in found], lease_s=self._lease_s)
+            return [(lease, self._lease_s) for lease, _ in found if (lease.stream, lease.sequence) not in fenced]
 
         return await self._database.transact(read, tenant=caller.tenant)
 

@@ -419,6 +419,7 @@ class Claim(Struct, frozen=True, forbid_unknown_fields=True):
     wait: WaitSeconds = 0
     skip: Annotated[tuple[Id, ...], Meta(description="Projects from which nothing is claimed.")] = ()
     token: Annotated[Uuid, Meta(description="A random lease token. A repeat gets the same leases.")] | UnsetType = UNSET
+    renew: Annotated[bool, Meta(description="Renew the leases with this token, and claim nothing.")] = False
 
 
 class ClaimedDelivery(Struct, frozen=True, rename="camel"):
@@ -439,7 +440,7 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
 
 
 class OmittedDelivery(Struct, frozen=True):
-    """A lease with the claim's token that a repeated claim leaves out, because of its `skip` or `limit`."""
+    """A lease with the claim's token that was renewed, or that a repeated claim's `skip` or `limit` leaves out."""
 
     delivery: str
     project: str
@@ -525,18 +526,17 @@ class PullEndpoints:
         try:
             await self._queue.record_claim_number(caller, request.signer, claim.number)
         except ClaimRepeated:  # A proxy may have dropped the first response.
-            if not token or not (found := await self._queue.find_leases(caller, token)):
+            if not token or not (found := await self._queue.find_leases(caller, token, renews=False)):
                 raise
             lease_s = min(remaining_s for _, remaining_s in found)
             leases = [lease for lease, _ in found if lease.project not in claim.skip][: claim.limit]
-            omitted = [
-                OmittedDelivery(str(each.delivery), each.project, each.attempt)
-                for each, _ in found
-                if each not in leases
-            ]
+            omitted = [_name_lease(each) for each, _ in found if each not in leases]
             return ClaimedDeliveries(
                 [_describe_lease(lease, lease_s) for lease in leases], lease_s, destinations.disabled, omitted or UNSET
             )
+        if claim.renew:
+            found = await self._queue.find_leases(caller, token, renews=True) if token else []
+            return ClaimedDeliveries([], self._lease_s, destinations.disabled, [_name_lease(each) for each, _ in found])
         leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait, skip=claim.skip, token=token)
         if leases and claim.wait:
             try:
@@ -557,6 +557,10 @@ class PullEndpoints:
         ]
         results = zip(items, await self._queue.settle(request.caller, items), strict=True)
         return SettledDeliveries([Settled(item.project, item.sequence, not is_settled) for item, is_settled in results])
+
+
+def _name_lease(lease: Lease) -> OmittedDelivery:
+    return OmittedDelivery(str(lease.delivery), lease.project, lease.attempt)
 
 
 def _describe_lease(lease: Lease, remaining_s: float) -> ClaimedDelivery:
