@@ -6,9 +6,11 @@ import time
 from collections.abc import Generator
 from contextlib import closing, contextmanager
 from functools import partial
+from http.client import HTTPResponse
 from itertools import count, repeat
 from pathlib import Path
 from ssl import SSLContext
+from types import SimpleNamespace
 
 import pytest
 from hostile import Script, answer, listening, problem, read_request, recording, responding
@@ -77,6 +79,32 @@ def test_timeout_covers_the_whole_response(script: Script, monkeypatch: pytest.M
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
     with calling(script) as client, pytest.raises(Unreachable, match="timed out"):
         client.send("/", bytes(8 << 20), "application/x-ndjson")
+
+
+@pytest.mark.parametrize("missing_bytes", [0, 1])
+def test_a_slow_response_may_take_as_long_as_it_makes_progress(monkeypatch: pytest.MonkeyPatch, missing_bytes: int):
+    """The response takes 150 s on a simulated clock. If it breaks off, the error blames the link."""
+    response, now_s, read = answer("200 OK", b'"' + b"x" * 270_000 + b'"'), 0.0, HTTPResponse.read1
+
+    def read_slowly(self: HTTPResponse, _size: int) -> bytes:
+        nonlocal now_s
+        now_s += len(part := read(self, 16_384)) / 1_800
+        return part
+
+    def script(connection: socket.socket) -> None:
+        read_request(connection)
+        connection.sendall(response[: len(response) - missing_bytes])
+        connection.shutdown(socket.SHUT_WR)
+
+    monkeypatch.setattr(http, "time", SimpleNamespace(monotonic=lambda: now_s, time_ns=time.time_ns))
+    monkeypatch.setattr(HTTPResponse, "read1", read_slowly)
+    with calling(script) as client:
+        if missing_bytes:
+            with pytest.raises(RequestLost, match=r"too slow.* 270 kB in 150 s.*faster link") as caught:
+                client.get("/")
+            assert caught.value.code == "link_too_slow"
+        else:
+            assert len(client.get("/").read(str)) == 270_000
 
 
 @pytest.mark.parametrize("is_long_poll", [False, True])

@@ -75,6 +75,7 @@ def test_a_command_that_a_firewall_refuses_holds_up_only_its_project(
     plane: Plane, home: Path, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch, is_connected: bool
 ):
     monkeypatch.setattr(receive, "BUSY_POLL_S", 0.02)
+    monkeypatch.setattr(client, "MAX_WAIT_S", 0)  # The proxy would wait for the end of an abandoned long poll.
     [stuck], handled = plane.deliver("sensor"), list[Command]()
     plane.deliver("sensor", 2, project="zeus")
     [[signature]] = plane.query("SELECT signature FROM payloads WHERE tenant = %s AND delivery = %s", stuck.delivery)
@@ -87,7 +88,7 @@ def test_a_command_that_a_firewall_refuses_holds_up_only_its_project(
         set_url(device, f"http://127.0.0.1:{port}")
         if is_connected:
             with device.connected(handled.append):
-                until(lambda: len(handled) == 2)
+                until(lambda: plane.states("sensor").count("delivered") == 2)
         else:
             device.receive(handled.append)
         assert [command.project for command in handled] == ["zeus"] * 2
@@ -160,6 +161,57 @@ def test_a_command_that_arrives_too_late_to_start_is_reported(plane: Plane, devi
     set_url(device, plane.url)
     plane.make_due()
     assert (device.receive(print).handled, device.status().conditions) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "handled"),
+    [("attempt = attempt", 1), ("expires_at = now()", 0), ("token = gen_random_uuid()", 0)],
+    ids=["unchanged", "expired", "claimed again"],
+)
+def test_a_command_that_arrives_after_its_lease_starts_if_the_lease_can_be_renewed(
+    plane: Plane, device: Device, meanwhile: str, handled: int
+):
+    claims, leased = list[bytes](), "SELECT due_at > now() FROM queue WHERE tenant = %s"
+
+    def outlast_lease(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if b'"envelope"' not in response:
+            return response
+        claims.append(request)
+        plane.query(f"UPDATE queue SET due_at = now(), {meanwhile} WHERE tenant = %s")  # noqa: S608
+        return re.sub(rb'(?<="leaseS":)[\d.]+', lambda found: b"0".ljust(len(found[0])), response)
+
+    def handle(_command: Command) -> None:
+        assert plane.query(leased) == [(True,)]
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, outlast_lease)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(handle).handled == handled
+    assert (len(claims), plane.states("sensor") == ["delivered"]) == (1, handled)
+    assert [condition.code for condition in device.status().conditions] == ([] if handled else ["link_too_slow"])
+
+
+def test_a_download_that_breaks_off_after_its_lease_holds_up_only_its_project(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    def break_off(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if b'"envelope"' not in response or b"apollo" not in response:
+            return response
+        plane.query("UPDATE queue SET due_at = now() WHERE tenant = %s")
+        return response[:-1]
+
+    monkeypatch.setattr("postseal.device.http.SLOW_BODY_S", 0.0)
+    [slow] = plane.deliver("sensor")
+    with listening(between(plane.url, break_off)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print).handled == 0
+        plane.deliver("sensor", project="zeus")
+        assert device.receive(print).handled == 1
+    [condition] = device.status().conditions
+    assert (condition.code, f"{slow.delivery} in apollo" in condition.text) == ("link_too_slow", True)
+    assert "faster link" in condition.advice
 
 
 def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(

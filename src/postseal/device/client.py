@@ -204,7 +204,7 @@ class Device:
         """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled.
 
         If requests time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
-        An attempt times out within 40 s. The call then waits up to 50 s for a due renewal or report.
+        An attempt that gets no response times out within 40 s. The call then waits up to 50 s for a renewal or report.
         """
         return self._sync_now(retry_for_s)
 

@@ -39,6 +39,8 @@ from postseal.wire.envelope import MAX_INTEGER
 
 CONNECT_TIMEOUT_S: Final = 10.0
 RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
+MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within RESPONSE_TIMEOUT_S.
+SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 CLOSE_TIMEOUT_S: Final = 0.2
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
 FIRST_PAUSE_S: Final = 0.5
@@ -328,7 +330,7 @@ class HttpClient:
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
-        connection, target = None, urlsplit(url)
+        connection, target, raw, arriving_s = None, urlsplit(url), bytearray(), 0.0
         nonce = echo = uuid4().hex
         # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
         headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
@@ -337,17 +339,20 @@ class HttpClient:
             path += f"{'&' if '?' in path else '?'}nonce={echo}"
         try:
             connection = self._connect(url)
-            with self._deadline(RESPONSE_TIMEOUT_S + wait_s):
+            with self._deadline(RESPONSE_TIMEOUT_S + wait_s) as on_progress:
                 with suppress(BrokenPipeError):  # An early response may explain why the peer stopped reading.
                     connection.request(method, target.path.rstrip("/") + path, body, headers)
-                response = connection.getresponse()
-                received_s = time.monotonic()
-                raw = response.read(self.max_response_bytes + 1)
+                with connection.getresponse() as response:
+                    received_s = time.monotonic()
+                    while len(raw) <= self.max_response_bytes and (part := response.read1(1 << 16)):
+                        raw += part
+                        arriving_s = time.monotonic() - received_s
+                        on_progress(len(part))
                 if len(raw) > self.max_response_bytes or response.length:
                     raise http.client.IncompleteRead(b"")
             if response.will_close:
                 self._disconnect()
-            parsed = self._parse(response.status, response.headers, _decompress(response, raw), received_s)
+            parsed = self._parse(response.status, response.headers, _decompress(response, bytes(raw)), received_s)
             if (echoed := response.headers.get("postseal-nonce", echo)) != echo:
                 if echoed == nonce:
                     advice = "Make the proxy pass query strings to the service."
@@ -359,19 +364,13 @@ class HttpClient:
             self._disconnect()  # Also after a signal: the next request would read this request's response.
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
                 raise
-            problem = f"{target.hostname} cannot be reached: {_describe(error)}"
-            remedy = "check this machine's network"
-            if getattr(error, "errno", None) == errno.EMFILE:
-                remedy = "close files in this process, or raise its limit: `ulimit -n`"
-            elif isinstance(error, ssl.SSLCertVerificationError):
-                remedy = "check this machine's clock and CA certificates"
-            elif type(error) is ssl.SSLError and connection is None:
-                problem = f"{target.hostname} cannot be reached: the TLS handshake failed ({error.reason})"
-                remedy = (
-                    "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
+            if arriving_s >= SLOW_BODY_S and len(raw) <= self.max_response_bytes:
+                problem = (
+                    f"the link is too slow: a response ended after {len(raw) / 1_000:.0f} kB in {arriving_s:.0f} s"
                 )
-            failure = RequestLost if connection else Unreachable
-            raise failure(problem, advice=f"{RETRIES} {remedy}.") from None
+                advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
+                raise RequestLost(problem, advice=advice, code="link_too_slow") from None
+            raise _network_error(target.hostname, error, is_connected=connection is not None) from None
         self._is_failing = False
         limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s))
@@ -402,17 +401,32 @@ class HttpClient:
         raise _foreign_response(status)
 
     @contextmanager
-    def _deadline(self, timeout_s: float) -> Generator[None]:
-        """Abort the block after `timeout_s`. A socket timeout would restart with every byte."""
-        deadline_s = time.monotonic() + timeout_s
-        timer = start_timer(timeout_s, self.abort)
+    def _deadline(self, timeout_s: float) -> Generator[Callable[[int], None]]:
+        """Abort the block after `timeout_s`. A socket timeout would restart with every byte.
+
+        The yielded function counts received bytes, which postpone the deadline while they arrive at MIN_BYTES_PER_S.
+        """
+        deadline_s, has_ended = time.monotonic() + timeout_s, threading.Event()
+
+        def on_progress(count: int) -> None:
+            nonlocal deadline_s
+            if (now_s := time.monotonic()) < deadline_s:
+                deadline_s = min(deadline_s + count / MIN_BYTES_PER_S, now_s + timeout_s)
+
+        def watch() -> None:
+            while not has_ended.wait(deadline_s - time.monotonic()):
+                if time.monotonic() >= deadline_s:
+                    self.abort()
+                    return
+
+        start_timer(0, watch)
         try:
-            yield
+            yield on_progress
         except (OSError, http.client.HTTPException):
             if time.monotonic() < deadline_s:
                 raise
         finally:
-            timer.cancel()
+            has_ended.set()
         if time.monotonic() >= deadline_s:
             raise TimeoutError  # A truncated response can look complete.
 
@@ -505,6 +519,19 @@ def _proxy_for(host: str) -> SplitResult | None:
 
 def _proxy_error(problem: str) -> Unreachable:
     return Unreachable(problem, advice=f"{RETRIES} check HTTPS_PROXY, NO_PROXY and the proxy.", code="proxy_failed")
+
+
+def _network_error(host: str | None, error: Exception, *, is_connected: bool) -> Unreachable:
+    cause, remedy = _describe(error), "check this machine's network"
+    if getattr(error, "errno", None) == errno.EMFILE:
+        remedy = "close files in this process, or raise its limit: `ulimit -n`"
+    elif isinstance(error, ssl.SSLCertVerificationError):
+        remedy = "check this machine's clock and CA certificates"
+    elif type(error) is ssl.SSLError and not is_connected:
+        cause = f"the TLS handshake failed ({error.reason})"
+        remedy = "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
+    failure = RequestLost if is_connected else Unreachable
+    return failure(f"{host} cannot be reached: {cause}", advice=f"{RETRIES} {remedy}.")
 
 
 def _describe(error: Exception) -> str:

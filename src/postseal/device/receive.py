@@ -98,6 +98,11 @@ class _Claim(msgspec.Struct, frozen=True, rename="camel"):
     disabled: tuple[str, ...] = ()
     omitted: tuple[_Attempt, ...] = ()
 
+    @property
+    def startable_s(self) -> float:
+        """The part of the lease in which a handler may start."""
+        return max(self.lease_s - LEASE_MARGIN_S, self.lease_s / 2)
+
 
 class Settlements(msgspec.Struct, frozen=True):
     """The response to a settle request."""
@@ -220,7 +225,9 @@ class Receiver:
                 continue
             try:
                 claim, received_s = self._claim(0 if report.claimed else wait_s)
-            except RequestLost:
+            except RequestLost as error:
+                if error.code == "link_too_slow" and not stop.is_set():
+                    self._renew_claim()  # The recovery names the command, but finds only running leases.
                 if stop.is_set() or not self._recover_claim(handler, report, stop):
                     raise
                 wait_s = 0
@@ -374,6 +381,13 @@ class Receiver:
             "skip": sorted(skip),
         }
 
+    def _renew_claim(self) -> tuple[_Claim, float]:
+        """Restart the leases of the latest claim. The response lists them in `omitted`."""
+        self._claim_number += 1
+        projects = {stream.project for stream in self._outbox.streams()}  # A proxy's repeat must not fetch them again.
+        response = self._post("/v1/deliveries/claim", self._describe_claim(projects) | {"renew": True})
+        return response.read(_Claim), response.received_s
+
     def _recover_claim(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> bool:
         """Fetch and handle the leases of a lost claim by project, because a firewall may refuse a single command.
 
@@ -390,7 +404,8 @@ class Receiver:
         first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
         if first:  # Each of the next requests may hang.
             text = f"receiving: commands of {', '.join(sorted(first))} were lost in transit, and all projects wait"
-            self._conditions.report("receiving", "unreachable", text, f"{RETRIES} look for a firewall or proxy.")
+            advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
+            self._conditions.report("receiving", "unreachable", text, advice)
         # A project that failed before goes last, because its request may take until the other leases end.
         for project in sorted(first, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
             if stop.is_set():
@@ -401,8 +416,11 @@ class Receiver:
             except RequestLost as error:
                 self._skipped_until_s[project] = time.monotonic() + listing.lease_s + upkeep_pause_s(started_s)
                 problem = f"a command does not get through ({error.problem})"
-                advice = "Look for a firewall or proxy that refuses its size or content, or have the command cancelled."
-                self._report_failure(first[project], "command_blocked", problem, advice)
+                code, advice = error.code, error.advice
+                if code != "link_too_slow":
+                    code = "command_blocked"
+                    advice = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
+                self._report_failure(first[project], code, problem, f"{advice} An operator can cancel the command.")
             else:
                 if claim.items:
                     self._handle_claim(claim, received_s, handler, report, stop)
@@ -421,7 +439,12 @@ class Receiver:
     def _handle_claim(
         self, claim: _Claim, received_s: float, handler: Handlers | None, report: ReceiveReport, stop: threading.Event
     ) -> None:
-        last_start_s = received_s + max(claim.lease_s - LEASE_MARGIN_S, claim.lease_s / 2)
+        if time.monotonic() > received_s + claim.startable_s:  # The download took the whole lease.
+            with suppress(Unreachable):  # Without a renewal, a command may have been cancelled or replaced meanwhile.
+                renewal, renewed_s = self._renew_claim()
+                if {_Attempt(each.delivery, each.project, each.attempt) for each in claim.items} <= {*renewal.omitted}:
+                    claim, received_s = msgspec.structs.replace(claim, lease_s=renewal.lease_s), renewed_s
+        last_start_s = received_s + claim.startable_s
         report.projects.update(delivery.project for delivery in claim.items)
         if len(claim.items) == 1 and time.monotonic() > last_start_s:  # No smaller claim can help.
             problem = f"a command arrives too late to start within its lease of {claim.lease_s:.0f} s"
