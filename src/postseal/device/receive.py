@@ -439,6 +439,7 @@ class Receiver:
     def _handle_claim(
         self, claim: _Claim, received_s: float, handler: Handlers | None, report: ReceiveReport, stop: threading.Event
     ) -> None:
+        claimed_s = received_s  # A renewal moves the lease, but not the expiry.
         if time.monotonic() > received_s + claim.startable_s:  # The download took the whole lease.
             with suppress(Unreachable):  # Without a renewal, a command may have been cancelled or replaced meanwhile.
                 renewal, renewed_s = self._renew_claim()
@@ -454,7 +455,7 @@ class Receiver:
         def handle_all(deliveries: list[_Delivery], settlements: _Settlements) -> None:
             released = 0
             for delivery in deliveries:
-                is_late = time.monotonic() > min(last_start_s, received_s + delivery.expires_in_s)
+                is_late = time.monotonic() > min(last_start_s, claimed_s + delivery.expires_in_s)
                 if stop.is_set() or is_late or not self._has_room():
                     verdict = "release"
                     released += 1
