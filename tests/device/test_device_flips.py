@@ -7,10 +7,11 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from plane import Opened, Plane, send
+from plane import Opened, Plane, beat, send
 
-from postseal.device import Device
+from postseal.device import Device, Event
 from postseal.device.repair import PAGE
+from postseal.errors import Repaired
 
 
 def flip(home: Path, offset: int, bit: int) -> None:
@@ -34,8 +35,8 @@ def require_working(plane: Plane, device: Device, number: int) -> None:
     [
         pytest.param(18, 4, id="write version"),
         pytest.param(63, 4, id="user version"),
-        pytest.param(PAGE + 8, 1, id="pointer to the identity"),
-        pytest.param(8 * PAGE - 12, 0, id="index of pending events"),
+        pytest.param(2 * PAGE + 8, 1, id="pointer to the identity"),
+        pytest.param(9 * PAGE - 12, 0, id="index of pending events"),
     ],
 )
 def test_a_flip_outside_the_events_loses_nothing(plane: Plane, home: Path, opened: Opened, offset: int, bit: int):
@@ -56,6 +57,22 @@ def test_an_event_that_gets_a_used_number_from_a_damaged_page_is_saved(plane: Pl
     flip(home, start + second_cell + 2, 1)  # The row id becomes 0, so SQLite assigns 1 again.
     require_working(plane, opened(home), 3)
     assert plane.numbers("sensor") == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("byte", "bit"), [(0, 0), (0, 1), (0, 3), (1, 0), (4, 0)])
+def test_a_flip_in_the_pointer_map_loses_nothing(plane: Plane, home: Path, opened: Opened, byte: int, bit: int):
+    """The second page records each page's type and parent. SQLite relies on it to move the last page."""
+    with Device(home) as device:
+        device.send("acme.unknown", {"text": "x" * 10_000})
+        device.sync()
+        device.send_all([Event("heartbeat", beat(number)) for number in range(1, 40)])
+        device.outbox.drop(1)
+    flip(home, PAGE + 5 * ((home / "device.db").stat().st_size // PAGE - 3) + byte, bit)
+    device = opened(home)
+    with pytest.raises(Repaired):
+        device._store.shrink(has_floor=False)
+    require_working(plane, device, 40)
+    assert list(filter(None, plane.numbers("sensor"))) == list(range(1, 41))
 
 
 @pytest.mark.parametrize("counter", ["next", "pending", "rejected"])

@@ -55,6 +55,7 @@ def prune(plane: Plane, home: Path) -> None:
     with Device(home) as device:
         device.outbox.prune(PROJECT, round((time.time() + 2 * outbox.RETENTION_S) * 1_000))
         assert device.outbox.entries("acknowledged") == []
+        assert (home / "device.db").stat().st_size < 3 << 19  # The rest is free for other programs.
 
 
 def rename(plane: Plane, home: Path) -> None:
@@ -84,22 +85,49 @@ def rename_unsynced(plane: Plane, home: Path, code: str | None = None) -> None:
     enrolment.enrol(Home(home), url=plane.url, tenant=plane.tenant, device="renamed", code=code, skip_sync=True)
 
 
+def send_steadily(home: Path) -> None:
+    for _ in range(30):
+        with Device(home) as device:
+            device.send_all([LARGE] * 2)
+            device._store.write("UPDATE events SET state = 'acknowledged'")
+
+
+def send_backlog(home: Path) -> None:
+    fill(home, [LARGE] * 2)
+    with Device(home) as device:
+        device.sync()
+
+
+@pytest.mark.parametrize("first", [send_steadily, send_backlog])
 @pytest.mark.parametrize("then", [repair, rename_unsynced])
 def test_acknowledged_events_leave_room_to_copy_the_pending_events(
-    plane: Plane, small_home: Path | None, then: Callable[[Plane, Path], None]
+    plane: Plane, small_home: Path | None, first: Callable[[Path], None], then: Callable[[Plane, Path], None]
 ):
     if not small_home:
         return
     enrol(plane, small_home)
-    for _ in range(30):
-        with Device(small_home) as device:
-            device.send_all([LARGE] * 2)
-            device._store.write("UPDATE events SET state = 'acknowledged'")
+    first(small_home)
     for _ in range(12):
         with Device(small_home) as device:
             device.send_all([LARGE] * 2)
     then(plane, small_home)
     assert Device.inspect(small_home).streams[0].pending == 24
+
+
+def test_a_device_keeps_room_for_events_while_another_program_takes_all_free_space(
+    plane: Plane, small_home: Path | None
+):
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    send_backlog(small_home)
+    with Device(small_home) as device, (small_home.parent / "log").open("ab", buffering=0) as log:
+        for _ in range(25):
+            device.send_all([LARGE] * 2)
+            device._store.write("UPDATE events SET state = 'acknowledged' WHERE state = 'pending'")
+            log.write(bytes(max(0, shutil.disk_usage(small_home).free - (1 << 20))))
+        for _ in range(5):
+            device.send_all([LARGE] * 2)
 
 
 def test_a_disk_full_of_pending_events_is_repaired_on_a_larger_disk(

@@ -42,7 +42,7 @@ def scribble(file: Path, page: int, content: bytes | None = None) -> None:
     [
         (lambda file: scribble(file, events_page(file)), 90),
         (lambda file: scribble(file, 0), 99),
-        (lambda file: scribble(file, 1), 99),
+        (lambda file: scribble(file, 2), 99),
         (lambda file: os.truncate(file, file.stat().st_size // 2), 10),
         (lambda file: os.truncate(file, 0), 0),
         (Path.unlink, 0),
@@ -618,12 +618,12 @@ def test_a_damaged_note_of_an_enrolment_is_ignored(plane: Plane, home: Path):
         pytest.param(0, b"is_filler", b"is_filles", id="schema"),
         pytest.param(0, b"overtaken", b"overtakem", id="column of the snapshot"),
         pytest.param(0, b"sequence)", b"se\xf1uence)", id="schema is not UTF-8"),
-        pytest.param(1, b"ps_", b"pr_", id="credential"),
-        pytest.param(1, b'{"', b'z"', id="trusted keys"),
-        pytest.param(2, b"apollo", b"apollm", id="project"),
-        pytest.param(3, b"apollo", b"apollm", id="index of projects"),
-        pytest.param(4, b'"data":', b'"data";', id="payload"),
-        pytest.param(5, b"apollo\x02", b"apollo\x03", id="index of events"),
+        pytest.param(2, b"ps_", b"pr_", id="credential"),
+        pytest.param(2, b'{"', b'z"', id="trusted keys"),
+        pytest.param(3, b"apollo", b"apollm", id="project"),
+        pytest.param(4, b"apollo", b"apollm", id="index of projects"),
+        pytest.param(5, b'"data":', b'"data";', id="payload"),
+        pytest.param(6, b"apollo\x02", b"apollo\x03", id="index of events"),
     ],
 )
 def test_a_flipped_bit_is_repaired(plane: Plane, home: Path, page: int, before: bytes, after: bytes):

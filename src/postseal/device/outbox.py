@@ -271,13 +271,18 @@ class Outbox:
         return True
 
     def _make_room(self, count: int, *, only_in: str | None = None, ignores_shutdown: bool = False) -> None:
-        """Free `count` pages by deleting acknowledged events, if growing would leave no room for a repair."""
+        """Free `count` pages by deleting acknowledged events, if growing would leave no room for a repair.
+
+        The file system gets as many pages again, so that the room for a copy grows together with the pending events.
+        """
         pages, select = count + INDEX_PAGES, _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE
         while not self._store.has_room_for_copy(2 * pages * PAGE):
             with self._store.transaction(durable=False, ignores_shutdown=ignores_shutdown) as database:
                 [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
                 if free_pages >= pages or not _change_step(database, _DELETE, select, project=only_in):
                     return
+                [now_free_pages] = database.execute("PRAGMA freelist_count").fetchone()
+            self._store.shrink((free_pages + now_free_pages) // 2)
 
     def _change_all(self, change: str, select: str, after: int = 0, **values: object) -> int:
         """Repeat `_change_step` in separate transactions, and return the count. `:after` is the last sequence done."""
@@ -289,8 +294,9 @@ class Outbox:
             after, count = sequences[-1], count + len(sequences)
 
     def drop_acknowledged(self) -> None:
-        """Delete all acknowledged events."""
+        """Delete all acknowledged events, and return their space to the file system."""
         self._change_all(_DELETE, _EVICTABLE)
+        self._store.shrink(has_floor=False)
 
     def unknown_kinds(self) -> set[str]:
         """Return the kinds that rejected events are waiting for."""
@@ -434,7 +440,7 @@ class Outbox:
         self._store.write(update, sequence, project)
 
     def prune(self, project: str, now_ms: int) -> None:
-        """Delete the acknowledged events beyond RETENTION_S, RETAINED_EVENTS or RETAINED_BYTES."""
+        """Delete the acknowledged events beyond RETENTION_S, RETAINED_EVENTS or RETAINED_BYTES, and shrink the file."""
         select = """
             SELECT id, sequence, size FROM (
                 SELECT id, sequence, length(payload) AS size, ended_ms FROM events
@@ -451,7 +457,8 @@ class Outbox:
         while self._store.query(select, MAX_PAYLOAD_BYTES + PAGE)[0][0] > RETAINED_BYTES:
             with self._store.transaction(durable=False) as database:
                 if not _change_step(database, _DELETE, _EVICTABLE):
-                    return
+                    break
+        self._store.shrink(STEP_BYTES // PAGE)  # New events soon fill a few free pages.
 
     @retry_repaired
     def newest_number(self) -> int:

@@ -29,6 +29,8 @@ BUSY_TIMEOUT_S: Final = 30.0
 STOPPING_TIMEOUT_S: Final = 3.0  # Applies instead during a shutdown, to all waits together.
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 CHECKPOINT_BYTES: Final = 4 << 20  # WAL size at which SQLite checkpoints by itself.
+FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, because other programs may fill the disk.
+VACUUM_PAGES: Final = 16  # Per transaction. Moving a page changes up to three others, and all must fit the reserve.
 READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
 WAL_INDEX_ERRORS: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY}
 MESSAGES: Final = {
@@ -268,6 +270,27 @@ class Store:
             extra_bytes += self._file.stat().st_size
         return self.spare_bytes() >= extra_bytes
 
+    def shrink(self, kept_pages: int = 0, *, has_floor: bool = True) -> None:
+        """Return the free pages beyond `kept_pages` to the file system. A full disk or a shutdown ends this early.
+
+        With `has_floor`, the file keeps FLOOR_BYTES, or a quarter of a small disk.
+        """
+        floor_bytes = FLOOR_BYTES if has_floor else 0
+        with suppress(OSError):
+            floor_bytes = min(floor_bytes, system.disk_bytes(self._folder)[0] // 4 or floor_bytes)
+        select = "SELECT min(freelist_count - ?, page_count - ?) FROM pragma_freelist_count, pragma_page_count"
+        [[excess]] = self.query(select, kept_pages, floor_bytes // repair.PAGE)
+        if excess <= 0:
+            return
+        with suppress(OutboxFull):
+            while excess > 0 and not self.is_stopping:
+                with self.transaction(durable=False, ignores_shutdown=True) as database:
+                    for _ in range(min(excess, VACUUM_PAGES)):
+                        database.execute("PRAGMA incremental_vacuum(1)")  # Python would stop after one page anyway.
+                excess -= VACUUM_PAGES
+            with self._repair_on_damage(), self._write_lock(), self._connected() as connection:
+                connection.execute("PRAGMA wal_checkpoint").fetchall()  # Only a checkpoint truncates the file.
+
     def require_writable(self) -> None:
         """Raise HomeUnusable or OutboxFull unless a write succeeds."""
         with suppress(Repaired):
@@ -456,6 +479,7 @@ def create(file: Path) -> None:
     try:
         os.close(open_private(temporary, os.O_EXCL))
         with _translate_errors(file), closing(_connect(temporary)) as connection:  # Closing checkpoints the WAL.
+            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # This works only before the first write.
             connection.execute("PRAGMA journal_mode = WAL")
             connection.executescript(f"BEGIN; {SCHEMA} COMMIT")
             connection.execute(f"PRAGMA user_version = {VERSION}")
@@ -475,6 +499,7 @@ def _connect(file: Path, options: str = "") -> sqlite3.Connection:
     connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
     connection.execute("PRAGMA cell_size_check = ON")  # Otherwise a write to a damaged page can destroy other rows.
     connection.execute("PRAGMA secure_delete = ON")  # Otherwise a repair can bring back deleted rows.
+    connection.execute(f"PRAGMA journal_size_limit = {2 * CHECKPOINT_BYTES}")  # Otherwise the WAL never shrinks.
     return connection
 
 
