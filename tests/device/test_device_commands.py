@@ -199,7 +199,7 @@ def test_result_of_a_command_that_stops_the_agent_is_sent(device: Device, comman
     assert commands.status(command).state == "succeeded"
 
 
-def full(_store: Store, _reserve_bytes: int) -> None:
+def full(*_arguments: object) -> None:
     raise OutboxFull("the disk is full")
 
 
@@ -912,20 +912,26 @@ def test_no_flipped_bit_hides_a_waiting_result(home: Path, device: Device, comma
         assert found == result or (found.fingerprint, found.event.data["code"]) == (result.fingerprint, "result_lost")
 
 
-def test_a_further_result_does_not_move_the_waiting_ones(
-    home: Path, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_first_stored", [False, True])
+def test_a_waiting_result_survives_a_power_cut_while_others_come_and_go(
+    home: Path, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch, is_first_stored: bool
 ):
-    """A power cut during the write destroyed a result whose command was acknowledged."""
-    monkeypatch.setattr(Store, "growing", full)
-    send(commands, 1)
+    insert = device._results._insert
+    monkeypatch.setattr(device._results, "_insert", full)
+    for number in (1, 22):
+        send(commands, number)
     device.receive(echo)
-    [first], before = device._results.waiting(), (home / "results").read_bytes()
-    send(commands, 2)
+    [first, second], before = device._results.waiting(), (home / "results").read_bytes()
+    if is_first_stored:
+        monkeypatch.setattr(device._results, "_insert", lambda each: insert(each) if each == first else full())
+    send(commands, 3)
     device.receive(echo)
+    assert len(device._results.waiting()) == 3 - is_first_stored
     after = (home / "results").read_bytes()
-    for written in range(0, len(after.rstrip()), 64):
-        (home / "results").write_bytes(after[:written] + before[written:])
-        assert device._results.waiting()[0] == first
+    for cut in range(0, len(after.rstrip()), 64):
+        for content in (after[:cut] + before[cut:], before[:cut] + after[cut:]):  # A disk writes in any order.
+            (home / "results").write_bytes(content)
+            assert second in device._results.waiting()
 
 
 def test_unreadable_waiting_results_are_reported(home: Path, device: Device):

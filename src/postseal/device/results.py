@@ -48,36 +48,48 @@ class Result(msgspec.Struct, frozen=True):
         return self.event.data["status"] == "rejected"
 
 
-def _encode(results: list[Result]) -> bytes:
-    """The results come first, so that adding one moves no other: an interrupted write would damage it."""
+def _encode(results: list[Result]) -> list[bytes]:
+    """Return the lines of the results and of their substitutes."""
     substitutes: list[Result] = []
     for result in results:
         data = {name: value for name, value in result.event.data.items() if name in ("command", "status")}
         event = replace(result.event, data=data | {"code": "result_lost"})
         substitutes.append(msgspec.structs.replace(result, event=event, is_substitute=True))
     # With two line breaks, a damaged one cannot join two lines.
-    return b"".join(
-        b"%08x%b\n\n" % (zlib.crc32(line), line) for line in map(msgspec.json.encode, results + substitutes)
-    )
+    return [b"%08x%b\n\n" % (zlib.crc32(line), line) for line in map(msgspec.json.encode, results + substitutes)]
+
+
+def _read_lines(home: Home) -> bytes:
+    """Return the used part of the file."""
+    with suppress(OSError):
+        return home.results.read_bytes().rstrip(b"\n")
+    return b""
 
 
 def _read_waiting(home: Home) -> tuple[list[Result], bool]:
     """Return the results in the file, and whether a line is damaged."""
     results, is_damaged = dict[bytes, Result](), False
-    with suppress(OSError):
-        for checksum, line in re.findall(rb"(.{8})(.+)", home.results.read_bytes().rstrip(b"\n")):
-            if checksum == b"%08x" % zlib.crc32(line):
-                result = msgspec.json.decode(line, type=Result)
-                results.setdefault(result.event_identity, result)  # A result precedes its substitute.
-            else:
-                is_damaged = True
+    for checksum, line in re.findall(rb"(.{8})(.+)", _read_lines(home)):
+        if checksum == b"%08x" % zlib.crc32(line):
+            result = msgspec.json.decode(line, type=Result)
+            if not result.is_substitute or result.event_identity not in results:
+                results[result.event_identity] = result
+        else:
+            is_damaged = True
     return list(results.values()), is_damaged
 
 
 def write_waiting(home: Home, results: list[Result]) -> bool:
-    """Replace the waiting results. Return whether they are on disk."""
+    """Replace the waiting results. Return whether they are on disk.
+
+    A line that stays keeps its place and its bytes, so that a power cut during the write cannot damage it.
+    """
     with suppress(OSError), os.fdopen(open_private(home.results), "r+b") as file:
-        file.write(_encode(results).ljust(FILE_BYTES, b"\n"))
+        before, content = _read_lines(home) + b"\n\n", b""
+        places = {line: before.find(line) for line in _encode(results)}
+        for line, place in sorted(places.items(), key=lambda item: (item[1] < 0, item[1])):  # New lines come last.
+            content = content.ljust(place, b"\n") + line
+        file.write(content.ljust(max(FILE_BYTES, len(before)), b"\n"))
         file.flush()
         os.fsync(file.fileno())
         return True
@@ -101,8 +113,7 @@ class Results:
         """Whether the file is unused, or can take `count` more results of any size."""
         if self._in_memory:
             return False
-        waiting = self.waiting()
-        return not waiting or len(_encode(waiting)) + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
+        return not self.waiting() or len(_read_lines(self._home)) + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
 
     def is_writable(self) -> bool:
         """Whether the file can be overwritten. On a full disk, a copy-on-write file system refuses that."""
