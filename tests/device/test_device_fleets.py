@@ -123,6 +123,14 @@ def test_an_installer_can_repeat_after_a_lost_response_and_after_success(plane: 
         enrol(Home(tmp_path / "other"), url=plane.url, tenant=plane.tenant, device="", code=code)
 
 
+def test_an_enrolled_device_is_told_which_code_changes_its_url(plane: Plane, home: Path):
+    url = plane.url.replace("127.0.0.1", "localhost")
+    with pytest.raises(NotEnrolled, match=f"already enrolled as sensor.* invite {plane.tenant} sensor .*--add-key"):
+        enrol(Home(home), url=url, tenant=plane.tenant, device="sensor", code=new_code(plane, 1))
+    plane.enrol(home, "sensor", adds_key=True, url=url)
+    assert Device.inspect(home).identity.url == url
+
+
 @pytest.mark.usefixtures("home")
 def test_a_fleet_code_takes_no_name_that_is_in_use_and_refusals_do_not_count(plane: Plane):
     code = new_code(plane, 9)

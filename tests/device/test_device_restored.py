@@ -424,7 +424,7 @@ def test_a_fleet_code_enrols_a_device_again_only_if_the_service_has_lost_it(
             require_once(plane, device, name, sent)
         plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s")
         plane.retire(name)
-        with running(older), pytest.raises(NotEnrolled, match="is taken"):
+        with running(older), pytest.raises(NotEnrolled, match="already enrolled"):
             init()
         assert plane.query("SELECT device FROM keys WHERE tenant = %s") == [(name,)]
 

@@ -89,7 +89,8 @@ def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code
                 with store.reading() as database:
                     _require_empty_outbox(database)
         with home.lock("renewing"):
-            identity, next_sequences = _redeem(url, _key_for_code(home, keys, code), tenant, device, code)
+            key, is_own_name = _key_for_code(home, keys, code), previous is not None and not is_renamed
+            identity, next_sequences = _redeem(url, key, tenant, device, code, is_own_name=is_own_name)
             is_same_tenant = previous is None or _is_same_tenant(store, keys, identity)
         is_replacement = is_renamed or not is_same_tenant
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
@@ -218,7 +219,9 @@ def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
     return key
 
 
-def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> tuple[Identity, dict[str, int]]:
+def _redeem(
+    url: str, key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool
+) -> tuple[Identity, dict[str, int]]:
     """Return the new identity, and the service's next sequence for each project."""
     session = Session(url)
     with closing(HttpClient(session)) as http:
@@ -232,16 +235,7 @@ def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> t
             _log.warning("too many enrolments come from this address: trying again in %.0f s", pause_s)
             time.sleep(pause_s)
         if response.reason in (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID):
-            if code.startswith(FLEET_CODE_PREFIX):
-                raise NotEnrolled(
-                    f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",
-                    "Choose a name that no device or destination has, "
-                    "or ask an operator to check `postseal fleet-code list`.",
-                )
-            raise NotEnrolled(
-                "the code is wrong, expired, already used, or not for this tenant and device:"
-                " ask an operator for a new one. If that fails too, the device may be retired or have too many keys"
-            )
+            raise _explain_refusal(tenant, device, code, is_own_name=is_own_name)
         if response.reason == Reason.METHOD_NOT_ALLOWED:
             raise DeviceError(f"the service is not at {url}", "Use the API's URL, not the console's.")
         enrolment = response.read(_Enrolment)
@@ -267,6 +261,25 @@ def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> t
         contact_ms=session.contact_ms,
     )
     return identity, next_sequences
+
+
+def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) -> NotEnrolled:
+    """The service does not say why it refuses a code."""
+    if not code.startswith(FLEET_CODE_PREFIX):
+        return NotEnrolled(
+            "the code is wrong, expired, already used, or not for this tenant and device:"
+            " ask an operator for a new one. If that fails too, the device may be retired or have too many keys"
+        )
+    if is_own_name:
+        return NotEnrolled(
+            f"this home is already enrolled as {device}, and a fleet code cannot change its URL or its credential",
+            f"Ask an operator to run `postseal device invite {tenant} {device} --project PROJECT --add-key`, and use"
+            " that code. If the service should not know this device yet, check `postseal fleet-code list`.",
+        )
+    return NotEnrolled(
+        f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",
+        "Choose a name that no device or destination has, or ask an operator to check `postseal fleet-code list`.",
+    )
 
 
 def _is_same_tenant(store: Store, keys: KeyStore, new: Identity) -> bool:
