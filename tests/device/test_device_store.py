@@ -708,48 +708,46 @@ def test_file_errors_name_a_remedy(home: Path, device: Device):
         device.rotate_key()
 
 
-@pytest.mark.parametrize("free_kib", [300, 3_000])
-def test_a_database_larger_than_the_free_space_is_repaired(
-    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, free_kib: int
+@pytest.mark.parametrize(
+    ("state", "count", "free_kib", "keeps_files"),
+    [
+        pytest.param("acknowledged", 60, 300, False, id="no room for the damaged files"),
+        pytest.param("acknowledged", 60, 3_000, True, id="no room for acknowledged events"),
+        pytest.param("pending", 20, 1_800, False, id="no room for a WAL"),
+        pytest.param("pending", 20, 500, True, id="no room until space is freed"),
+    ],
+)
+def test_a_repair_on_a_small_disk_loses_no_pending_event(
+    plane: Plane,
+    tmp_path: Path,
+    request: pytest.FixtureRequest,
+    *,
+    state: str,
+    count: int,
+    free_kib: int,
+    keeps_files: bool,
 ):
-    """The damaged files stay only if they leave room for new events."""
     if in_own_namespace(f"{__file__}::{request.node.name}"):
         return
+    saved = 1 + count * (state == "pending")
     with mounted(tmp_path / "disk", 16) as disk:
         plane.enrol(home := disk / "home", "sensor")
         with Device(home) as device:
             send(device, 1, idempotency_key="first")
             device.sync()
-            device.send_all([Event("acme.large", {"text": "x" * 60_000})] * 60)
-            device._store.write("UPDATE events SET state = 'acknowledged'")
+            device.send_all([Event("acme.large", {"text": "x" * 60_000})] * count)
+            device._store.write("UPDATE events SET state = ? WHERE id > 1", state)
             send(device, 2)
         scribble(home / "device.db", 0)
         (disk / "others").write_bytes(bytes(shutil.disk_usage(disk).free - (free_kib << 10)))
-        with Device(home) as device:
-            send(device, 1, idempotency_key="first")
-            send(device, *range(3, 30))
-            assert device.sync().pending == 0
-            [condition] = device.status().conditions
-        assert "1 waiting events were saved, up to 0 may be lost" in condition.text
-        assert [number for number in plane.numbers("sensor") if number] == list(range(1, 30))
-        assert (home / "damaged-1" / "device.db").exists() == (free_kib > 300)
-
-
-@pytest.mark.parametrize("free_kib", [500, 1_800])
-def test_a_repair_on_a_small_disk_loses_no_pending_event(
-    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, free_kib: int
-):
-    """With room for the new database's WAL but not for its checkpoint, the WAL was left behind."""
-    if in_own_namespace(f"{__file__}::{request.node.name}"):
-        return
-    with mounted(tmp_path / "disk", 8) as disk:
-        plane.enrol(home := disk / "home", "sensor")
-        with Device(home) as device:
-            device.send_all([Event("acme.large", {"text": "x" * 60_000})] * 20)
-        scribble(home / "device.db", 0)
-        (disk / "others").write_bytes(bytes(shutil.disk_usage(disk).free - (free_kib << 10)))
-        if free_kib < 1_200:
+        if free_kib < 60 * saved:
             assert "is damaged, and the disk is too full" in str(Device.inspect(home).conditions)
             (disk / "others").unlink()
         with Device(home) as device:
-            assert len(device.outbox.entries("pending")) == 20
+            assert len(device.outbox.entries("pending")) == saved
+            send(device, 1, idempotency_key="first")
+            send(device, *range(3, 30))
+            assert device.sync().pending == 0
+            assert f": {saved} waiting events were saved, up to 0 may be lost" in str(device.status().conditions)
+        assert list(filter(None, plane.numbers("sensor"))) == list(range(1, 30))
+        assert (home / "damaged-1" / "device.db").exists() == keeps_files
