@@ -2,8 +2,8 @@
 
 from postseal.device.client import Device, Status
 from postseal.device.commands import Command, Reject
+from postseal.device.events import Event, Sent
 from postseal.device.home import Condition
-from postseal.device.outbox import Event, Sent
 from postseal.device.receive import ReceiveReport
 from postseal.device.sync import SyncReport
 from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Unreachable

@@ -9,8 +9,9 @@ from typing import Final
 
 import msgspec
 
+from postseal.device.events import PendingEvent
 from postseal.device.http import Backoff, HttpClient, Unsigned
-from postseal.device.outbox import Outbox, PendingEvent, Stream
+from postseal.device.outbox import Outbox, Stream
 from postseal.errors import Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 

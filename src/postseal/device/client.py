@@ -17,10 +17,11 @@ from weakref import WeakSet
 from postseal import tracing
 from postseal.device import system
 from postseal.device.commands import Command, Handlers, dispatch
+from postseal.device.events import Event, Sent
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged, file_error
 from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient, start_timer
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
-from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
+from postseal.device.outbox import MAX_PENDING, Outbox, Stream
 from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
 from postseal.device.report import Reporter, read_version

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from postseal.device.outbox import Event
+from postseal.device.events import Event
 from postseal.wire.envelope import canonical_json
 from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, RESULT_KEY_PREFIX, encode_value
 

@@ -12,6 +12,7 @@ from uuid import uuid4
 
 import msgspec
 
+from postseal.device.events import readdress
 from postseal.device.home import Home
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
@@ -23,7 +24,7 @@ from postseal.device.identity import (
     read_identity,
     renewal_time_ms,
 )
-from postseal.device.outbox import Outbox, readdress
+from postseal.device.outbox import Outbox
 from postseal.device.receive import Settlements, fetch_keyset
 from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.results import Results, write_waiting

@@ -1,54 +1,28 @@
 """The outbox: events stay on the device's disk until the service has acknowledged them.
 
-An event gets its sequence and signature in the transaction that stores it, and is always sent as the same bytes. Only
-a refusal changes it (`rules/sending.py`): it is signed with a newer key, renumbered, or rejected. A filler heartbeat
-takes the sequence of a rejected event, so that the stream has no gap. The event id and idempotency key never change.
-An event that was rejected as `kind_unknown` has its kind in `detail`, and is queued again once the service knows it.
-
 Acknowledged events are retained for a while, so that they can be resent to a service that was restored from a backup.
+This module selects events, sizes the transactions and manages the disk space. `events.py` builds and signs each event.
 """
 
-import hashlib
 import sqlite3
 import sys
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import chain, islice
-from typing import Any, Final, Literal, TypeVar, cast, get_args
-from uuid import UUID
+from typing import Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 
-from postseal.correlation import new_correlation_id
+from postseal.device.events import Event, EventWriter, PendingEvent, Sent, read_member
 from postseal.device.home import interruptible
-from postseal.device.identity import NO_DEVICE, KeyStore
+from postseal.device.identity import KeyStore
 from postseal.device.repair import PAGE
 from postseal.device.store import RESERVE_BYTES, Damaged, Store, retry_repaired
-from postseal.errors import (
-    PATTERNS,
-    DeviceError,
-    EventConflict,
-    EventInvalid,
-    HomeUnusable,
-    NotEnrolled,
-    OutboxFull,
-    Reason,
-    Refused,
-)
-from postseal.rules.sending import RefusalAction, choose_action
-from postseal.wire.envelope import KEYID, MAX_PAYLOAD_BYTES, canonical_json, is_canonical, wrap
-from postseal.wire.payload import (
-    CUSTOM_KIND,
-    IDEMPOTENCY_KEY,
-    LATEST_MS,
-    PROTOCOL,
-    SCHEMA_VERSION,
-    Kind,
-    Kinds,
-    encode_payload,
-)
+from postseal.errors import DeviceError, EventConflict, OutboxFull, Refused
+from postseal.rules.sending import RefusalAction
+from postseal.wire.envelope import KEYID, MAX_PAYLOAD_BYTES, wrap
 
 MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project: about 900 MB if they are small.
 RETENTION_S: Final = 7 * 86_400
@@ -56,7 +30,6 @@ RETAINED_EVENTS: Final = 100_000  # Acknowledged events per project.
 RETAINED_BYTES: Final = 1 << 30  # Acknowledged events of all projects.
 MAX_CREDENTIAL_MS: Final = 3_650 * 86_400_000  # The longest lifetime that a service can give a credential.
 CLOCK_SLACK_MS: Final = 60_000
-PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory.
 CHUNK_ROWS: Final = 1_000
 FILLER_ROWS: Final = 100  # Fillers per transaction.
 STEP_BYTES: Final = RESERVE_BYTES // 4
@@ -67,38 +40,6 @@ INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
 T = TypeVar("T")
 State = Literal["pending", "acknowledged", "rejected"]
 Ranges = Sequence[tuple[int, int]]  # Inclusive ranges of sequences.
-decode_payload: Final = msgspec.json.Decoder(dict[str, Any]).decode
-
-
-@dataclass(frozen=True, slots=True)
-class Event:
-    """An event to send. `data` excludes `kind`. `project` is optional if the device has only one."""
-
-    kind: str
-    data: Mapping[str, Any] = field(repr=False)
-    idempotency_key: str | None = None
-    project: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Sent:
-    """A stored event. `again` is true if the same event was already stored under its idempotency key."""
-
-    project: str
-    sequence: int
-    event_id: str
-    again: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class PendingEvent:
-    """An unacknowledged event with its encoded envelope."""
-
-    number: int
-    project: str
-    sequence: int
-    keyid: str
-    envelope: bytes = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,37 +68,6 @@ class Stream:
     highest: int
     blocked: str | None  # The reason why the service refuses the whole stream.
 
-
-def _find_null(data: object) -> str | None:
-    """No schema allows null, so the device can report it without knowing the schema."""
-    values = [data]
-    while values:
-        value = values.pop()
-        if value is None:
-            return "$.data contains None (null): leave the member out"
-        if isinstance(value, dict):
-            values.extend(cast("dict[str, object]", value).values())
-        elif isinstance(value, list):
-            values.extend(cast("list[object]", value))
-    return None
-
-
-class _AnyKind(Mapping[str, Kind]):
-    """Accepts every custom kind (a name with a dot). Only the service has their schemas."""
-
-    def __getitem__(self, name: str) -> Kind:
-        if not CUSTOM_KIND.fullmatch(name):
-            raise KeyError(name)
-        return Kind(name, {}, _find_null)
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(())
-
-    def __len__(self) -> int:
-        return 0
-
-
-ANY_KIND: Final[Kinds] = _AnyKind()
 
 _DELETE: Final = "DELETE FROM events WHERE id = :id"
 _SIZED: Final = "SELECT id, sequence, length(payload) FROM events"
@@ -215,13 +125,13 @@ class Outbox:
             FROM events WHERE state = '{state}' AND id > ? ORDER BY id LIMIT ?
         """  # noqa: S608 - SQLite needs the literal to use the partial index
         rows = self._store.query(select, after, limit)
-        return [Entry(*row[:-1], data=_read_member(row[-1], "data") or {}) for row in rows]
+        return [Entry(*row[:-1], data=read_member(row[-1], "data") or {}) for row in rows]
 
     @retry_repaired
     def retry(self, number: int) -> Sent:
         """Queue a rejected event under the next sequence. Raises DeviceError if it is not rejected, or damaged."""
         with self._store.transaction() as database:
-            writer = _Writer(database, self._keys)
+            writer = EventWriter(database, self._keys)
             row = writer.row("SELECT project, payload FROM events WHERE id = ? AND state = 'rejected'", number)
             if row is None:
                 raise DeviceError(f"there is no rejected event {number}", "See `postseal device outbox list`.")
@@ -240,7 +150,7 @@ class Outbox:
         """Store all events durably, or none. See `Device.send` for the errors."""
         self._make_room(sum(map(_estimate_pages, events)), ignores_shutdown=True)
         with self._store.growing(ignores_shutdown=True) as database:
-            writer = _Writer(database, self._keys)
+            writer = EventWriter(database, self._keys)
             return [writer.add(event, self._max_pending) for event in events]
 
     @interruptible
@@ -249,7 +159,7 @@ class Outbox:
         self._make_room(_estimate_pages(result))
         with self._store.growing(RESERVE_BYTES // 8) as database:
             with suppress(EventConflict):  # A repair lost the record of the command. The first result stands.
-                _Writer(database, self._keys).add(result, sys.maxsize)
+                EventWriter(database, self._keys).add(result, sys.maxsize)
             yield database
 
     def drop_replaced_result(self, database: sqlite3.Connection, key: str, result: Event) -> bool:
@@ -257,12 +167,12 @@ class Outbox:
 
         An intent that a restored service signs again keeps its id. The service then refuses the earlier result.
         """
-        writer = _Writer(database, self._keys)
+        writer = EventWriter(database, self._keys)
         select = "SELECT id, project, sequence, state, payload FROM events WHERE project = ? AND idempotency_key = ?"
         if (row := writer.row(select, result.project, key)) is None:
             return False
         number, project, sequence, state, payload = row
-        data: dict[str, Any] = _read_member(payload, "data") or {}
+        data: dict[str, Any] = read_member(payload, "data") or {}
         if data.get("command") != result.data["command"]:
             return False
         database.execute(_DELETE, {"id": number})
@@ -326,7 +236,7 @@ class Outbox:
         after = count = 0
         while True:
             with self._store.transaction() as database:
-                writer = _Writer(database, self._keys)
+                writer = EventWriter(database, self._keys)
                 with closing(database.execute(select, [*values, after])) as cursor:
                     # `len` would raise for a payload whose type is damaged.
                     if not (rows := _take_step(cursor, lambda row: sys.getsizeof(row[2]) + PAGE)):
@@ -371,7 +281,7 @@ class Outbox:
     def is_damaged(self, number: int) -> bool:
         """Whether an event was damaged on the disk. False if it has been deleted."""
         with self._store.reading() as database:
-            writer = _Writer(database, self._keys)
+            writer = EventWriter(database, self._keys)
             return bool(writer.row("SELECT 1 FROM events WHERE id = ?", number)) and writer.is_damaged(number)
 
     def settle(
@@ -383,7 +293,7 @@ class Outbox:
             self._make_room(0)
             # The service repeats an acknowledgement, but a newly signed envelope must survive once it has been sent.
             with self._store.transaction(durable=any(refused is not None for _, refused in step)) as database:
-                writer = _Writer(database, self._keys)
+                writer = EventWriter(database, self._keys)
                 actions += [writer.settle(event, refused, now_ms) for event, refused in step]
         return actions
 
@@ -421,7 +331,7 @@ class Outbox:
                 for start in range(0, len(gaps), FILLER_ROWS):
                     self._make_room(FILLER_ROWS // 4, only_in=project)  # The service may need other projects' events.
                     with self._store.growing(RESERVE_BYTES // 2) as database:
-                        writer = _Writer(database, self._keys)
+                        writer = EventWriter(database, self._keys)
                         for sequence in (step := gaps[start : start + FILLER_ROWS]):
                             writer.fill(project, sequence)
                     count += len(step)
@@ -508,223 +418,14 @@ class Outbox:
     def pending_age_s(self, project: str) -> float:
         """The age of the first pending event by the local clock, or 0 if there is none or it is damaged."""
         select = "SELECT payload FROM events WHERE state = 'pending' AND project = ? ORDER BY sequence LIMIT 1"
-        issued_at_ms = _read_member(rows[0][0], "issuedAtMs") if (rows := self._store.query(select, project)) else None
+        issued_at_ms = read_member(rows[0][0], "issuedAtMs") if (rows := self._store.query(select, project)) else None
         return 0.0 if issued_at_ms is None else time.time() - issued_at_ms / 1_000
 
 
-class _Writer:
-    """Changes events inside one transaction. It loads the private key only to sign: acknowledgements need none."""
-
-    def __init__(self, database: sqlite3.Connection, keys: KeyStore) -> None:
-        self._database, self._keys = database, keys
-        if (row := self.row("SELECT tenant, device, keyid FROM device")) is None:
-            raise NotEnrolled(NO_DEVICE)
-        self._tenant, self._device, self._keyid = row
-
-    def row(self, statement: str, *values: object) -> Any:
-        return self._database.execute(statement, values).fetchone()
-
-    def add(self, event: Event, max_pending: int) -> Sent:
-        select = "SELECT project, pending + rejected FROM streams WHERE open ORDER BY project"
-        counts: dict[str, int] = dict(self._database.execute(select).fetchall())
-        project = next(iter(counts)) if event.project is None and len(counts) == 1 else event.project
-        if project is None or project not in counts:
-            raise EventInvalid(f"specify one of this device's projects: {', '.join(counts) or 'it has none'}")
-        if (key := event.idempotency_key) is not None and not IDEMPOTENCY_KEY.fullmatch(str(key)):
-            raise EventInvalid(f"idempotency_key must have {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
-        if not isinstance(cast("object", event.data), Mapping):
-            raise EventInvalid(f"an event's data must be a dict, not {type(event.data).__name__}")
-        if event.data.get("kind", event.kind) != event.kind:
-            raise EventInvalid("the member `kind` is reserved for the event's kind: rename it in the data")
-        if duplicate := self._find_duplicate(project, event):
-            return duplicate
-        if counts[project] >= max_pending:
-            advice = "Let the device sync. `postseal device outbox list` shows rejected events."
-            raise OutboxFull(f"the outbox of {project} is full ({counts[project]} events): nothing was stored", advice)
-        return self._insert(project, self._next_sequence(project), event)
-
-    def _find_duplicate(self, project: str, event: Event) -> Sent | None:
-        key = event.idempotency_key
-        if not isinstance(key, str):
-            return None  # `_encode` reports a key of another type.
-        select = "SELECT sequence, state, reason, payload FROM events WHERE project = ? AND idempotency_key = ?"
-        if (row := self.row(select, project, key)) is None:
-            return None
-        sequence, state, reason, raw = row
-        try:
-            stored = decode_payload(raw)
-            data, event_id = stored["data"], stored["eventId"]
-        except (ValueError, KeyError, TypeError):
-            raise Damaged from None
-        if not is_canonical(canonical_json(data), {**event.data, "kind": event.kind}):
-            raise EventConflict("this idempotency key was used for another event: nothing was stored")
-        if state == "rejected" and reason != Reason.KIND_UNKNOWN:
-            raise EventConflict(f"this event was rejected before ({reason}): retry or drop it in the outbox")
-        return Sent(project, sequence, event_id, again=True)
-
-    def _next_sequence(self, project: str) -> int:
-        [sequence] = self.row("SELECT next FROM streams WHERE project = ?", project)
-        self._database.execute("UPDATE streams SET next = next + 1 WHERE project = ?", [project])
-        return sequence
-
-    def _insert(self, project: str, sequence: int, event: Event, *, is_filler: bool = False) -> Sent:
-        route = {"tenant": self._tenant, "project": project, "producer": self._device}
-        data = {**event.data, "kind": event.kind}
-        # All results of a command have one id, so the service's `event_conflict` shows that it has the first.
-        event_id = _event_id(event.idempotency_key, route, {} if event.kind == "command-result" else data)
-        key = event_id if event.idempotency_key is None else event.idempotency_key
-        payload = {
-            "protocol": PROTOCOL,
-            "schemaVersion": SCHEMA_VERSION,
-            "route": route,
-            "eventId": event_id,
-            "idempotencyKey": key,
-            "sequence": sequence,
-            "issuedAtMs": min(max(time.time_ns() // 1_000_000, 0), LATEST_MS),  # A wrong clock must not stop sending.
-            "data": data,
-        }
-        insert = """
-            INSERT INTO events (project, sequence, idempotency_key, is_filler, payload, keyid, signature)
-            VALUES (?, ?, ?, ?, ?, ?, ?)"""
-        self._database.execute(insert, [project, sequence, key, is_filler, *self._sign(_encode(payload))])
-        return Sent(project, sequence, event_id)
-
-    def _sign(self, payload: bytes) -> tuple[bytes, str, bytes]:
-        return payload, self._keyid, self._keys.find(self._keyid).sign(payload)
-
-    def fill(self, project: str, sequence: int) -> None:
-        data = {"bootId": str(UUID(bytes=new_correlation_id())), "uptimeMs": 0, "queueDepth": 0}
-        self._insert(project, sequence, Event("heartbeat", data), is_filler=True)
-
-    def is_damaged(self, number: int) -> bool:
-        """Whether an event is not for this tenant and its project, or fails the check of its key, if that exists."""
-        select = "SELECT project, payload, keyid, signature FROM events WHERE id = ?"
-        project, payload, keyid, signature = self.row(select, number)
-        route = _read_member(payload, "route") if isinstance(payload, bytes) else None
-        if not isinstance(route, dict) or route | {"tenant": self._tenant, "project": project} != route:
-            return True
-        with suppress(HomeUnusable):
-            return self._keys.find(keyid).sign(payload) != signature
-        return False
-
-    def settle(self, event: PendingEvent, refused: Refused | None, now_ms: int) -> RefusalAction | None:
-        select = """
-            SELECT e.payload, e.is_filler, e.sequence < s.overtaken_below FROM events e JOIN streams s USING (project)
-            WHERE e.id = ? AND (e.state, e.sequence, e.keyid) = ('pending', ?, ?)"""
-        if (row := self.row(select, event.number, event.sequence, event.keyid)) is None:
-            return RefusalAction.WAIT  # Another process has changed the event.
-        finish = "UPDATE events SET state = ?, reason = ?, detail = ?, ended_ms = ? WHERE id = ?"
-        ended_ms = max(now_ms, time.time_ns() // 1_000_000)  # Either clock may be wrong. Never prune too early.
-        if refused is None:
-            self._database.execute(finish, ["acknowledged", None, None, ended_ms, event.number])
-            return None
-        payload, is_filler, is_overtaken = row
-        if refused.reason is Reason.BODY_TOO_LARGE and self._shorten_result(event, payload):
-            return RefusalAction.RENUMBER
-        is_current = event.keyid == self._keyid
-        action = choose_action(
-            refused.reason, key_is_current=is_current, is_overtaken=is_overtaken, is_filler=is_filler
-        )
-        needs_intact_data = action in (RefusalAction.BLOCK, RefusalAction.SIGN_AGAIN, RefusalAction.RENUMBER)
-        if needs_intact_data and self.is_damaged(event.number):
-            action = RefusalAction.REJECT  # Damaged data must neither be signed nor block other events.
-        if action is RefusalAction.SIGN_AGAIN:
-            update = "UPDATE events SET payload = ?, keyid = ?, signature = ? WHERE id = ?"
-            self._database.execute(update, [*self._sign(payload), event.number])
-        elif action is RefusalAction.RENUMBER and not self.renumber_or_reject(event.number, event.project, payload):
-            return RefusalAction.REJECT  # The old sequence is taken, so it needs no filler.
-        elif action is RefusalAction.REJECT:
-            is_unknown = refused.reason is Reason.KIND_UNKNOWN
-            detail = (_read_member(payload, "data") or {"kind": None}).get("kind") if is_unknown else refused.detail
-            self._database.execute(finish, ["rejected", refused.reason, detail or None, ended_ms, event.number])
-        elif action in (RefusalAction.ARRIVED, RefusalAction.DROP):
-            self._database.execute("DELETE FROM events WHERE id = ?", [event.number])
-        if action in (RefusalAction.REJECT, RefusalAction.ARRIVED):
-            self.fill(event.project, event.sequence)
-        return action
-
-    def _shorten_result(self, event: PendingEvent, raw: bytes) -> bool:
-        """Queue a command's result again without its value, because the sender waits. False for other events."""
-        data: dict[str, Any] = _read_member(raw, "data") or {}
-        if data.get("kind") != "command-result" or data.pop("value", None) is None or self.is_damaged(event.number):
-            return False
-        text = "the handler's return value is too large: return less, or raise the service's max_payload_bytes"
-        payload = decode_payload(raw) | {"data": data | {"code": "value_invalid", "text": text}}
-        # The original may have arrived before the limit was lowered. Reusing its sequence would then block the stream.
-        self.renumber(event.number, event.project, canonical_json(payload))
-        self.fill(event.project, event.sequence)
-        return True
-
-    def renumber_if_intact(self, number: int, project: str, raw: bytes) -> None:
-        if self.is_damaged(number):
-            reject = "UPDATE events SET state = 'rejected', reason = 'signature_invalid' WHERE id = ?"
-            self._database.execute(reject, [number])
-        else:
-            self.renumber_or_reject(number, project, raw)
-
-    def renumber_or_reject(self, number: int, project: str, raw: bytes) -> bool:
-        """Return False if the event was rejected: a longer sequence or device name can make a payload too large."""
-        try:
-            self.renumber(number, project, raw)
-        except EventInvalid as error:
-            reject = "UPDATE events SET state = 'rejected', reason = 'payload_invalid', detail = ? WHERE id = ?"
-            self._database.execute(reject, [error.problem, number])
-            return False
-        return True
-
-    def renumber(self, number: int, project: str, raw: bytes) -> Sent:
-        [sequence] = self.row("SELECT next FROM streams WHERE project = ?", project)
-        payload = decode_payload(raw)
-        payload.update(sequence=sequence, route={"tenant": self._tenant, "project": project, "producer": self._device})
-        update = """
-            UPDATE events SET state = 'pending', reason = NULL, detail = NULL, ended_ms = NULL,
-                sequence = ?, payload = ?, keyid = ?, signature = ?
-            WHERE id = ?"""
-        self._database.execute(update, [sequence, *self._sign(_encode(payload)), number])
-        return Sent(project, self._next_sequence(project), payload["eventId"])
-
-
-def readdress(database: sqlite3.Connection, keys: KeyStore) -> None:
-    """Move pending events, in order, to the streams of a newly enrolled device. Drop the old streams' history."""
-    writer = _Writer(database, keys)
-    database.execute("DELETE FROM events WHERE state = 'acknowledged' OR (state = 'pending' AND is_filler)")
-    # A negative sequence marks an event that has not moved yet, so the events can be read in chunks.
-    database.execute("UPDATE events SET sequence = -sequence WHERE state = 'pending'")
-    select = """
-        SELECT id, project, payload FROM events WHERE state = 'pending' AND sequence < 0
-        ORDER BY project, sequence DESC LIMIT ?"""
-    while rows := database.execute(select, [PAYLOAD_ROWS]).fetchall():
-        for number, project, payload in rows:
-            writer.renumber_if_intact(number, project, payload)
-
-
 def _estimate_pages(event: Event) -> int:
-    with suppress(TypeError, ValueError, RecursionError):  # `_encode` reports invalid data.
+    with suppress(TypeError, ValueError, RecursionError):  # The writer reports invalid data.
         return 1 + min(len(msgspec.json.encode(event.data)), MAX_PAYLOAD_BYTES) // PAGE
     return 1
-
-
-def _event_id(idempotency_key: str | None, route: dict[str, Any], data: dict[str, Any]) -> str:
-    """With an idempotency key the id is a hash, so the service detects a repeat that this device has forgotten."""
-    if idempotency_key is not None:
-        with suppress(ValueError):  # `_encode` reports invalid data.
-            digest = bytearray(hashlib.sha256(canonical_json([idempotency_key, route, data])).digest()[:16])
-            digest[6], digest[8] = digest[6] & 0x0F | 0x80, digest[8] & 0x3F | 0x80  # UUID version 8, RFC 9562.
-            return str(UUID(bytes=bytes(digest)))
-    return str(UUID(bytes=new_correlation_id()))
-
-
-def _encode(payload: dict[str, Any]) -> bytes:
-    try:
-        return encode_payload(payload, ANY_KIND)
-    except ValueError as error:
-        raise EventInvalid(f"the event cannot be sent: {error}") from None
-
-
-def _read_member(payload: bytes, name: str) -> Any:
-    with suppress(ValueError, TypeError):  # The payload may be damaged.
-        return decode_payload(payload).get(name)
-    return None
 
 
 def _find_gaps(database: sqlite3.Connection, project: str, missing: Ranges) -> Iterator[int]:

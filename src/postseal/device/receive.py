@@ -24,10 +24,11 @@ import msgspec
 
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
+from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Response, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, Identity, Renewer, read_identity
-from postseal.device.outbox import ANY_KIND, Outbox, decode_payload
+from postseal.device.outbox import Outbox
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import (

@@ -18,9 +18,10 @@ from typing import Final
 
 import msgspec
 
+from postseal.device.events import Event
 from postseal.device.home import Home
 from postseal.device.identity import Identity
-from postseal.device.outbox import Event, Outbox
+from postseal.device.outbox import Outbox
 from postseal.device.store import retry_repaired
 from postseal.errors import DeviceError, EventInvalid
 from postseal.private_files import open_private

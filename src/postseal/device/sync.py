@@ -31,10 +31,11 @@ from typing import Final
 import msgspec
 
 from postseal.device.batches import Batcher, Pause, Verdict, post_batch
+from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, Home, condition_log
 from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Unsigned, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
-from postseal.device.outbox import Outbox, PendingEvent, Stream
+from postseal.device.outbox import Outbox, Stream
 from postseal.device.store import Inode, Store, retry_repaired
 from postseal.errors import (
     DeviceError,
