@@ -474,9 +474,26 @@ async def test_a_deleted_tenant_leaves_only_its_name_and_cannot_move(cells: Cell
         key = await find_proven_key(database, tenant="acme", device="late", public_key=bytes(32), proof=b"", code="")
     assert key is None
     for abort in (False, True):
-        with pytest.raises(AdminError, match="was deleted in cell 0"):
+        with pytest.raises(AdminError, match="in state deleted"):
             await cells.move(abort=abort)
+    async with open_cell(copy, "acme") as cell:
+        with pytest.raises(AdminError, match="was deleted"):
+            await move.resume(cell, "os:ada")
     assert rows_of(copy).keys() == {"tenants"}
+
+
+async def test_an_interrupted_deletion_can_be_aborted(copy: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(move, "DRAIN_S", 0.0)
+    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
+    before = rows_of(copy)
+    with psycopg.connect(copy.of(Part.ADMIN)) as operator:
+        operator.execute("SELECT")
+        with pytest.raises(AdminError, match="still open"):
+            await delete(copy)
+    async with open_cell(copy, "acme") as cell:
+        await move.resume(cell, "os:ada")
+    assert execute(copy, "SELECT FROM fences") == 0
+    assert rows_of(copy) == before
 
 
 async def test_a_legal_hold_that_is_placed_during_the_pause_stops_the_deletion(copy: Access) -> None:
@@ -493,11 +510,23 @@ async def test_a_legal_hold_that_is_placed_during_the_pause_stops_the_deletion(c
     assert rows_of(copy) == before
 
 
-async def test_a_moving_tenant_is_not_deleted(cells: Cells) -> None:
+async def test_a_tenant_is_deleted_in_each_cell_once_its_move_has_finished(cells: Cells) -> None:
     execute(cells.source, "DELETE FROM holds")
-    await cells.stop_at("verified")
-    for cell in (cells.source, cells.target):
-        before = rows_of(cell)
-        with pytest.raises(AdminError, match="in a move"):
-            await delete(cell)
-        assert rows_of(cell) == before
+    for step, unfinished in (("verified", [cells.source, cells.target]), ("activated", [cells.source])):
+        await cells.stop_at(step)
+        for cell in unfinished:
+            with pytest.raises(AdminError, match="in a move"):
+                await delete(cell)
+    await delete(cells.target)
+    await cells.move()
+    await delete(cells.source)
+    assert rows_of(cells.source).keys() == rows_of(cells.target).keys() == {"tenants"}
+    assert cells.active() == []
+
+
+async def test_a_tenant_cannot_return_to_a_cell_that_deleted_it(cells: Cells) -> None:
+    await cells.move()
+    await delete(cells.source)
+    with pytest.raises(AdminError, match="has or had its own tenant"):
+        await cells.reverse().move()
+    assert cells.active() == [cells.target]

@@ -84,15 +84,17 @@ def delete_tenant(
     from postseal.recovery.cells import open_cell
     from postseal.registry.signing_keys import folder_of
 
-    async def run(access: Access) -> None:
+    async def run(access: Access) -> list[str]:
         async with open_cell(access, tenant) as cell:
-            await move.delete_tenant(cell, session.account, reason)
+            return await move.delete_tenant(cell, session.account, reason)
 
     if not reason.strip() or not reason.isprintable():
         raise BadParameter("Give --reason as one line of text.")
     if not yes:
         confirm(f"Delete all data of tenant {tenant}, including unread events? This cannot be undone.")
     with session.access(migrates=False) as access:
-        run_until_signal(run(access))
+        logins = run_until_signal(run(access))
+    if logins:
+        say(f"Drop these database logins, unless another tenant uses them: {', '.join(logins)}.")
     say(f"Remove the tenant's signing keys from {folder_of(session.settings)} on every machine, and its archive files.")
     session.print({"tenant": tenant, "state": "deleted"})

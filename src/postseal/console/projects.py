@@ -30,6 +30,7 @@ SELECT tenant, ARRAY(
 ) AS projects
 FROM tenants t
 WHERE tenant > %(after)s AND tenant BETWEEN coalesce(%(own)s, %(search)s) AND coalesce(%(own)s, %(search)s || '~')
+  AND NOT EXISTS (SELECT FROM fences f WHERE f.tenant = t.tenant AND state = 'deleted')
 ORDER BY tenant LIMIT %(limit)s
 """
 

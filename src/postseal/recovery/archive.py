@@ -199,9 +199,8 @@ async def archive(
 ) -> Archived:
     """Archive the events older than `age`, of all tenants or `only` one. After any error, it is safe to call again."""
     async with open_cell(access, "") as cell:
-        tenants = [
-            name for (name,) in await cell.query("SELECT tenant FROM tenants ORDER BY 1") if only in (None, name)
-        ]
+        existing = "SELECT tenant FROM tenants EXCEPT SELECT tenant FROM fences WHERE state = 'deleted'"
+        tenants = [name for (name,) in await cell.query(existing) if only in (None, name)]
         fenced = {name for (name,) in await cell.query("SELECT tenant FROM fences")}
         [[before]] = await cell.query("SELECT now() - %(age)s", age=age)
     if only is not None and not tenants:

@@ -44,11 +44,16 @@ KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "
 
 
 class Fence(NamedTuple):
-    """A row of `fences`."""
+    """A row of `fences`. A deletion has no `move` and no `peer`."""
 
     state: str
-    move: UUID
-    peer: int
+    move: UUID | None
+    peer: int | None
+
+    @property
+    def is_deletion(self) -> bool:
+        """Whether the state is `deleting` or `deleted`."""
+        return self.move is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +72,7 @@ class Move:
         """Start or continue the move. After any error or crash, run it again or abort it."""
         source, target = self.source, self.target
         fence = await self._read_own_fence()
-        move = fence.move if fence else uuid4()
+        move = (fence and fence.move) or uuid4()
         if not await self._has_switched(fence):
             await _check_cells(source, target)
             await _check_logins(source, target)
@@ -97,7 +102,7 @@ class Move:
         async with source.transaction():
             await _delete_rows(source, keep=KEPT_TABLES)
         self.on_step("deleted")
-        if later := await read_fence(target):
+        if (later := await read_fence(target)) and not later.is_deletion:
             raise conflict(
                 f"This move is complete, but the target is in a later move with cell {later.peer}. "
                 "Find the tenant's cell with `postseal tenant list`."
@@ -127,6 +132,8 @@ class Move:
     async def _read_own_fence(self) -> Fence | None:
         """Return the source's fence. Raises AdminError unless it belongs to a move to this target."""
         fence = await read_fence(self.source)
+        if fence and fence.is_deletion:
+            raise conflict(f"Tenant {self.source.tenant} is in state {fence.state} here, so it cannot move.")
         if fence and (fence.state == "arriving" or fence.peer != self.target.number):
             raise conflict(
                 f"Tenant {self.source.tenant} is in state {fence.state} here, in a move with cell {fence.peer}. "
@@ -196,10 +203,10 @@ class Move:
                 await target.query(advance, sequence=sequence)
 
 
-async def delete_tenant(cell: Cell, account: str, reason: str) -> None:
-    """Pause a tenant and delete its rows. After any error or crash, run it again.
+async def delete_tenant(cell: Cell, account: str, reason: str) -> list[str]:
+    """Pause a tenant and delete its rows in one cell. Returns its logins. After any error or crash, run it again.
 
-    Raises AdminError if the tenant has a legal hold, or is in a move.
+    Raises AdminError if the tenant has a legal hold, or is in an unfinished move.
     """
 
     async def refuse_legal_hold() -> None:
@@ -210,26 +217,24 @@ async def delete_tenant(cell: Cell, account: str, reason: str) -> None:
 
     await _find_tenant(cell)
     await refuse_legal_hold()
-    async with cell.transaction():
-        if not await cell.query(FENCE_FOR_DELETION):
-            raise conflict(
-                f"Tenant {cell.tenant} is in a move, or has moved. Delete it in the cell where it is active: "
-                "see `postseal tenant list`."
-            )
+    if (fence := await read_fence(cell)) is None:
+        async with cell.transaction():
+            await cell.query(SET_FENCE, state="deleting", move=None, peer=None)
+    elif not fence.is_deletion and (fence.state != "moved" or await cell.query(HAS_DATA)):
+        raise conflict(f"Tenant {cell.tenant} is in a move with cell {fence.peer}. Finish or abort that move first.")
     await _drain(cell)
     await refuse_legal_hold()  # A transaction that missed the fence may have placed one.
     async with cell.transaction():
+        logins = await cell.query("SELECT login FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login")
         await _delete_rows(cell, keep=("tenants",))
-        await cell.query("UPDATE fences SET state = 'deleted' WHERE tenant = %(tenant)s")
+        await cell.query(SET_FENCE, state="deleted", move=None, peer=None)
         detail = {"tenant": cell.tenant, "reason": reason}
         await record_event(cell.connection, tenant=None, account=account, action="tenant.delete", detail=detail)
+    return [login for (login,) in logins]
 
 
-FENCE_FOR_DELETION: LiteralString = """
-INSERT INTO fences (tenant, state) VALUES (%(tenant)s, 'deleting')
-ON CONFLICT (tenant) DO UPDATE SET state = fences.state WHERE fences.move IS NULL
-RETURNING state
-"""
+# Every tenant has audit events, until the last step of a move deletes them.
+HAS_DATA: LiteralString = "SELECT 1 FROM audit_events WHERE tenant = %(tenant)s LIMIT 1"
 SET_FENCE: LiteralString = """
 INSERT INTO fences (tenant, state, move, peer) VALUES (%(tenant)s, %(state)s, %(move)s, %(peer)s)
 ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move, peer = excluded.peer
@@ -268,21 +273,22 @@ FROM (SELECT max({}) AS used FROM {} WHERE tenant = %(tenant)s) AS t WHERE nextv
 
 
 async def read_fence(cell: Cell) -> Fence | None:
-    """Return the fence of the tenant's move in a cell. Raises AdminError if the tenant was deleted there."""
+    """Return the tenant's fence in a cell."""
     rows = await cell.query("SELECT state, move, peer FROM fences WHERE tenant = %(tenant)s")
-    if rows and rows[0][0] in ("deleting", "deleted"):
-        raise conflict(
-            f"Tenant {cell.tenant} was deleted in cell {cell.number}, so it cannot move from or to that cell."
-        )
     return Fence(*rows[0]) if rows else None
 
 
 async def resume(source: Cell, account: str) -> None:
-    """Abort a move without the target, where a copy may remain but stays fenced. Raises AdminError after the switch."""
+    """Abort an interrupted deletion, or a move without its target, where a copy may remain but stays fenced.
+
+    Raises AdminError after the deletion or the switch.
+    """
     await _find_tenant(source)
     if (fence := await read_fence(source)) is None:
         return
-    if fence.state != "leaving":
+    if fence.state == "deleted":
+        raise conflict(f"Tenant {source.tenant} was deleted. Only a backup still has its data.")
+    if fence.state not in ("leaving", "deleting"):
         raise conflict(f"Tenant {source.tenant} belongs to cell {fence.peer}. Repeat the move with --to to finish it.")
     async with source.transaction():
         await source.query(DELETE_FENCE)
@@ -290,7 +296,12 @@ async def resume(source: Cell, account: str) -> None:
 
 
 async def _audit(cell: Cell, account: str, fence: Fence) -> None:
-    detail = {"tenant": cell.tenant, "state": fence.state, "move": str(fence.move), "peerCell": fence.peer}
+    detail = {
+        "tenant": cell.tenant,
+        "state": fence.state,
+        "move": fence.move and str(fence.move),
+        "peerCell": fence.peer,
+    }
     await record_event(cell.connection, tenant=None, account=account, action="tenant.move", detail=detail)
 
 
@@ -325,8 +336,8 @@ async def _check_cells(source: Cell, target: Cell) -> None:
     if source.number == target.number or await target.query(CLASHING_IDS, ids=ids, bits=CELL_BITS):
         raise conflict("The cells share a range of stream ids. Number each new cell with `postseal migrate --cell`.")
     fence = await read_fence(target)
-    if theirs and (theirs != ours or fence is None or fence.state == "leaving"):
-        raise conflict(f"Cell {target.number} has its own tenant {source.tenant}. Choose another cell.")
+    if theirs and (theirs != ours or fence is None or fence.state not in ("arriving", "moved")):
+        raise conflict(f"Cell {target.number} has or had its own tenant {source.tenant}. Choose another cell.")
 
 
 async def _check_logins(source: Cell, target: Cell) -> None:

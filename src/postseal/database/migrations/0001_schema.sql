@@ -51,7 +51,7 @@ GRANT SELECT ON fences TO {prefix}_admin, {prefix}_delivery, {prefix}_ingest, {p
 CREATE FUNCTION require_active(wanted_tenant text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
     IF EXISTS (SELECT FROM postseal.fences WHERE tenant = wanted_tenant) THEN
-        RAISE object_in_use USING MESSAGE = 'the tenant is moving or has moved to another database: retry later';
+        RAISE object_in_use USING MESSAGE = 'the tenant is moving, has moved to another database, or was deleted';
     END IF;
     RETURN true;
 END $$;
