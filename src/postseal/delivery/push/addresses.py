@@ -222,7 +222,8 @@ class Resolver:
     def _has_thread(self, query: _Query) -> bool:
         shared = SHARED_THREADS // 2 if self._is_slow.peek(query) else SHARED_THREADS
         used = sum(tenant == query[0] for tenant, _ in self._running)
-        return used < (shared if used else MAX_THREADS) - len(self._running)
+        free = (shared if used else MAX_THREADS) - len(self._running)
+        return used < free
 
     def _on_done(self, query: _Query, started_s: float) -> None:
         lookup = self._running.pop(query)
