@@ -23,7 +23,7 @@ from postseal.database.pool import Database
 from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.failover import detect_rollback
-from postseal.delivery.relay import Relay, drop_intents, take_intents
+from postseal.delivery.relay import Relay, WaitingIntent, drop_intents, take_intents
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
@@ -179,6 +179,25 @@ async def test_intent_that_the_database_rejects_is_isolated(
     assert await relay.once() == 3
     assert waiting(access) == {bad.delivery: (EnqueueCode.PAYLOAD_INVALID, 1)}
     assert {row.delivery for row in require_whole(destination, public_key)} == {before.delivery, after.delivery}
+
+
+@pytest.mark.usefixtures("public_key")
+async def test_isolating_a_rejected_intent_does_not_overtake_another_relay(
+    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+):
+    first, *_ = [insert_intent(access, data=json.dumps(decision()), idempotency_key=key) for key in "abc"]
+
+    async def take(connection: Connection, tenant: str, only: UUID | None) -> list[WaitingIntent]:
+        if only == first:
+            owner.execute("BEGIN")
+            owner.execute("SELECT FROM intents WHERE delivery = %s FOR UPDATE", [first])
+        return await take_intents(connection, tenant, only=only)
+
+    monkeypatch.setattr("postseal.delivery.relay.take_intents", take)
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE deliveries ADD CHECK (idempotency_key <> 'c')")
+        await relay.once()
+    assert destination.highest() == 0
 
 
 async def test_refused_intent_is_retried_when_due(

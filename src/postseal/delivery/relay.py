@@ -229,7 +229,11 @@ class Relay:
             enqueued, refused = await self._database.transact(publish, tenant=tenant)
         except (psycopg.DataError, psycopg.IntegrityError):
             if only is None:
-                return sum([await self._relay(tenant, intent.delivery) for intent in intents])
+                count = 0
+                # Stop at an intent that another relay has taken, because the next intent would overtake it.
+                while count < len(intents) and await self._relay(tenant, intents[count].delivery):
+                    count += 1
+                return count
             enqueued, refused = 0, await self._database.transact(refuse, tenant=tenant)
         if enqueued:
             self._on_commit()
