@@ -47,10 +47,10 @@ def test_setting_the_clock_back_delays_nothing(shared_access: Access) -> None:
     orders.lease(fresh=1, retries=0)
     with as_owner(shared_access) as owner:
         owner.execute(
-            "INSERT INTO intents (tenant, project, destination, idempotency_key, data, tries, due_at) VALUES "
-            "('acme', 'apollo', 'orders', 'new-intent', '{}', 0, clock_timestamp()), "
-            "('acme', 'apollo', 'orders', 'refused-intent', '{}', 1, clock_timestamp()), "
-            "('acme', 'apollo', 'orders', 'given-up-intent', '{}', 1, 'infinity')"
+            "INSERT INTO intents (tenant, project, destination, idempotency_key, data, code, due_at) VALUES "
+            "('acme', 'apollo', 'orders', 'new-intent', '{}', NULL, clock_timestamp()), "
+            "('acme', 'apollo', 'orders', 'refused-intent', '{}', 'destination_full', clock_timestamp()), "
+            "('acme', 'apollo', 'orders', 'given-up-intent', '{}', 'expired', 'infinity')"
         )
     set_back(shared_access)
     with capture_logs() as logs:

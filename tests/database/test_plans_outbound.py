@@ -39,12 +39,14 @@ from postseal.delivery.pending import CANCEL as CANCEL_ALL
 from postseal.delivery.pending import CANCEL_LISTED, EXPIRE_LISTED, SEND_NOW
 from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_CLAIMED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE
 from postseal.delivery.relay import (
+    BLOCKED_DESTINATIONS,
     DROP_INTENTS,
     POSTPONE_BLOCKED,
     REFUSE_INTENTS,
     TAKE_INTENT,
     TAKE_INTENTS,
     TENANTS_WITH_INTENTS,
+    WAKE_INTENTS,
 )
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.store import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
@@ -172,6 +174,8 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("take intents", TAKE_INTENTS, [RETRIES, NEW_INTENTS, ("intents_fresh", {"tenant", "number"})]),
     ("take intent", TAKE_INTENT, [INTENT]),
     ("postpone", POSTPONE_BLOCKED, [INTENT, ("intents_blocking", {*NAME[1], "number"}), NAME]),
+    ("wake", WAKE_INTENTS, [("intents_blocking", NAME[1])]),
+    ("blocked", BLOCKED_DESTINATIONS, [("intents_blocking", NAME[1])]),
     ("drop intents", DROP_INTENTS, [INTENT]),
     ("refuse intents", REFUSE_INTENTS, [INTENT]),
     ("page", PAGE[False], [DEAD, DELIVERY, DESTINATION]),

@@ -246,7 +246,7 @@ async def test_intent_that_must_wait_is_not_overtaken(
         insert(destination.name)
         assert await relay.once() == 2
         assert (erp.highest(), destination.highest()) == (1, 1)
-        assert waiting(access) == dict.fromkeys(inserted[1:], (code, 1))
+        assert waiting(access) == {inserted[1]: (code, 1), inserted[2]: (code, 0)}
 
         owner.execute("UPDATE intents SET due_at = now() WHERE delivery = %s", inserted[2:])
         assert (await relay.once(), await relay.once(), erp.highest()) == (1, 0, 1)
@@ -279,9 +279,57 @@ async def test_waiting_intents_keep_their_order_across_batches_and_relays(
         owner.execute("UPDATE destinations SET unordered = false")
         with owner.transaction():
             owner.execute("SELECT FROM intents WHERE delivery = %s FOR UPDATE", inserted[:1])
-            assert [await relay.once() for _ in range(3)] == [2, 1, 0]  # The relay does not spin behind the lock.
-    assert [await relay.once() for _ in range(5)] == [2, 2, 2, 2, 0]
+            assert [await relay.once() for _ in range(3)] == [4, 3, 0]  # The relay does not spin behind the lock.
+    assert [await relay.once() for _ in range(6)] == [1, 2, 2, 2, 1, 0]
     assert [row.delivery for row in require_whole(destination, public_key)] == inserted
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_waiting_intents_follow_as_soon_as_the_cause_is_gone(
+    relay: Relay, access: Access, destination: Destination, public_key: bytes, is_cancelled: bool,
+    monkeypatch: pytest.MonkeyPatch,
+):  # fmt: skip
+    monkeypatch.setattr("postseal.delivery.relay.WAKE_EVERY_S", 3600)  # One pass must be enough.
+    monkeypatch.setattr("postseal.delivery.relay.MAX_WOKEN_FOLLOWERS", 2)
+    refused = {"tries": 7, "code": "destination_full", "due_at": "2099-01-01Z"}
+    inserted = [insert_intent(access, data=json.dumps(decision()), **each) for each in [refused] + [{}] * 5]
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET unordered = false")
+        assert (await relay.once(), destination.highest()) == (5, 0)
+        if is_cancelled:
+            owner.execute("DELETE FROM intents WHERE delivery = %s", [inserted.pop(0)])
+    async with run_in_background(relay):
+        await until_enqueued(destination, len(inserted))
+    assert [row.delivery for row in require_whole(destination, public_key)] == inserted
+
+
+async def test_only_the_first_waiting_intent_is_retried_and_destinations_take_turns(
+    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.relay.MAX_WOKEN_DESTINATIONS", 2)
+    for _ in range(2):
+        for name in "abc":
+            insert_intent(access, destination=name)
+        assert await relay.once() == 3
+    for expected in (2, 1, 2):
+        await relay.wake_blocked()
+        assert (await relay.once(), await relay.once()) == (expected, 0)
+    assert sorted(tries for _, tries in waiting(access).values()) == [0, 0, 0, 2, 3, 3]
+
+
+async def test_waiting_counts_neither_as_a_refusal_nor_towards_giving_up(
+    relay: Relay, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.relay._log", log := CapturingLogger())
+    head = insert_intent(access, tries=1000, code="destination_unknown", due_at="2099-01-01Z")
+    follower = insert_intent(access, data=json.dumps(decision()))
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET unordered = false")
+    assert (await relay.once(), log.calls) == (1, [])
+    due_now(access)
+    assert await relay.once() == 2
+    assert [call.args for call in log.calls] == [("intent_refused",)] * 2
+    assert waiting(access) == {head: ("payload_invalid", 1), follower: ("signing_key_missing", 1)}
 
 
 async def test_round_takes_at_most_100_intents_per_tenant(relay: Relay, application: Application, other: Destination):
@@ -315,7 +363,7 @@ async def test_size_is_checked_before_content(relay: Relay, access: Access, dest
 
 
 async def test_a_batch_has_room_for_new_intents_and_ends_at_a_locked_one(database: Database, access: Access):
-    retries, new = ([insert_intent(access, tries=tries) for _ in range(4)] for tries in (1, 0))
+    retries, new = ([insert_intent(access, code=code) for _ in range(4)] for code in ("payload_invalid", None))
 
     async def take(connection: Connection) -> None:
         await drop_intents(connection, "zeta", new)

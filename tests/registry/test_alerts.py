@@ -204,14 +204,14 @@ async def test_future_times_hide_no_problem(watched: Watched, access: Access):
     assert await watched.firing() == {"device_silent device/sensor", *(f"no_progress {each}" for each in stalled)}
 
 
-@pytest.mark.parametrize("tries", [0, 1])
-async def test_intents_and_broadcasts_that_no_worker_signs_are_reported(watched: Watched, access: Access, tries: int):
+@pytest.mark.parametrize("code", ["NULL", "'destination_full'"])
+async def test_intents_and_broadcasts_that_no_worker_signs_are_reported(watched: Watched, access: Access, code: str):
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
     new_destination(access, "robot", mode="pull")
     insert_intent(access)
     await broadcasts.accept(watched.outbox, "acme", "apollo", ["robot"], delivery_request(""), "test")
-    assert await watched.evaluate(f"UPDATE intents SET tries = {tries}", WAIT) == []  # noqa: S608 - the test's value
+    assert await watched.evaluate(f"UPDATE intents SET code = {code}", WAIT) == []  # noqa: S608 - the test's value
     time_passes = """
         UPDATE intents SET due_at = due_at - interval '1 hour';
         UPDATE broadcasts SET created_at = created_at - interval '1 hour'"""

@@ -398,6 +398,7 @@ def test_unsigned_intent_can_be_shown_and_cancelled(publisher: Publisher) -> Non
     for code, due_at, why in (
         (None, "now", "not_sealed"),
         ("destination_unknown", "now", "sealing_failed"),
+        ("destination_full", "infinity", "sealing_failed"),
         ("expired", "infinity", "sealing_given_up"),
     ):
         intent = str(insert_intent(publisher.site.access, tenant=publisher.tenant, code=code, due_at=due_at))

@@ -38,7 +38,7 @@ from postseal.registry.operation import (
     operation,
     record_event,
 )
-from postseal.rules.delivery import Code
+from postseal.rules.delivery import MAX_TRIES, Code
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json
 from postseal.wire.payload import ID, IDEMPOTENCY_KEY, describe_excess
@@ -400,7 +400,7 @@ def _explain_intent(intent: UnsignedIntent) -> Why:
     if intent.code is None:
         return Why(Wait.NOT_SIGNED, "Waiting for a worker to sign it.")
     cause = f"{intent.detail} ({intent.code})" if intent.detail else intent.code
-    if intent.due_at_ms is None:
+    if intent.due_at_ms is None and intent.code in MAX_TRIES:  # A blocked intent has no due time either.
         return Why(Wait.SIGNING_ABANDONED, f"The intent will never be signed: {cause}. Cancel it.")
     return Why(Wait.SIGNING_FAILED, f"The intent cannot be signed yet: {cause}.")
 

@@ -191,7 +191,7 @@ MOVE_INTENTS: LiteralString = (
     _MOVE.replace("{table}", "intents")
     .replace("{key}", "tenant, delivery")
     .replace("{after}", "%(tenant)s, %(delivery)s")
-    .replace("{longest}", "CASE tries WHEN 0 THEN interval '0' ELSE interval '5 minutes' END")
+    .replace("{longest}", "CASE WHEN code IS NULL THEN interval '0' ELSE interval '5 minutes' END")
     .replace("{part}", "random()")
 )
 

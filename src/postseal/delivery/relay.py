@@ -3,6 +3,8 @@
 In each round every tenant gets one transaction, which locks up to 100 intents, enqueues and deletes them. An intent
 that cannot be enqueued is retried with backoff. If a retry cannot help, the intent stays until it is cancelled.
 On an ordered destination, later intents wait behind a refused intent, unless that intent itself is at fault.
+They have no due time and cost nothing. Every 2 seconds the relay wakes the first waiting intent of a destination.
+When that intent no longer blocks, the relay wakes the next ones.
 
 The relay also signs broadcasts, in rounds of their own.
 """
@@ -11,8 +13,9 @@ import asyncio
 import math
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Any, Final, LiteralString
 from uuid import UUID
 
@@ -41,7 +44,7 @@ from postseal.errors import Unavailable
 from postseal.limits import Cache
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
-from postseal.rules.delivery import EnqueueCode, gives_up
+from postseal.rules.delivery import MAX_TRIES, EnqueueCode, gives_up
 from postseal.tasks import wait_until_set
 from postseal.wire.payload import describe_excess, describe_reserved
 
@@ -53,6 +56,11 @@ TENANTS_PER_PAGE: Final = 1000
 SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
 BROADCAST_RETRY_S: Final = 5.0
+WAKE_EVERY_S: Final = 2.0
+MAX_WOKEN_DESTINATIONS: Final = 100
+"""Per tenant and pass. This bounds the cost of a tenant with many blocked destinations."""
+MAX_WOKEN_FOLLOWERS: Final = MAX_ENQUEUED // 2
+"""Per destination and batch. The next batch has room for this many retries."""
 BATCH_BYTES: Final = 1024 * 1024
 """A batch with this much data takes no further intent."""
 MAX_DETAIL_CHARACTERS: Final = 500
@@ -73,13 +81,18 @@ class WaitingIntent(Struct, frozen=True, gc=False):
     expires_at_ms: int | None
     login: str
     tries: int
+    code: str | None
+
+    def refuse(self, code: EnqueueCode, detail: str) -> "RefusedIntent":
+        """Describe a refusal. Tries count anew for each code, so a long wait does not use up an invalid intent's."""
+        return RefusedIntent(self.delivery, code, detail, self.tries if code == self.code else 0)
 
     def __repr__(self) -> str:
         return f"WaitingIntent({self.delivery})"  # keeps the data out of logs
 
 
 class RefusedIntent(Struct, frozen=True, gc=False):
-    """An intent that was not enqueued, after `tries` earlier failures. `detail` never quotes the data."""
+    """An intent that was not enqueued, after `tries` failures with the same code. `detail` never quotes the data."""
 
     delivery: UUID
     code: EnqueueCode
@@ -116,6 +129,7 @@ class Relay:
         self._slow_tenants: set[str] = set()  # Their search times out, so a separate loop serves them.
         self._failed_tenants = Cache[str, bool](entries=10_000, ttl_s=BROADCAST_RETRY_S, clock=time.monotonic)
         self._last_streams = Cache[tuple[str, str], int](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
+        self._last_woken = Cache[str, tuple[str, str]](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
         self._broadcast_rounds = 0
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -128,7 +142,27 @@ class Relay:
                         continue
                 await wait_until_set(stop, self._poll_s * random.uniform(0.5, 1))  # noqa: S311 - jitter
 
-        await asyncio.gather(repeat(self.once), repeat(self._serve_slow_tenants), repeat(self.serve_broadcasts))
+        async def wake() -> None:
+            while not stop.is_set():
+                with logging_errors("intents_not_read"):
+                    await self.wake_blocked(stop)
+                await wait_until_set(stop, WAKE_EVERY_S)
+
+        await asyncio.gather(repeat(self.once), repeat(self._serve_slow_tenants), repeat(self.serve_broadcasts), wake())
+
+    async def wake_blocked(self, stop: asyncio.Event | None = None) -> None:
+        """Make the first intent of blocked destinations due. A tenant's destinations take turns. Raises Unavailable."""
+
+        async def list_tenants(connection: Connection) -> list[str]:
+            await connection.execute(f"SELECT {SET_PLANS}")
+            return [tenant async for (tenant,) in await connection.execute(BLOCKED_TENANTS)]
+
+        for tenant in await self._database.transact(list_tenants, tenant=None):
+            if stop and stop.is_set():
+                break
+            with logging_errors("intents_not_read", tenant=tenant):
+                wake = partial(wake_first_intents, tenant=tenant, after=self._last_woken.peek(tenant) or ("", ""))
+                self._last_woken.put(tenant, await self._database.transact(wake, tenant=tenant))
 
     async def serve_broadcasts(self, stop: asyncio.Event | None = None) -> int:
         """Give each tenant with broadcasts one transaction. Returns the number of destinations. Raises Unavailable.
@@ -210,7 +244,7 @@ class Relay:
     async def _relay(self, tenant: str, only: UUID | None = None) -> int:
         """Commit one batch, or `only` one intent. If the database rejects a value, retry each intent separately."""
         intents: list[WaitingIntent] = []
-        blocked: dict[UUID, bool] = {}
+        blocked: set[UUID] = set()
 
         async def publish(connection: Connection) -> tuple[int, list[RefusedIntent]]:
             nonlocal intents, blocked
@@ -221,7 +255,7 @@ class Relay:
         async def refuse(connection: Connection) -> list[RefusedIntent]:
             detail = "data, or another column, has a value that the database cannot store, such as \\u0000"
             taken = await take_intents(connection, tenant, only=only)
-            refused = [RefusedIntent(each.delivery, EnqueueCode.PAYLOAD_INVALID, detail, each.tries) for each in taken]
+            refused = [each.refuse(EnqueueCode.PAYLOAD_INVALID, detail) for each in taken]
             await refuse_intents(connection, tenant, refused)
             return refused
 
@@ -243,7 +277,7 @@ class Relay:
                 _log.warning("intent_refused", tenant=tenant, **_summarise(first))
             if last := [each for each in failed if each.is_abandoned]:
                 _log.warning("intent_abandoned", tenant=tenant, **_summarise(last))
-        return enqueued + len(refused) + sum(blocked.values())
+        return enqueued + len(refused) + len(blocked)
 
     async def _publish(
         self, connection: Connection, tenant: str, intents: Sequence[WaitingIntent]
@@ -261,7 +295,7 @@ class Relay:
             else:
                 problem = describe_excess(data, max_bytes) if len(intent.data) > max_bytes else None
             if problem := problem or describe_reserved(data.get("kind")):
-                refused.append(RefusedIntent(intent.delivery, EnqueueCode.PAYLOAD_INVALID, problem, intent.tries))
+                refused.append(intent.refuse(EnqueueCode.PAYLOAD_INVALID, problem))
                 continue
             requests[intent] = DeliveryRequest(
                 destination=intent.destination,
@@ -277,11 +311,16 @@ class Relay:
             if isinstance(result, Enqueued):
                 enqueued.append(intent.delivery)  # For a repeated key, `result` has the original delivery's id.
             elif result.tried:
-                refused.append(RefusedIntent(intent.delivery, result.code, result.detail, intent.tries))
+                refused.append(intent.refuse(result.code, result.detail))
         if refused:
             await refuse_intents(connection, tenant, refused)
         if enqueued:
             await drop_intents(connection, tenant, enqueued)
+        blocking = {each.delivery for each in refused if each.code not in MAX_TRIES}
+        if names := {
+            (each.project, each.destination) for each in intents if each.code and each.delivery not in blocking
+        }:
+            await wake_intents(connection, tenant, names, MAX_WOKEN_FOLLOWERS)
         return len(enqueued), refused
 
 
@@ -300,10 +339,10 @@ TENANTS_WITH_INTENTS: LiteralString = """
 SELECT t.tenant
 FROM unnest(%(tenants)s::text[]) AS t (tenant)
 CROSS JOIN LATERAL (
-    (SELECT FROM intents i WHERE i.tenant = t.tenant AND i.tries = 0 ORDER BY i.tenant, i.number LIMIT 1)
+    (SELECT FROM intents i WHERE i.tenant = t.tenant AND i.code IS NULL ORDER BY i.tenant, i.number LIMIT 1)
     UNION ALL
     (
-        SELECT FROM intents i WHERE i.tenant = t.tenant AND i.tries > 0 AND i.due_at <= statement_timestamp()
+        SELECT FROM intents i WHERE i.tenant = t.tenant AND i.code IS NOT NULL AND i.due_at <= statement_timestamp()
         ORDER BY i.tenant, i.due_at LIMIT 1
     )
     LIMIT 1
@@ -329,7 +368,7 @@ async def tenants_with_intents(connection: Connection, tenants: Sequence[str]) -
 
 COLUMNS: LiteralString = """
 SELECT delivery, project, destination, idempotency_key, data::text, attempt_limit,
-       floor(extract(epoch FROM expires_at) * 1000)::bigint, login, tries
+       floor(extract(epoch FROM expires_at) * 1000)::bigint, login, tries, code
 """
 
 # New intents keep their order. The batch therefore ends before the first of the `oldest` that another relay has locked.
@@ -338,14 +377,14 @@ SELECT delivery, project, destination, idempotency_key, data::text, attempt_limi
 TAKE_INTENTS: LiteralString = """
 WITH again AS MATERIALIZED (
     SELECT * FROM intents
-    WHERE tenant = %(tenant)s AND tries > 0 AND due_at <= statement_timestamp()
+    WHERE tenant = %(tenant)s AND code IS NOT NULL AND due_at <= statement_timestamp()
     ORDER BY tenant, due_at, number LIMIT %(again)s FOR UPDATE SKIP LOCKED
 ), oldest AS MATERIALIZED (
-    SELECT delivery, number FROM intents WHERE tenant = %(tenant)s AND tries = 0
+    SELECT delivery, number FROM intents WHERE tenant = %(tenant)s AND code IS NULL
     ORDER BY tenant, number LIMIT %(limit)s - (SELECT count(*) FROM again)
 ), locked AS MATERIALIZED (
     SELECT * FROM intents
-    WHERE tenant = %(tenant)s AND tries = 0
+    WHERE tenant = %(tenant)s AND code IS NULL
       AND number BETWEEN (SELECT min(number) FROM oldest) AND (SELECT max(number) FROM oldest)
     ORDER BY tenant, number LIMIT (SELECT count(*) FROM oldest) FOR UPDATE SKIP LOCKED
 ), fresh AS (
@@ -366,7 +405,7 @@ TAKE_INTENT: LiteralString = """
 {columns}
 FROM intents
 WHERE tenant = %(tenant)s AND delivery BETWEEN %(delivery)s AND %(delivery)s
-  AND (tries = 0 OR due_at <= statement_timestamp())
+  AND (code IS NULL OR due_at <= statement_timestamp())
 ORDER BY delivery LIMIT 1 FOR UPDATE SKIP LOCKED
 """.replace("{columns}", COLUMNS)
 
@@ -385,23 +424,25 @@ async def take_intents(
     return [WaitingIntent(*row) for row in await cursor.fetchall()]
 
 
+# The codes that are retried forever. The list must match the index `intents_blocking`.
+IS_BLOCKING: LiteralString = (
+    "code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed')"
+)
+
 # An intent is blocked by the nearest earlier intent that waits for the same destination outside this batch. It takes
-# over the blocker's due time, so both are next taken in order. Waiting is not a try, and does not lengthen the backoff.
-# A blocked retry needs no change if it is already due after its blocker, which another relay has then locked.
-# The list of codes must match the index `intents_blocking`.
+# over the blocker's code, so it blocks later intents in turn, and WAKE_INTENTS finds it. Waiting is not a try.
 POSTPONE_BLOCKED: LiteralString = """
 WITH blocked AS MATERIALIZED (
-    SELECT i.ctid AS row_id, i.delivery, b.code, b.due_at, i.tries = 0 OR i.due_at < b.due_at AS is_early
+    SELECT i.ctid AS row_id, i.delivery, b.code
     FROM unnest(%(tenants)s::text[], %(deliveries)s::uuid[]) AS n (tenant, delivery)
     CROSS JOIN LATERAL (
         SELECT i.ctid, i.* FROM intents i WHERE i.tenant = n.tenant AND i.delivery BETWEEN n.delivery AND n.delivery
         ORDER BY i.delivery LIMIT 1
     ) AS i
     CROSS JOIN LATERAL (
-        SELECT b.code, b.due_at FROM intents b
+        SELECT b.code FROM intents b
         WHERE b.tenant = i.tenant AND b.project = i.project AND b.destination = i.destination AND b.number < i.number
-          AND b.code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed')
-          AND b.delivery <> ALL (%(deliveries)s::uuid[])
+          AND {is_blocking} AND b.delivery <> ALL (%(deliveries)s::uuid[])
         ORDER BY b.number DESC LIMIT 1
     ) AS b
     LEFT JOIN LATERAL (
@@ -410,21 +451,71 @@ WITH blocked AS MATERIALIZED (
         ORDER BY d.destination LIMIT 1
     ) AS d ON true
     WHERE d.unordered IS NOT TRUE
-), postponed AS (
-    UPDATE intents i
-    SET code = b.code, detail = 'an earlier intent for this destination must go first', tries = greatest(i.tries, 1),
-        due_at = greatest(b.due_at, statement_timestamp())
-    FROM blocked b WHERE i.ctid = b.row_id AND b.is_early
 )
-SELECT delivery, is_early FROM blocked
-"""
+UPDATE intents i SET code = b.code, detail = 'an earlier intent for this destination must go first', due_at = 'infinity'
+FROM blocked b WHERE i.ctid = b.row_id RETURNING i.delivery
+""".replace("{is_blocking}", IS_BLOCKING)
 
 
-async def postpone_blocked(connection: Connection, tenant: str, deliveries: Sequence[UUID]) -> dict[UUID, bool]:
-    """Find the locked intents that would overtake a refused intent. Returns for each whether it was rescheduled."""
+async def postpone_blocked(connection: Connection, tenant: str, deliveries: Sequence[UUID]) -> set[UUID]:
+    """Postpone the locked intents that would overtake a waiting intent until they are woken. Returns their ids."""
     ids = arrays.uuids([delivery.bytes for delivery in deliveries])
     parameters = {"tenants": arrays.repeated(tenant, len(deliveries)), "deliveries": ids}
-    return dict(await (await connection.execute(POSTPONE_BLOCKED, parameters)).fetchall())
+    return {delivery async for (delivery,) in await connection.execute(POSTPONE_BLOCKED, parameters)}
+
+
+WAKE_INTENTS: LiteralString = """
+WITH woken AS MATERIALIZED (
+    SELECT i.ctid AS row_id
+    FROM unnest(%(projects)s::text[], %(destinations)s::text[]) AS n (project, destination)
+    CROSS JOIN LATERAL (
+        SELECT ctid, due_at FROM intents
+        WHERE tenant = %(tenant)s AND project = n.project AND destination = n.destination AND {is_blocking}
+        ORDER BY number LIMIT %(limit)s FOR UPDATE SKIP LOCKED
+    ) AS i
+    WHERE i.due_at > statement_timestamp()
+)
+UPDATE intents i SET due_at = statement_timestamp() FROM woken w WHERE i.ctid = w.row_id
+""".replace("{is_blocking}", IS_BLOCKING)
+
+
+async def wake_intents(connection: Connection, tenant: str, names: Collection[tuple[str, str]], limit: int) -> None:
+    """Make the first `limit` waiting intents of each project and destination due. Skips locked intents."""
+    projects, destinations = (arrays.texts([name[part] for name in names]) for part in (0, 1))
+    parameters = {"tenant": tenant, "projects": projects, "destinations": destinations, "limit": limit}
+    await connection.execute(WAKE_INTENTS, parameters)
+
+
+BLOCKED_TENANTS: LiteralString = """
+SELECT t.tenant FROM tenants t
+CROSS JOIN LATERAL (
+    SELECT FROM intents WHERE tenant = t.tenant AND {is_blocking} ORDER BY project, destination LIMIT 1
+) AS i
+WHERE t.tenant NOT IN (SELECT tenant FROM fences)
+""".replace("{is_blocking}", IS_BLOCKING)
+
+# The query probes the index once per destination, however many intents wait.
+BLOCKED_DESTINATIONS: LiteralString = """
+WITH RECURSIVE blocked (project, destination) AS (
+    SELECT %(project)s::text COLLATE "C", %(destination)s::text COLLATE "C"
+    UNION ALL
+    SELECT i.* FROM blocked b CROSS JOIN LATERAL (
+        SELECT project, destination FROM intents
+        WHERE tenant = %(tenant)s AND (project, destination) > (b.project, b.destination) AND {is_blocking}
+        ORDER BY project, destination LIMIT 1
+    ) AS i
+)
+SELECT * FROM blocked OFFSET 1 LIMIT %(limit)s
+""".replace("{is_blocking}", IS_BLOCKING)
+
+
+async def wake_first_intents(connection: Connection, tenant: str, after: tuple[str, str]) -> tuple[str, str]:
+    """Wake one intent for each of the next blocked destinations. Returns `after` for the next call."""
+    parameters = {"tenant": tenant, "project": after[0], "destination": after[1], "limit": MAX_WOKEN_DESTINATIONS}
+    await connection.execute(f"SELECT {SET_PLANS}")
+    names = await (await connection.execute(BLOCKED_DESTINATIONS, parameters)).fetchall()
+    await wake_intents(connection, tenant, names, 1)
+    return names[-1] if len(names) == MAX_WOKEN_DESTINATIONS else ("", "")
 
 
 # This transaction has locked the intents, so their `ctid` cannot change.
@@ -449,18 +540,18 @@ async def drop_intents(connection: Connection, tenant: str, deliveries: Sequence
 
 REFUSE_INTENTS: LiteralString = """
 WITH named AS MATERIALIZED (
-    SELECT i.ctid AS row_id, n.code, n.detail, n.given_up
+    SELECT i.ctid AS row_id, n.code, n.detail, n.tries, n.given_up
     FROM unnest(%(tenants)s::text[], %(deliveries)s::uuid[], %(codes)s::text[], %(details)s::text[],
-                %(given_up)s::boolean[]) AS n (tenant, delivery, code, detail, given_up)
+                %(tries)s::integer[], %(given_up)s::boolean[]) AS n (tenant, delivery, code, detail, tries, given_up)
     CROSS JOIN LATERAL (
         SELECT i.ctid FROM intents i WHERE i.tenant = n.tenant AND i.delivery BETWEEN n.delivery AND n.delivery
         ORDER BY i.delivery LIMIT 1
     ) AS i
 )
 UPDATE intents i
-SET code = n.code, detail = n.detail, tries = i.tries + 1,
+SET code = n.code, detail = n.detail, tries = n.tries + 1,
     due_at = CASE WHEN n.given_up THEN 'infinity'
-                  ELSE clock_timestamp() + least(5 * 2 ^ least(i.tries, 10), 300) * interval '1 second' END
+                  ELSE clock_timestamp() + least(5 * 2 ^ least(n.tries, 10), 300) * interval '1 second' END
 FROM named n WHERE i.ctid = n.row_id
 """
 
@@ -472,6 +563,7 @@ async def refuse_intents(connection: Connection, tenant: str, refusals: Sequence
         "deliveries": arrays.uuids([refusal.delivery.bytes for refusal in refusals]),
         "codes": arrays.texts([refusal.code for refusal in refusals]),
         "details": arrays.texts([refusal.detail[:MAX_DETAIL_CHARACTERS] for refusal in refusals]),
+        "tries": [refusal.tries for refusal in refusals],
         "given_up": arrays.bools([refusal.is_abandoned for refusal in refusals]),
     }
     await connection.execute(REFUSE_INTENTS, parameters)
@@ -488,7 +580,7 @@ SHOW_INTENT: LiteralString = INTENT + "i.tenant = %(tenant)s AND i.delivery = %(
 
 
 class UnsignedIntent(Result):
-    """An intent. `code` and `detail` say why signing failed. `dueAtMs` is null if it will not be tried again."""
+    """An intent. `code` and `detail` say why signing failed. `dueAtMs` is null if it is abandoned or blocked."""
 
     tenant: str
     delivery: str
@@ -561,7 +653,7 @@ DELETE FROM intents WHERE (tenant, delivery) IN (
     show=project_table("delivery", "destination", "code", "tries", "createdAtMs", "dueAtMs", "detail"),
 )
 async def list_intents(operator: Operator, request: IntentQuery) -> IntentList:
-    """List unsigned intents, oldest first. Intents without `dueAt` are not tried again."""
+    """List unsigned intents, oldest first. Intents without `dueAt` are abandoned, or wait for an earlier intent."""
     scope = Scope.of(operator, request.project, request.destination)
     return IntentList(await operator.fetch(UnsignedIntent, LIST_INTENTS, request, **scope.parameters()))
 

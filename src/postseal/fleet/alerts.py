@@ -143,9 +143,10 @@ SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that 
 # Without a worker the intents pile up, so only the oldest are read.
 INTENTS_STALLED: LiteralString = """
 SELECT project, 'intents', 'are overdue for signing by a worker' FROM (
-    (SELECT project, due_at FROM intents WHERE tenant = %(tenant)s AND tries = 0 ORDER BY number LIMIT %(limit)s)
+    (SELECT project, due_at FROM intents WHERE tenant = %(tenant)s AND code IS NULL ORDER BY number LIMIT %(limit)s)
     UNION ALL
-    (SELECT project, due_at FROM intents WHERE tenant = %(tenant)s AND tries > 0 ORDER BY due_at LIMIT %(limit)s)
+    (SELECT project, due_at FROM intents WHERE tenant = %(tenant)s AND code IS NOT NULL
+     ORDER BY due_at LIMIT %(limit)s)
 ) AS oldest
 WHERE due_at < now() - interval '15 minutes'
 """

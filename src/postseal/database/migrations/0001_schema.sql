@@ -598,7 +598,7 @@ CREATE TABLE intents (
     login           text COLLATE "C" NOT NULL DEFAULT session_user,
     -- The order of insertion. The clock cannot give it, because it may be set back.
     number          bigint GENERATED ALWAYS AS IDENTITY,
-    -- A new intent is due regardless of this time. Infinity once the relay has given up.
+    -- A new intent is due regardless of this time. Infinity if the intent is abandoned or waits for an earlier one.
     due_at          timestamptz NOT NULL DEFAULT clock_timestamp(),
     tries           integer NOT NULL DEFAULT 0 CHECK (tries >= 0),
     code            text,
@@ -606,9 +606,9 @@ CREATE TABLE intents (
     detail          text
 );
 -- New intents and retries are read separately, so that retries cannot fill a batch.
-CREATE INDEX intents_fresh ON intents (tenant, number) WHERE tries = 0;
-CREATE INDEX intents_again ON intents (tenant, due_at, number) WHERE tries > 0;
--- Refused intents that later intents for an ordered destination must not overtake.
+CREATE INDEX intents_fresh ON intents (tenant, number) WHERE code IS NULL;
+CREATE INDEX intents_again ON intents (tenant, due_at, number) WHERE code IS NOT NULL;
+-- Waiting intents that later intents for an ordered destination must not overtake.
 CREATE INDEX intents_blocking ON intents (tenant, project, destination, number)
     WHERE code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed');
 ALTER TABLE intents ADD PRIMARY KEY (tenant, delivery);
