@@ -331,7 +331,8 @@ def test_a_renewal_restarts_only_the_leases_of_its_device_and_cannot_be_replayed
 
 def test_claim_costs_one_permit_regardless_of_size(puller: Puller) -> None:
     puller.enqueue()
-    statuses = [puller.ask(CLAIM, {"limit": 1}).status for _ in range(101)]
+    renewal = {"token": str(uuid4()), "renew": True}
+    statuses = [puller.ask(CLAIM, renewal if number % 2 else {"limit": 1}).status for number in range(101)]
     assert statuses == [200] * 100 + [429]
     puller.enqueue()
     answer = puller.ask(CLAIM, {})

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from enum import StrEnum
 from functools import partial
-from typing import LiteralString
+from typing import Any, LiteralString
 from uuid import UUID
 
 from msgspec import Struct
@@ -48,8 +48,7 @@ ON CONFLICT (tenant, device, keyid) DO UPDATE SET number = excluded.number WHERE
 HIGHEST_NUMBER: LiteralString = """
 SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device)s AND keyid = %(keyid)s
 """
-# The columns are those of `Lease`, followed by the seconds that remain. A lease that has run out can be renewed, unless
-# its delivery has expired or was replaced.
+# The columns are those of `Lease`, followed by the seconds that remain.
 FIND_LEASES: LiteralString = """
 SELECT q.tenant, q.stream, q.sequence, b.delivery, q.attempt, q.attempt_limit, q.schedule_attempt, d.project,
        d.destination, b.keyid, b.payload, b.signature, false, q.token, q.due_at, NOT d.unordered, b.traceparent,
@@ -61,10 +60,30 @@ CROSS JOIN LATERAL (
     ORDER BY b.sequence LIMIT 1
 ) AS b
 WHERE q.tenant = %(tenant)s AND q.stream = ANY (%(streams)s) AND q.mode = 'pull' AND q.stage = 'leased'
-  AND CASE WHEN %(renews)s THEN q.expires_at <= statement_timestamp() IS NOT TRUE
-           ELSE q.due_at > statement_timestamp() END
-  AND q.token = %(token)s AND d.disabled_at IS NULL AND b.payload IS NOT NULL
+  AND q.due_at > statement_timestamp() AND q.token = %(token)s AND d.disabled_at IS NULL AND b.payload IS NOT NULL
 ORDER BY q.stream, q.sequence LIMIT %(limit)s
+"""
+# A lease that has run out can be renewed. A replaced delivery counts as expired. The rows are locked in the same order
+# as in a settlement.
+RENEW_LEASES: LiteralString = """
+WITH owned AS MATERIALIZED (
+    SELECT q.tenant, q.stream, q.sequence, b.delivery, d.project
+    FROM queue q JOIN destinations d USING (tenant, stream)
+    CROSS JOIN LATERAL (
+        SELECT b.delivery FROM payloads b
+        WHERE b.tenant = q.tenant AND b.stream = q.stream AND b.sequence BETWEEN q.sequence AND q.sequence
+        ORDER BY b.sequence LIMIT 1
+    ) AS b
+    WHERE q.tenant = %(tenant)s AND q.stream = ANY (%(streams)s) AND q.mode = 'pull' AND q.stage = 'leased'
+      AND q.token = %(token)s AND q.expires_at <= statement_timestamp() IS NOT TRUE
+      AND d.destination = %(device)s AND d.disabled_at IS NULL
+    ORDER BY q.stream, q.sequence LIMIT %(limit)s
+    FOR NO KEY UPDATE OF q
+)
+UPDATE queue q SET due_at = clock_timestamp() + make_interval(secs => %(lease_s)s)
+FROM owned m WHERE (q.tenant, q.stream, q.sequence)
+                  BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+RETURNING m.delivery::text, m.project, q.attempt
 """
 
 
@@ -181,23 +200,15 @@ class PullQueue:
                 self._destinations.put(key, destinations, weight=1 + len(caller.projects) // 4)
         return destinations
 
-    async def find_leases(self, caller: VerifiedIdentity, token: UUID, *, renews: bool) -> list[tuple[Lease, float]]:
-        """Return the device's running leases with this token, and their remaining seconds.
+    async def find_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[Lease, float]]:
+        """Return the device's running leases with this token, and their remaining seconds."""
+        rows = await self._query_leases(FIND_LEASES, caller, token)
+        return [(lease, row[-1]) for row in rows if (lease := Lease(*row[:-1])).destination == caller.device]
 
-        With `renews`, the leases start again, even if they have run out. Otherwise nothing changes.
-        """
-        streams = list((await self.find_destinations(caller)).streams.values())
-        parameters = {"tenant": caller.tenant, "streams": streams, "token": token, "limit": MAX_CLAIMED}
-
-        async def read(connection: Connection) -> list[tuple[Lease, float]]:
-            rows = await (await connection.execute(FIND_LEASES, parameters | {"renews": renews})).fetchall()
-            found = [(lease, row[-1]) for row in rows if (lease := Lease(*row[:-1])).destination == caller.device]
-            if not (renews and found):
-                return found
-            fenced = await queue.renew(connection, caller.tenant, [lease for lease, _ in found], lease_s=self._lease_s)
-            return [(lease, self._lease_s) for lease, _ in found if (lease.stream, lease.sequence) not in fenced]
-
-        return await self._database.transact(read, tenant=caller.tenant)
+    async def renew_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[str, str, int]]:
+        """Restart the leases with this token. Return the delivery, project and attempt of each. Raises RateLimited."""
+        self._take_permit(caller)
+        return await self._query_leases(RENEW_LEASES, caller, token)
 
     async def claim(
         self,
@@ -209,14 +220,11 @@ class PullQueue:
         token: UUID | None = None,
     ) -> list[Lease]:
         """Lease up to `limit` deliveries outside the projects in `skip`, waiting up to `wait_s`. Raises RateLimited."""
-        device = caller.device or ""
-        quota = self._limiter.take(f"{caller.tenant}/{device}/sync-delivery")
-        if not quota.granted:
-            raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
+        self._take_permit(caller)
         deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)
         if wait_s <= 0:
             return await self._claim(caller, limit, skip, deadline_s, token)
-        with self._waiters.register(caller.tenant, f"{caller.tenant}/{device}") as waiter:
+        with self._waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}") as waiter:
             while True:
                 leases = await self._claim(caller, limit, skip, deadline_s, token)
                 remaining_s = deadline_s - self._clock()
@@ -270,6 +278,21 @@ class PullQueue:
         """Make all current and future claims return without waiting."""
         self._reports.flush()
         self._waiters.end()
+
+    def _take_permit(self, caller: VerifiedIdentity) -> None:
+        quota = self._limiter.take(f"{caller.tenant}/{caller.device}/sync-delivery")
+        if not quota.granted:
+            raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
+
+    async def _query_leases(self, statement: LiteralString, caller: VerifiedIdentity, token: UUID) -> list[Any]:
+        streams = list((await self.find_destinations(caller)).streams.values())
+        parameters = {"tenant": caller.tenant, "device": caller.device, "streams": streams, "token": token}
+        parameters |= {"limit": MAX_CLAIMED, "lease_s": self._lease_s}
+
+        async def run(connection: Connection) -> list[Any]:
+            return await (await connection.execute(statement, parameters)).fetchall()
+
+        return await self._database.transact(run, tenant=caller.tenant)
 
     async def _claim(
         self, caller: VerifiedIdentity, limit: int, skip: Sequence[str], deadline_s: float, token: UUID | None

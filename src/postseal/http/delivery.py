@@ -526,17 +526,23 @@ class PullEndpoints:
         try:
             await self._queue.record_claim_number(caller, request.signer, claim.number)
         except ClaimRepeated:  # A proxy may have dropped the first response.
-            if not token or not (found := await self._queue.find_leases(caller, token, renews=False)):
+            if not token or not (found := await self._queue.find_leases(caller, token)):
                 raise
             lease_s = min(remaining_s for _, remaining_s in found)
             leases = [lease for lease, _ in found if lease.project not in claim.skip][: claim.limit]
-            omitted = [_name_lease(each) for each, _ in found if each not in leases]
+            omitted = [
+                OmittedDelivery(str(each.delivery), each.project, each.attempt)
+                for each, _ in found
+                if each not in leases
+            ]
             return ClaimedDeliveries(
                 [_describe_lease(lease, lease_s) for lease in leases], lease_s, destinations.disabled, omitted or UNSET
             )
         if claim.renew:
-            found = await self._queue.find_leases(caller, token, renews=True) if token else []
-            return ClaimedDeliveries([], self._lease_s, destinations.disabled, [_name_lease(each) for each, _ in found])
+            renewed = await self._queue.renew_leases(caller, token) if token else []
+            return ClaimedDeliveries(
+                [], self._lease_s, destinations.disabled, [OmittedDelivery(*row) for row in renewed]
+            )
         leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait, skip=claim.skip, token=token)
         if leases and claim.wait:
             try:
@@ -557,10 +563,6 @@ class PullEndpoints:
         ]
         results = zip(items, await self._queue.settle(request.caller, items), strict=True)
         return SettledDeliveries([Settled(item.project, item.sequence, not is_settled) for item, is_settled in results])
-
-
-def _name_lease(lease: Lease) -> OmittedDelivery:
-    return OmittedDelivery(str(lease.delivery), lease.project, lease.attempt)
 
 
 def _describe_lease(lease: Lease, remaining_s: float) -> ClaimedDelivery:
