@@ -11,12 +11,13 @@ from collections.abc import Callable
 from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from plane import Opened, Plane, beat, program, require_once, run_program, send
 
 from disks import build_sync_shim, in_own_namespace, mounted, read_only
-from postseal.device import Device, DeviceError, Event, HomeUnusable, NotEnrolled, OutboxFull
+from postseal.device import Device, DeviceError, Event, HomeUnusable, NotEnrolled, OutboxFull, repair
 from postseal.device.home import DISK_ADVICE
 from postseal.device.store import Store, create
 
@@ -97,6 +98,45 @@ def test_a_damaged_log_loses_only_what_was_damaged(
     arrived = {event["data"]["uptimeMs"] for event in plane.retained("sensor").values()} - {0}
     assert len(arrived) > 45
     assert plane.cursor("sensor") == (61, 61)
+
+
+@pytest.mark.parametrize(
+    ("wal", "text_bytes"), [("intact", 3_000), ("intact", 6_000), ("damaged", 3_000), ("cut", 3_000)]
+)
+def test_a_repair_after_a_shrink_restores_no_dropped_event_and_loses_none(
+    home: Path, tmp_path: Path, text_bytes: int, wal: str
+):
+    """Until a checkpoint truncates the file, its end keeps the old copies of the moved pages."""
+    events = [Event("acme.unknown", {"text": "x" * text_bytes})] * 30
+    with Device(home) as device:
+        device.send_all(events)
+        device._store.write("UPDATE events SET state = iif(id < 25, 'acknowledged', 'rejected'), reason = 'x'")
+    file = tmp_path / "crashed" / "device.db"
+    with Device(home) as device, closing(sqlite3.connect(home / "device.db")) as reader:
+        reader.executescript("BEGIN; SELECT * FROM device")  # The reader blocks the checkpoint.
+        device.outbox.drop_acknowledged()
+        device.outbox.drop(30)
+        shutil.copytree(home, file.parent)
+        log = (home / "device.db-wal").read_bytes()
+        if wal == "cut":  # The file is newer than the remaining WAL, and has grown again.
+            device.send_all(events)
+            reader.executescript("PRAGMA wal_checkpoint")  # This ends the reader's transaction first.
+            shutil.copy(home / "device.db", file)
+    Path(f"{file}-wal").write_bytes(log.replace(b'"sequence":29', b'"sequence":??') if wal == "damaged" else log)
+    repair.rebuild(file, create, keeps_acknowledged=True)
+    with closing(sqlite3.connect(file)) as database:
+        rejected = {number for [number] in database.execute("SELECT id FROM events WHERE state = 'rejected'")}
+        [last] = database.execute("SELECT max(sequence) FROM events").fetchone()
+    assert (rejected - {30}, last == 60) == (set(range(25, 30)), wal == "cut")
+    assert wal != "intact" or 30 not in rejected
+
+
+def test_a_database_that_cannot_shrink_is_not_written(home: Path, opened: Opened):
+    with closing(sqlite3.connect(home / "device.db")) as database:
+        database.executescript("PRAGMA auto_vacuum = NONE; VACUUM; CREATE TABLE t (x); DROP TABLE t")
+    store = opened(home)._store
+    with patch.object(store, "transaction", side_effect=AssertionError):
+        store.shrink(has_floor=False)
 
 
 def test_garbage_in_the_log_is_not_taken_for_pages(home: Path, monkeypatch: pytest.MonkeyPatch):

@@ -183,7 +183,7 @@ class Outbox:
     def _make_room(self, count: int, *, only_in: str | None = None, ignores_shutdown: bool = False) -> None:
         """Free `count` pages by deleting acknowledged events, if growing would leave no room for a repair.
 
-        The file system gets as many pages again, so that the room for a copy grows together with the pending events.
+        Half of the freed pages return to the file system, so the room for a copy grows with the pending events.
         """
         pages, select = count + INDEX_PAGES, _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE
         while not self._store.has_room_for_copy(2 * pages * PAGE):

@@ -182,15 +182,36 @@ def _move_aside(file: Path, damaged: Path) -> None:
             Path(f"{file}{suffix}").replace(f"{damaged}{suffix}")
     sync_folder(file.parent)
     with suppress(FileNotFoundError):
-        wal = Path(f"{damaged}-wal").read_bytes()
-        with damaged.open("r+b") as database:
-            for page, content in _committed_pages(wal, damaged.stat().st_size // PAGE):
-                database.seek((page - 1) * PAGE)
-                database.write(content)
+        _apply_wal(Path(f"{damaged}-wal").read_bytes(), damaged)
 
 
-def _committed_pages(wal: bytes, file_pages: int) -> Iterator[tuple[int, bytes]]:
-    """Yield intact pages of committed transactions.
+def _apply_wal(wal: bytes, damaged: Path) -> None:
+    """Write the committed pages into the file, and discard the old copies of the pages that a shrink has moved.
+
+    An old copy may hold rows that were deleted later. Truncating the file would lose rows if the WAL's end is missing.
+    """
+    pages, page_count = _committed_pages(wal, damaged.stat().st_size // PAGE)
+    with damaged.open("r+b") as database:
+        for number, content in pages:
+            database.seek((number - 1) * PAGE)
+            database.write(content)
+    if page_count is None:  # An old copy may be the only one.
+        return
+    logged = {_identify_rows(content) for _, content in pages}
+    with damaged.open("r+b", buffering=0) as database:
+        for number in range(page_count + 1, damaged.stat().st_size // PAGE + 1):
+            if (rows := _identify_rows(_read_page(database.fileno(), number))) and rows in logged:
+                database.seek((number - 1) * PAGE)
+                database.write(b"\0")  # The page is no longer a leaf.
+
+
+def _identify_rows(page: bytes) -> tuple[bytes, ...]:
+    """Return the start of each row. It has no pointer to an overflow page, so a shrink does not change it."""
+    return tuple(page[offset : offset + MIN_LOCAL] for offset in _find_cells(page))
+
+
+def _committed_pages(wal: bytes, file_pages: int) -> tuple[list[tuple[int, bytes]], int | None]:
+    """Return the intact pages of committed transactions and, if none is damaged, the database's last size in pages.
 
     Checksums chain, so the frame after a bad one may fail its check. It counts if its page number is plausible.
     """
@@ -209,13 +230,15 @@ def _committed_pages(wal: bytes, file_pages: int) -> Iterator[tuple[int, bytes]]
         salt = next((header[2] for index, header in enumerate(headers) if is_valid(index)), None)
     commits = [index for index, (_, pages, frame_salt, _) in enumerate(headers) if pages and frame_salt == salt]
     last_page = max((headers[index][1] for index in commits), default=0)
-    for index, frame in enumerate(frames[: commits[-1] + 1 if commits else 0]):
+    committed, intact = frames[: commits[-1] + 1 if commits else 0], list[tuple[int, bytes]]()
+    for index, frame in enumerate(committed):
         page, _, frame_salt, _ = headers[index]
         is_current = frame_salt == salt and 0 < page <= last_page
         is_intact = is_current and ((follows_damage and page <= file_pages + len(frames)) or is_valid(index))
         if is_intact:
-            yield page, wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]
+            intact.append((page, wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]))
         follows_damage = not is_intact
+    return intact, headers[commits[-1]][1] if commits and len(intact) == len(committed) else None
 
 
 def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
@@ -348,13 +371,18 @@ def _reconcile(database: sqlite3.Connection) -> _Report:
 def _read_records(file: int) -> Iterator[tuple[int, list[Any]]]:
     free = _free_pages(file)  # Their rows were deleted or moved.
     for number in range(1, os.fstat(file).st_size // PAGE + 1):
-        page, start = _read_page(file, number), 100 if number == 1 else 0
-        if number in free or len(page) < PAGE or page[start] != TABLE_LEAF:
-            continue
-        [count] = struct.unpack_from(">H", page, start + 3)
-        for offset in struct.unpack_from(f">{min(count, (PAGE - start - 8) // 2)}H", page, start + 8):
+        page = b"" if number in free else _read_page(file, number)
+        for offset in _find_cells(page):
             with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
                 yield _read_cell(file, page, offset)
+
+
+def _find_cells(page: bytes) -> tuple[int, ...]:
+    """Return the offsets of a table leaf's rows. Other pages have none, including the first, which has the schema."""
+    if len(page) < PAGE or page[0] != TABLE_LEAF:
+        return ()
+    [count] = struct.unpack_from(">H", page, 3)
+    return struct.unpack_from(f">{min(count, (PAGE - 8) // 2)}H", page, 8)
 
 
 def _read_page(file: int, number: int) -> bytes:

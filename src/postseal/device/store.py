@@ -278,9 +278,11 @@ class Store:
         floor_bytes = FLOOR_BYTES if has_floor else 0
         with suppress(OSError):
             floor_bytes = min(floor_bytes, system.disk_bytes(self._folder)[0] // 4 or floor_bytes)
-        select = "SELECT min(freelist_count - ?, page_count - ?) FROM pragma_freelist_count, pragma_page_count"
-        [[excess]] = self.query(select, kept_pages, floor_bytes // repair.PAGE)
-        if excess <= 0:
+        select = """
+            SELECT auto_vacuum, min(freelist_count - ?, page_count - ?)
+            FROM pragma_auto_vacuum, pragma_freelist_count, pragma_page_count"""
+        [[can_shrink, excess]] = self.query(select, kept_pages, floor_bytes // repair.PAGE)
+        if not can_shrink or excess <= 0:
             return
         with suppress(OutboxFull):
             while excess > 0 and not self.is_stopping:
