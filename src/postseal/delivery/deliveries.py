@@ -369,7 +369,8 @@ def _explain(delivery: DeliveryDetails) -> Why | None:
     if delay := _explain_delay(delivery):
         return delay
     if delivery.mode == "pull":
-        return Why(Wait.WAITS_FOR_DEVICE, MAY_HAVE_RUN if is_claimed else "Waiting for the device to pull it.")
+        sentence = f"Waiting for the device. {MAY_HAVE_RUN}" if is_claimed else "Waiting for the device to pull it."
+        return Why(Wait.WAITS_FOR_DEVICE, sentence)
     return Why(Wait.WAITS_FOR_WORKER, "Waiting for a worker.")
 
 
