@@ -6,7 +6,8 @@ import resource
 import shutil
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,6 +17,11 @@ from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.device import Command, Device, Unreachable, batches, client, receive, sync
+from postseal.registry import keys, signing_keys
+from postseal.registry.keys import KeyName
+from postseal.registry.operation import Request
+from postseal.registry.signing_keys import write_key
+from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -163,43 +169,97 @@ def test_a_command_that_arrives_too_late_to_start_is_reported(plane: Plane, devi
     assert (device.receive(print).handled, device.status().conditions) == (1, [])
 
 
-@pytest.mark.parametrize(
-    ("meanwhile", "handled"),
-    [("attempt = attempt", 1), ("expires_at = now()", 0), ("token = gen_random_uuid()", 0)],
-    ids=["unchanged", "expired", "claimed again"],
-)
-def test_a_command_that_arrives_after_its_lease_starts_if_the_lease_can_be_renewed(
-    plane: Plane, device: Device, meanwhile: str, handled: int
-):
-    claims, leased = list[bytes](), "SELECT due_at > now() FROM queue WHERE tenant = %s"
+def outlasting_lease(plane: Plane, meanwhile: Callable[[], object]) -> AbstractContextManager[int]:
+    """Run a proxy through which commands arrive after their lease."""
 
-    def outlast_lease(request: bytes) -> bytes:
+    def outlast(request: bytes) -> bytes:
         response = forward(plane.url, request)
         if b'"envelope"' not in response:
             return response
-        claims.append(request)
-        plane.query(f"UPDATE queue SET due_at = now(), {meanwhile} WHERE tenant = %s")  # noqa: S608
+        plane.make_due()
+        meanwhile()
         return re.sub(rb'(?<="leaseS":)[\d.]+', lambda found: b"0".ljust(len(found[0])), response)
 
-    def handle(_command: Command) -> None:
-        assert plane.query(leased) == [(True,)]
+    return listening(between(plane.url, outlast))
 
-    plane.deliver("sensor")
-    with listening(between(plane.url, outlast_lease)) as port:
+
+@pytest.mark.parametrize(
+    ("projects", "change", "expected"),
+    [
+        (["apollo"], "attempt = attempt", ["apollo"]),
+        (["apollo"], "token = gen_random_uuid()", []),
+        (["apollo", "zeus"], "expires_at = now()", ["zeus"]),
+    ],
+    ids=["unchanged", "claimed again", "one of two expired"],
+)
+def test_a_command_that_arrives_after_its_lease_starts_if_the_lease_can_be_renewed(
+    plane: Plane, device: Device, projects: list[str], change: str, expected: list[str]
+):
+    first, *_ = [plane.deliver("sensor", project=project)[0] for project in projects]
+    update = f"""
+        UPDATE queue q SET {change} FROM deliveries v
+        WHERE q.tenant = %s AND (v.tenant, v.stream, v.delivery) = (q.tenant, q.stream, %s)"""  # noqa: S608
+    handled = list[str]()
+
+    def handle(command: Command) -> None:
+        assert plane.query("SELECT attempt FROM queue WHERE tenant = %s AND due_at > now()") == [(1,)]
+        handled.append(command.project)
+
+    with outlasting_lease(plane, lambda: plane.query(update, first.delivery)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
-        assert device.receive(handle).handled == handled
-    assert (len(claims), plane.states("sensor") == ["delivered"]) == (1, handled)
-    assert [condition.code for condition in device.status().conditions] == ([] if handled else ["link_too_slow"])
+        device.receive(handle)
+    assert (handled, plane.states("sensor").count("delivered")) == (expected, len(expected))
+    assert device.status().conditions == []
 
 
-def test_a_download_that_breaks_off_after_its_lease_holds_up_only_its_project(
+def test_a_signing_key_that_is_revoked_during_a_slow_download_is_not_trusted(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
+    def revoke() -> None:
+        [old], seed = device.status().identity.trusted, ed25519.generate()
+        write_key(plane.signing, plane.tenant, seed)
+        plane.operate(keys.revoke_key, KeyName(old))
+        plane.operate(lambda operator, _: operator.transact(signing_keys.add, ed25519.public_key(seed)), Request())
+
+    monkeypatch.setattr(receive, "KEYSET_MAX_AGE_S", 0.0)
+    plane.deliver("sensor")
+    with outlasting_lease(plane, revoke) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print).handled == 0
+    assert [condition.code for condition in device.status().conditions] == ["signing_keys_replaced"]
+
+
+def test_a_command_that_expires_while_the_signing_keys_are_fetched_does_not_start(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    def delay(request: bytes) -> bytes:
+        if b"/v1/keyset" in request:
+            monkeypatch.setattr(receive, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 25))
+        return forward(plane.url, request)
+
+    device.receive(print)
+    device._workers.receiver._keys_replaced = True
+    monkeypatch.setattr(receive, "KEYSET_RETRY_S", 0.0)
+    plane.deliver("sensor", expires_in_s=25)
+    with listening(between(plane.url, delay)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print) == receive.ReceiveReport(deferred=1)
+
+
+@pytest.mark.parametrize("is_renewal_lost", [False, True])
+def test_a_download_that_breaks_off_holds_up_only_its_project(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, *, is_renewal_lost: bool
+):
+    """The recovery needs a running lease: either the renewed one, or the first."""
+
     def break_off(request: bytes) -> bytes:
+        if is_renewal_lost and b'"renew"' in request:
+            return b""
         response = forward(plane.url, request)
         if b'"envelope"' not in response or b"apollo" not in response:
             return response
-        plane.query("UPDATE queue SET due_at = now() WHERE tenant = %s")
+        if not is_renewal_lost:
+            plane.make_due()
         return response[:-1]
 
     monkeypatch.setattr("postseal.device.http.SLOW_BODY_S", 0.0)

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from hostile import between, forward, listening
 from plane import PROJECT, Opened, Plane, running_plane, send, set_url
 
 from postseal.database.pool import Database, Part
@@ -143,14 +144,23 @@ def test_an_operator_retries_rejected_events(plane: Plane, device: Device, *, ha
     assert [each["value"] for each in data if "value" in each] == [{"retried": 1}, {"retried": 2}]
 
 
-def test_a_sync_leaves_other_commands_to_the_application(plane: Plane, device: Device):
-    device.send("acme.unknown", {})
-    retry(plane)
-    plane.deliver("sensor", attempt_limit=1)
-    device.sync()
-    assert plane.states("sensor") == ["delivered", "pending"]
-    plane.make_due()
-    assert device.receive(lambda _: None).handled == 1
+def test_a_sync_does_not_download_the_applications_commands(plane: Plane, opened: Opened, tmp_path: Path):
+    plane = plane.with_tenant(PROJECT, "zeus")
+    plane.enrol(tmp_path / "two", "sensor", PROJECT, "zeus")
+    for _ in range(3):
+        retry(plane)
+    for project in (PROJECT, "zeus"):
+        plane.deliver("sensor", project=project)
+    device, responses = opened(tmp_path / "two"), list[bytes]()
+
+    def record(request: bytes) -> bytes:
+        responses.append(response := forward(plane.url, request))
+        return response
+
+    with listening(between(plane.url, record)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.sync()
+    assert b"".join(responses).count(b'"envelope"') == plane.states("sensor").count("delivered") == 3
 
 
 def test_only_new_problems_are_reported_early(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

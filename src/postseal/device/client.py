@@ -36,6 +36,7 @@ IDLE_SYNC_S: Final = 60.0
 ERROR_PAUSE_S: Final = 60.0  # The longest pause after an error that may need a person.
 DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
 SHUTDOWN_GRACE_S: Final = 3.0
+MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
 MAX_SKEW_S: Final = 10
@@ -114,8 +115,15 @@ class _Workers:
         return self.syncer.check_streams(self.upkeep.http, failed_s, stop)
 
     def _report(self, stop: threading.Event) -> bool:
-        """Send a report if one is due. Return whether its response led to a built-in command."""
-        return self._reporter.send_if_due(stop) and self._built_ins.receive(None, wait_s=0, stop=stop).handled > 0
+        """Send a report if one is due. Return whether its response led to a built-in command.
+
+        The response describes only the first command of each project, so each further command needs another report.
+        """
+        for count in range(MAX_BUILT_INS):
+            receipt = self._reporter.send_if_due(stop)
+            if not (receipt and receipt.should_claim and self._built_ins.receive_built_in(receipt.skip, stop)):
+                return count > 0
+        return True
 
 
 class Device:

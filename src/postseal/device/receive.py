@@ -13,7 +13,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from queue import Empty, SimpleQueue
@@ -98,11 +98,30 @@ class _Claim(msgspec.Struct, frozen=True, rename="camel"):
     lease_s: float  # Counted from the response, because the clocks may differ.
     disabled: tuple[str, ...] = ()
     omitted: tuple[_Attempt, ...] = ()
+    received_s: float = 0.0  # When the response began, by the monotonic clock. `_read_claim` sets it.
 
     @property
-    def startable_s(self) -> float:
-        """The part of the lease in which a handler may start."""
-        return max(self.lease_s - LEASE_MARGIN_S, self.lease_s / 2)
+    def last_start_s(self) -> float:
+        """The last time within the lease at which a handler may start."""
+        return self.received_s + max(self.lease_s - LEASE_MARGIN_S, self.lease_s / 2)
+
+
+def _read_claim(response: Response) -> _Claim:
+    return msgspec.structs.replace(response.read(_Claim), received_s=response.received_s)
+
+
+@dataclass(frozen=True, slots=True)
+class _Lease:
+    """A delivery with its deadlines, by the monotonic clock."""
+
+    delivery: _Delivery
+    last_start_s: float  # The delivery's expiry also limits this.
+    ends_s: float
+    duration_s: float
+
+    @property
+    def is_late(self) -> bool:
+        return time.monotonic() > self.last_start_s
 
 
 class Settlements(msgspec.Struct, frozen=True):
@@ -155,9 +174,11 @@ class Receiver:
         self._keyset_fetched_s = -math.inf
         self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
-        self._claim_number, self._claim_token = 0, ""
+        self._claim_number, self._claim_token = 0, ""  # A repeat of the latest claim sends both again.
+        self._renewals = 0  # Of the latest claim. Each takes the next number, which the service may never see.
         self._is_claim_lost = False  # The latest claim may have leases that this device has not seen.
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
+        self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._keyset: keyset.Keyset | None = None  # The latest key set. A full disk may have refused it.
         self._unconfirmed: _Settlements = []
@@ -188,6 +209,14 @@ class Receiver:
                 finally:
                     self._follow_threads(handler, report, stop)
         return report
+
+    def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
+        """Claim one command outside the projects in `skip`, and return whether it was handled.
+
+        A larger claim could spend minutes on downloading the application's commands, only to release them.
+        """
+        self._left_to_application, self._claim_size = set(skip), 1
+        return self.receive(None, wait_s=0, stop=stop).handled > 0
 
     def _follow_threads(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> None:
         """Settle and claim until all threads have ended. No error may release the lock while a handler runs."""
@@ -225,10 +254,11 @@ class Receiver:
                 wait_s = 0
                 continue
             try:
-                claim, received_s = self._claim(0 if report.claimed else wait_s)
+                claim = self._claim(0 if report.claimed else wait_s)
             except RequestLost as error:
                 if error.code == "link_too_slow" and not stop.is_set():
-                    self._renew_claim()  # The recovery names the command, but finds only running leases.
+                    with suppress(Unreachable):
+                        self._renew_claim()  # The recovery names the command, but finds only running leases.
                 if stop.is_set() or not self._recover_claim(handler, report, stop):
                     raise
                 wait_s = 0
@@ -239,9 +269,10 @@ class Receiver:
                 self._forget_ended_commands(claim.lease_s)
                 return
             deferred_before = report.deferred
-            self._handle_claim(claim, received_s, handler, report, stop)
+            self._handle_claim(claim, handler, report, stop)
             is_stuck = report.deferred - deferred_before == len(claim.items)
-            if is_stuck or self._handlers.has_threads or not any(item.ordered for item in claim.items):
+            is_ordered = any(item.ordered for item in claim.items)
+            if is_stuck or handler is None or self._handlers.has_threads or not is_ordered:
                 return
 
     def _require_room(self) -> None:
@@ -320,14 +351,14 @@ class Receiver:
             self._keyset, self._keys_replaced = latest, False
         self._keyset_fetched_s = time.monotonic()
 
-    def _claim(self, wait_s: int) -> tuple[_Claim, float]:
+    def _claim(self, wait_s: int) -> _Claim:
         started_s = time.monotonic()
         try:
             response = self._post_claim(wait_s)
             if response.problem and response.problem.highest == self._claim_number:
-                return _Claim([], math.inf), response.received_s  # A proxy repeated the claim, which leased nothing.
+                return _Claim([], math.inf)  # A proxy repeated the claim, which leased nothing.
             self._is_claim_lost = response.reason == Reason.UNAVAILABLE
-            claim = response.read(_Claim)
+            claim = _read_claim(response)
         except RequestLost:
             self._is_claim_lost = True
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
@@ -341,16 +372,17 @@ class Receiver:
             self._conditions.report("destination", "destination_disabled", problem, advice)
         else:
             self._conditions.clear("destination")
-        return claim, response.received_s
+        return claim
 
     def _post_claim(self, wait_s: int) -> Response:
         """Claim numbers must increase. They follow the service's clock, because a proxy may hide `claim_repeated`."""
-        self._claim_number = max(self._claim_number % MAX_INTEGER + 1, self._http.session.now_ms())
-        self._claim_token = str(uuid4())
+        self._claim_number = max((self._claim_number + self._renewals) % MAX_INTEGER + 1, self._http.session.now_ms())
+        self._claim_token, self._renewals = str(uuid4()), 0
         skipped = {project for project, until_s in self._skipped_until_s.items() if time.monotonic() < until_s}
         if orphaned := self._find_orphans():
             wait_s = min(wait_s, math.ceil(BUSY_POLL_S))
-        document = self._describe_claim(self._handlers.projects | skipped | orphaned) | {"wait": wait_s}
+        skipped |= self._handlers.projects | self._left_to_application | orphaned
+        document = self._describe_claim(skipped) | {"wait": wait_s}
         response = self._post("/v1/deliveries/claim", document, wait_s)
         if response.problem and response.reason == Reason.CLAIM_REPEATED:
             if response.problem.highest == MAX_INTEGER:
@@ -382,12 +414,12 @@ class Receiver:
             "skip": sorted(skip),
         }
 
-    def _renew_claim(self) -> tuple[_Claim, float]:
+    def _renew_claim(self) -> _Claim:
         """Restart the leases of the latest claim. The response lists them in `omitted`."""
-        self._claim_number += 1
+        self._renewals += 1
         projects = {stream.project for stream in self._outbox.streams()}  # A proxy's repeat must not fetch them again.
-        response = self._post("/v1/deliveries/claim", self._describe_claim(projects) | {"renew": True})
-        return response.read(_Claim), response.received_s
+        document = self._describe_claim(projects) | {"number": self._claim_number + self._renewals, "renew": True}
+        return _read_claim(self._post("/v1/deliveries/claim", document))
 
     def _recover_claim(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> bool:
         """Fetch and handle the leases of a lost claim by project, because a firewall may refuse a single command.
@@ -395,13 +427,12 @@ class Receiver:
         Return whether the claim had any leases. After an error the claim is still lost, and keeps its token.
         """
 
-        def repeat(skip: set[str]) -> tuple[_Claim, float]:
+        def repeat(skip: set[str]) -> _Claim:
             response = self._post("/v1/deliveries/claim", self._describe_claim(skip))
-            has_no_leases = response.reason == Reason.CLAIM_REPEATED
-            return _Claim([], 0) if has_no_leases else response.read(_Claim), response.received_s
+            return _Claim([], 0) if response.reason == Reason.CLAIM_REPEATED else _read_claim(response)
 
         projects = {stream.project for stream in self._outbox.streams()}
-        listing, _ = repeat(projects)
+        listing = repeat(projects)
         first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
         if first:  # Each of the next requests may hang.
             text = f"receiving: commands of {', '.join(sorted(first))} were lost in transit, and all projects wait"
@@ -413,7 +444,7 @@ class Receiver:
                 break
             started_s = time.monotonic()
             try:
-                claim, received_s = repeat(projects - {project})
+                claim = repeat(projects - {project})
             except RequestLost as error:
                 self._skipped_until_s[project] = time.monotonic() + listing.lease_s + upkeep_pause_s(started_s)
                 problem = f"a command does not get through ({error.problem})"
@@ -424,7 +455,7 @@ class Receiver:
                 self._report_failure(first[project], code, problem, f"{advice} An operator can cancel the command.")
             else:
                 if claim.items:
-                    self._handle_claim(claim, received_s, handler, report, stop)
+                    self._handle_claim(claim, handler, report, stop)
         self._is_claim_lost = False
         return bool(first)
 
@@ -437,39 +468,49 @@ class Receiver:
             raise NotEnrolled(KEY_PROBLEMS[response.reason], NEW_CODE, code=response.reason)
         return response
 
-    def _handle_claim(
-        self, claim: _Claim, received_s: float, handler: Handlers | None, report: ReceiveReport, stop: threading.Event
-    ) -> None:
-        claimed_s = received_s  # A renewal moves the lease, but not the expiry.
-        if time.monotonic() > received_s + claim.startable_s:  # The download took the whole lease.
-            with suppress(Unreachable):  # Without a renewal, a command may have been cancelled or replaced meanwhile.
-                renewal, renewed_s = self._renew_claim()
-                if {_Attempt(each.delivery, each.project, each.attempt) for each in claim.items} <= {*renewal.omitted}:
-                    claim, received_s = msgspec.structs.replace(claim, lease_s=renewal.lease_s), renewed_s
-        last_start_s = received_s + claim.startable_s
-        report.projects.update(delivery.project for delivery in claim.items)
-        if len(claim.items) == 1 and time.monotonic() > last_start_s:  # No smaller claim can help.
-            problem = f"a command arrives too late to start within its lease of {claim.lease_s:.0f} s"
-            advice = "Use a faster link, or ask the service's operator to raise lease_s or cancel the command."
-            self._report_failure(claim.items[0], "link_too_slow", problem, advice)
+    def _secure_leases(self, claim: _Claim) -> list[_Lease]:
+        """Return the claim's leases, renewed if the download has used them up.
 
-        def handle_all(deliveries: list[_Delivery], settlements: _Settlements) -> None:
+        A lease that is not renewed stays late, because its command may have been cancelled or replaced meanwhile.
+        """
+        latest = claim
+        if time.monotonic() > claim.last_start_s:
+            with suppress(Unreachable):
+                renewal = self._renew_claim()
+                self._refresh_keyset(KEYSET_MAX_AGE_S)  # A key may have been revoked during the download.
+                latest = renewal
+            if len(claim.items) == 1 and time.monotonic() > latest.last_start_s:  # No smaller claim can help.
+                problem = f"a command arrives too late to start within its lease of {latest.lease_s:.0f} s"
+                advice = "Use a faster link, or ask the service's operator to raise lease_s or cancel the command."
+                self._report_failure(claim.items[0], "link_too_slow", problem, advice)
+        leases: list[_Lease] = []
+        for item in claim.items:
+            grant = latest if _Attempt(item.delivery, item.project, item.attempt) in latest.omitted else claim
+            last_start_s = min(grant.last_start_s, claim.received_s + item.expires_in_s)
+            leases.append(_Lease(item, last_start_s, grant.received_s + grant.lease_s, grant.lease_s))
+        return leases
+
+    def _handle_claim(
+        self, claim: _Claim, handler: Handlers | None, report: ReceiveReport, stop: threading.Event
+    ) -> None:
+        leases = self._secure_leases(claim)
+        report.projects.update(delivery.project for delivery in claim.items)
+
+        def handle_all(leases: list[_Lease], settlements: _Settlements) -> None:
             released = 0
-            for delivery in deliveries:
-                is_late = time.monotonic() > min(last_start_s, claimed_s + delivery.expires_in_s)
-                if stop.is_set() or is_late or not self._has_room():
-                    verdict = "release"
-                    released += 1
-                else:
+            for lease in leases:
+                delivery, verdict = lease.delivery, "release"
+                if not stop.is_set() and not lease.is_late and self._has_room():
                     span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
-                    with self._handling(delivery.project, claim.lease_s), span:
-                        verdict = self._handle(delivery, handler, report)
+                    with self._handling(delivery.project, lease.duration_s), span:
+                        verdict = self._handle(lease, handler, report)
                         error = None if verdict in ("delivered", "release") else verdict
                         tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
-                lease = {name: getattr(delivery, name) for name in ("project", "sequence", "attempt", "token")}
-                settlements.append((received_s + claim.lease_s, {**lease, "verdict": verdict}))
+                released += verdict == "release"
+                fence = {name: getattr(delivery, name) for name in ("project", "sequence", "attempt", "token")}
+                settlements.append((lease.ends_s, {**fence, "verdict": verdict}))
             report.deferred += released
-            started = len(deliveries) - released
+            started = len(leases) - released
             self._claim_size = max(1, started) if released else min(self._claim_size + 1, MAX_CLAIM_SIZE)
             with suppress(OutboxFull, HomeUnusable):
                 prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
@@ -479,7 +520,7 @@ class Receiver:
             settlements: _Settlements = []
             try:
                 with suppress(IdentityChanged):
-                    handle_all([delivery for delivery in claim.items if delivery.project == project], settlements)
+                    handle_all([lease for lease in leases if lease.delivery.project == project], settlements)
             except DeviceError as error:  # The service offers the remaining commands again.
                 text = f"commands of {project} wait: {error.problem}"
                 self._conditions.report(f"commands of {project}", error.code, text, error.advice)
@@ -491,7 +532,7 @@ class Receiver:
                 start_timer(0, handle_project, project)
                 self._handlers.projects.add(project)
         else:
-            handle_all(claim.items, settlements := [])
+            handle_all(leases, settlements := [])
             self._settle(settlements)
 
     def _settle(self, settlements: _Settlements) -> None:
@@ -536,8 +577,9 @@ class Receiver:
         with suppress(OSError):
             self._home.handling.unlink()
 
-    def _handle(self, delivery: _Delivery, handler: Handlers | None, report: ReceiveReport) -> str:
+    def _handle(self, lease: _Lease, handler: Handlers | None, report: ReceiveReport) -> str:
         """Process one delivery and return its verdict."""
+        delivery = lease.delivery
         try:
             command = self._verify(delivery)
         except Refused as refused:
@@ -549,8 +591,7 @@ class Receiver:
             return self._record(Result(command.sequence, identity, digest, result_event(command, earlier)))
         if command.kind == OUTBOX_RETRY:
             handler = self._retry_rejected
-        elif handler is None:
-            report.deferred += 1
+        if handler is None or lease.is_late:  # The verification may have waited for the key set.
             return "release"
         try:
             result = Result(command.sequence, identity, digest, run_handler(handler, command))

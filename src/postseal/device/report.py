@@ -34,13 +34,13 @@ class Reporter:
         self._sent_s = self._paused_until_s = -math.inf
         self._problems: list[tuple[int, str | None]] = []
 
-    def send_if_due(self, stop: threading.Event) -> bool:
-        """Report once a minute, or sooner if the problems have changed. Return whether a built-in command is due.
+    def send_if_due(self, stop: threading.Event) -> ReportReceipt | None:
+        """Report once a minute, or sooner if the problems have changed. Return the response, if there is one.
 
         A failure is not raised, because it must not stop the events.
         """
         if stop.is_set() or time.monotonic() < self._paused_until_s:
-            return False
+            return None
         with suppress(DeviceError, OSError):
             streams = self._outbox.streams()[: report.MAX_STREAMS]
             problems = [(stream.rejected, stream.blocked) for stream in streams]
@@ -54,18 +54,18 @@ class Reporter:
                     if problem := KEY_PROBLEMS.get(response.reason):
                         if not stop.is_set():
                             self._home.conditions.report("reporting", response.reason, problem, NEW_CODE)
-                        return False
+                        return None
                     receipt = response.read(ReportReceipt)
                 except Unreachable as error:
                     self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
                     if not stop.is_set() and not self._home.conditions.get("sending"):  # It would outlast an outage.
                         text = f"the device's status report fails: {error.problem}"
                         self._home.conditions.report("reporting", "report_failed", text, error.advice)
-                    return False
+                    return None
                 self._home.conditions.clear("reporting")
                 self._check_receiver(receipt)
-                return receipt.should_claim
-        return False
+                return receipt
+        return None
 
     def _check_receiver(self, receipt: ReportReceipt) -> None:
         """Many devices only send, so a missing receiver is a problem only while commands wait."""

@@ -104,7 +104,7 @@ async def retry_rejected_events(operator: Operator, request: EventsToRetry) -> S
 
 
 FIND_DUE_COMMANDS: LiteralString = """
-SELECT starts_with(v.idempotency_key, %s), q.due_at <= now() - make_interval(secs => %s)
+SELECT d.project, starts_with(v.idempotency_key, %s), q.due_at <= now() - make_interval(secs => %s)
 FROM destinations d
 CROSS JOIN LATERAL (
     SELECT sequence, due_at FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1
@@ -121,7 +121,9 @@ async def check_due_commands(device: VerifiedIdentity, connection: Connection) -
     await connection.execute(f"SELECT {SET_PLANS}")
     values = (KEY_PREFIX, OVERDUE_S, device.tenant, list(device.projects), device.device)
     rows = await (await connection.execute(FIND_DUE_COMMANDS, values)).fetchall()
+    retrying = {project for project, is_retry, _ in rows if is_retry}
     return ReportReceipt(
-        should_claim=any(is_retry for is_retry, _ in rows),
-        has_overdue_commands=any(is_overdue and not is_retry for is_retry, is_overdue in rows),
+        should_claim=bool(retrying),
+        has_overdue_commands=any(is_overdue and not is_retry for _, is_retry, is_overdue in rows),
+        skip=sorted(device.projects - retrying) if retrying else [],
     )

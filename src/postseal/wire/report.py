@@ -56,8 +56,10 @@ class DeviceReport(Struct, frozen=True, rename="camel"):
 class ReportReceipt(Struct, frozen=True, rename="camel"):
     """`shouldClaim` is true if a command for the client itself is due, which needs no handler.
 
+    `skip` then lists the projects that have no such command.
     `hasOverdueCommands` is true if another command has been due for a minute, and the device has not claimed it.
     """
 
     should_claim: bool
     has_overdue_commands: bool = False
+    skip: list[str] = []
