@@ -125,6 +125,11 @@ def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> N
     assert "signing_keys_dir" in fault(site)
     (folder / "acme").mkdir()
     assert "signing_keys_dir" in fault(site)
+    with as_owner(site.access) as owner:  # More tenants without a file than the probe reads at first.
+        owner.execute("""
+            WITH created AS (INSERT INTO tenants (tenant) SELECT 'a' || generate_series(1, 11) RETURNING tenant)
+            INSERT INTO signing_keys (tenant, keyid, public_key)
+            SELECT created.tenant, keyid, public_key FROM created, signing_keys WHERE state = 'active'""")
     signing_key(site.access, folder, enrol(site.access, tenant="other").tenant)
     assert not fault(site)
 

@@ -11,11 +11,13 @@ which must be regular files and private to the service's user. A deleted key can
 """
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Final, LiteralString, Protocol
 
@@ -122,8 +124,9 @@ class PemFolder:
         return self._keys.peek((tenant, keyid))
 
     def is_usable(self, keyids: Iterable[tuple[str, str]]) -> bool:
-        """Whether the key of at least one (tenant, key id) can be read."""
-        for tenant, keyid in keyids:
+        """Whether the key of at least one (tenant, key id) can be read. Failures are logged, so only ten are tried."""
+        existing = (each for each in keyids if os.path.lexists(path_of(self._folder, *each)))
+        for tenant, keyid in islice(existing, 10):
             with suppress(SigningFailed):
                 return bool(self._read(tenant, keyid))
         return False

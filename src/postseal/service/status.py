@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, LiteralString
 
 import psycopg
@@ -371,9 +372,7 @@ DO $$ BEGIN
 EXCEPTION WHEN configuration_limit_exceeded THEN NULL;
 END $$
 """
-SOME_ACTIVE_KEYS: LiteralString = (
-    "SELECT tenant, keyid FROM signing_keys WHERE state = 'active' ORDER BY tenant LIMIT 10"
-)
+ACTIVE_KEYS: LiteralString = "SELECT tenant, keyid FROM signing_keys WHERE state = 'active' ORDER BY tenant LIMIT %s"
 
 
 class Readiness:
@@ -474,8 +473,8 @@ async def _probe_grants(connection: Connection) -> None:
 async def check_key_files(settings: Settings, database: Database, keys: SigningKeys) -> None:
     """Raise Unavailable if the deployment key or the signing folder is unusable. The message is public: no paths."""
 
-    async def read(connection: Connection) -> tuple[bytes | None, list[tuple[str, str]]]:
-        return await read_fingerprint(connection), await (await connection.execute(SOME_ACTIVE_KEYS)).fetchall()
+    async def read(connection: Connection, limit: int | None = 10) -> tuple[bytes | None, list[tuple[str, str]]]:
+        return await read_fingerprint(connection), await (await connection.execute(ACTIVE_KEYS, [limit])).fetchall()
 
     fingerprint, active = await database.transact(read, tenant=None)
     try:
@@ -486,5 +485,8 @@ async def check_key_files(settings: Settings, database: Database, keys: SigningK
         raise Unavailable(
             "the deployment key is missing, unreadable or does not match the database: check `deployment_key_file`"
         ) from None
-    if active and isinstance(keys, PemFolder) and not await asyncio.to_thread(keys.is_usable, active):
+    if not active or not isinstance(keys, PemFolder) or await asyncio.to_thread(keys.is_usable, active):
+        return
+    _, active = await database.transact(partial(read, limit=None), tenant=None)  # Only some files may be missing.
+    if not await asyncio.to_thread(keys.is_usable, active):
         raise Unavailable("the folder of signing keys is missing, empty or unreadable: check `signing_keys_dir`")
