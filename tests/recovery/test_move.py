@@ -33,7 +33,7 @@ from postseal.feed.events import FeedReader
 from postseal.ingest import commit, receive
 from postseal.recovery import move
 from postseal.recovery.backup import back_up, restore
-from postseal.recovery.cells import number_cell, open_cell
+from postseal.recovery.cells import Cell, number_cell, open_cell
 from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.authentication import TokenVerifier
@@ -456,6 +456,12 @@ async def delete(access: Access) -> None:
         await move.delete_tenant(cell, "os:ada", "contract ended")
 
 
+def audited_deletion(access: Access) -> list[tuple[str, str | None]]:
+    query = "SELECT detail->>'state', detail->>'reason' FROM platform_audit_events WHERE action = 'tenant.delete'"
+    with as_owner(access) as owner:
+        return owner.execute(query + " ORDER BY id").fetchall()
+
+
 async def test_a_deleted_tenant_leaves_only_its_name_and_cannot_move(cells: Cells, copy: Access) -> None:
     execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
     device, neighbour = enrol(copy, "late"), rows_of(copy, "umbra")
@@ -465,7 +471,7 @@ async def test_a_deleted_tenant_leaves_only_its_name_and_cannot_move(cells: Cell
     await delete(copy)
     assert rows_of(copy).keys() == {"tenants"}
     assert rows_of(copy, "umbra") == neighbour
-    assert execute(copy, "SELECT FROM platform_audit_events WHERE detail->>'reason' = 'contract ended'") == 2
+    assert audited_deletion(copy) == [("deleting", "contract ended"), *[("deleted", "contract ended")] * 2]
     assert (await verify(copy.owner)).violations == []
     async with running_service(cells.settings, copy) as service:
         with pytest.raises(Unavailable, match="was deleted"):
@@ -492,6 +498,7 @@ async def test_an_interrupted_deletion_can_be_aborted(copy: Access, monkeypatch:
             await delete(copy)
     async with open_cell(copy, "acme") as cell:
         await move.resume(cell, "os:ada")
+    assert audited_deletion(copy) == [("deleting", "contract ended"), ("aborted", None)]
     assert execute(copy, "SELECT FROM fences") == 0
     assert rows_of(copy) == before
 
@@ -530,3 +537,21 @@ async def test_a_tenant_cannot_return_to_a_cell_that_deleted_it(cells: Cells) ->
     with pytest.raises(AdminError, match="has or had its own tenant"):
         await cells.reverse().move()
     assert cells.active() == [cells.target]
+
+
+async def test_a_deletion_locks_no_console_session_that_a_sign_in_would_clean_up(
+    copy: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
+    async with Database(copy.of(Part.ADMIN), prepare=True) as admin:
+        await create_link(local_operator(admin, "acme"), NewLink())
+        execute(copy, "UPDATE console_sessions SET expires_at = now()")
+        delete_rows = move._delete_rows
+
+        async def sign_in_meanwhile(cell: Cell, keep: tuple[str, ...]) -> None:
+            await delete_rows(cell, keep)
+            await create_link(local_operator(admin, "umbra"), NewLink())
+
+        monkeypatch.setattr(move, "_delete_rows", sign_in_meanwhile)
+        await delete(copy)
+    assert execute(copy, "SELECT FROM console_sessions") == 1

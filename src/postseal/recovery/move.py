@@ -79,7 +79,7 @@ class Move:
             await _check_credentials(source, target)
             await self._check_keys()
             async with source.transaction():
-                await self._set_fence(source, Fence("leaving", move, target.number))
+                await _set_fence(source, self.account, Fence("leaving", move, target.number))
             self.on_step("paused")
             await _drain(source)
             await self._check_keys()  # An operator may have added one before the pause.
@@ -92,7 +92,7 @@ class Move:
             raise conflict(f"The target has no copy of tenant {source.tenant} from this move. Check --to.")
         # A repeated command writes in both cells again, because the earlier commits may not have reached a standby.
         async with source.transaction():
-            await self._set_fence(source, Fence("moved", move, target.number))
+            await _set_fence(source, self.account, Fence("moved", move, target.number))
         self.on_step("switched")
         async with target.transaction():
             if is_arriving:
@@ -126,7 +126,7 @@ class Move:
             await _check_cells(self.source, self.target)
             async with self.target.transaction():
                 await _delete_rows(self.target, keep=KEPT_TABLES)
-                await self._set_fence(self.target, copy._replace(state="moved", move=uuid4()))
+                await _set_fence(self.target, self.account, copy._replace(state="moved", move=uuid4()))
         return True
 
     async def _read_own_fence(self) -> Fence | None:
@@ -154,10 +154,6 @@ class Move:
                 "Only if no other cell has the tenant, resume it with --abort --force."
             )
         return was_activated
-
-    async def _set_fence(self, cell: Cell, fence: Fence) -> None:
-        await cell.query(SET_FENCE, **fence._asdict())
-        await _audit(cell, self.account, fence)
 
     async def _check_keys(self) -> None:
         """Require that the target can sign the tenant's deliveries and decrypt its webhook secrets."""
@@ -187,7 +183,7 @@ class Move:
             # A custom credential verifier can leave audited refusals for a tenant that is not here yet. If a tenant was
             # created since the checks, its row in `tenants` makes the copy fail, which undoes the deletion.
             await _delete_rows(target, keep=() if await read_fence(target) else ("tenants",))
-            await self._set_fence(target, Fence("arriving", move, source.number))
+            await _set_fence(target, self.account, Fence("arriving", move, source.number))
             async with source.transaction("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"):
                 for table in tables:
                     await _copy_table(source, target, table)
@@ -208,28 +204,28 @@ async def delete_tenant(cell: Cell, account: str, reason: str) -> list[str]:
 
     Raises AdminError if the tenant has a legal hold, or is in an unfinished move.
     """
+    deleting, deleted = Fence("deleting", None, None), Fence("deleted", None, None)
 
     async def refuse_legal_hold() -> None:
         if await is_on_hold(cell.connection, cell.tenant):
-            async with cell.transaction():
-                await cell.query("DELETE FROM fences WHERE tenant = %(tenant)s AND state = 'deleting'")
+            if await read_fence(cell) == deleting:
+                await resume(cell, account)
             raise conflict(f"Tenant {cell.tenant} has a legal hold, so nothing was deleted. See `postseal hold list`.")
 
     await _find_tenant(cell)
     await refuse_legal_hold()
     if (fence := await read_fence(cell)) is None:
         async with cell.transaction():
-            await cell.query(SET_FENCE, state="deleting", move=None, peer=None)
+            await _set_fence(cell, account, deleting, reason=reason)
     elif not fence.is_deletion and (fence.state != "moved" or await cell.query(HAS_DATA)):
         raise conflict(f"Tenant {cell.tenant} is in a move with cell {fence.peer}. Finish or abort that move first.")
     await _drain(cell)
     await refuse_legal_hold()  # A transaction that missed the fence may have placed one.
+    await cell.query(END_SESSIONS)  # Every sign-in deletes the expired sessions, and must not wait for our locks.
     async with cell.transaction():
         logins = await cell.query("SELECT login FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login")
         await _delete_rows(cell, keep=("tenants",))
-        await cell.query(SET_FENCE, state="deleted", move=None, peer=None)
-        detail = {"tenant": cell.tenant, "reason": reason}
-        await record_event(cell.connection, tenant=None, account=account, action="tenant.delete", detail=detail)
+        await _set_fence(cell, account, deleted, reason=reason)
     return [login for (login,) in logins]
 
 
@@ -295,14 +291,17 @@ async def resume(source: Cell, account: str) -> None:
         await _audit(source, account, fence._replace(state="aborted"))
 
 
-async def _audit(cell: Cell, account: str, fence: Fence) -> None:
-    detail = {
-        "tenant": cell.tenant,
-        "state": fence.state,
-        "move": fence.move and str(fence.move),
-        "peerCell": fence.peer,
-    }
-    await record_event(cell.connection, tenant=None, account=account, action="tenant.move", detail=detail)
+async def _set_fence(cell: Cell, account: str, fence: Fence, **detail: object) -> None:
+    await cell.query(SET_FENCE, **fence._asdict())
+    await _audit(cell, account, fence, **detail)
+
+
+async def _audit(cell: Cell, account: str, fence: Fence, **detail: object) -> None:
+    detail |= {"tenant": cell.tenant, "state": fence.state}
+    if not fence.is_deletion:
+        detail |= {"move": str(fence.move), "peerCell": fence.peer}
+    action = "tenant.delete" if fence.is_deletion else "tenant.move"
+    await record_event(cell.connection, tenant=None, account=account, action=action, detail=detail)
 
 
 async def _find_tenant(cell: Cell) -> object:
