@@ -5,6 +5,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from html import escape
 from http import HTTPStatus
 from importlib import metadata
@@ -65,11 +66,11 @@ def reference_routes(api: Sequence[Route], kinds: Kinds) -> list[Route]:
 
     async def get_openapi(_request: Request) -> Response:
         """Get the API reference as OpenAPI 3.1."""
-        return from_content(openapi, JSON)
+        return from_content(encode_document(), JSON)
 
     async def get_page(_request: Request) -> Response:
         """Get the API reference as HTML."""
-        return from_content(page, "text/html; charset=utf-8", *PAGE_HEADERS.items())
+        return from_content(encode_page(), "text/html; charset=utf-8", *PAGE_HEADERS.items())
 
     schema = Content(SCHEMA_MEDIA_TYPE, {"type": "object"})
     routes = [
@@ -79,9 +80,16 @@ def reference_routes(api: Sequence[Route], kinds: Kinds) -> list[Route]:
         public_route("/docs", get_page, Content("text/html", {"type": "string"})),
     ]
     envelope, payload = envelope_schema(), payload_schema(kinds)
-    document = _describe([*api, *routes], json.loads(envelope))
-    openapi = json.dumps(document, ensure_ascii=False).encode()
-    page = "\n".join(_render_page(document)).encode()
+
+    # Built at the first request. Most processes never get one, and building would take a fifth of their startup time.
+    @cache
+    def encode_document() -> bytes:
+        return json.dumps(_describe([*api, *routes], json.loads(envelope)), ensure_ascii=False).encode()
+
+    @cache
+    def encode_page() -> bytes:
+        return "\n".join(_render_page(json.loads(encode_document()))).encode()
+
     return routes
 
 
