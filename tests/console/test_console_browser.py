@@ -61,17 +61,20 @@ def check_accessibility(page: Page) -> None:
     page.set_viewport_size(size)
 
 
-@pytest.mark.parametrize(
-    "section",
-    ["now", "devices", "events", "deliveries", "destinations", "audit", "enrolment", "projects", "operations"],
-)
-def test_pages_are_accessible_and_hostile_strings_are_inert(page: Page, sample: Tenant, section: str):
+def test_pages_fit_on_a_phone_and_hostile_strings_are_inert(page: Page, sample: Tenant):
+    page.set_viewport_size(PHONE)
     for path in sample.pages():
-        if path.startswith(sample.base + section):
-            assert page.goto(path).status == 200
-            assert page.locator("#injected, body script").count() == 0
-            assert "\u202e" not in page.content()
-            check_accessibility(page)
+        assert page.goto(path).status == 200
+        assert page.locator("#injected, body script").count() == 0
+        assert "\u202e" not in page.content()
+        assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"], path
+
+
+@pytest.mark.parametrize("stride", [8, pytest.param(1, marks=pytest.mark.soak)])
+def test_pages_are_accessible(page: Page, sample: Tenant, stride: int):
+    for path in sample.pages()[::stride]:
+        page.goto(path)
+        check_accessibility(page)
 
 
 def test_dark_colours_on_a_phone_are_accessible(page: Page, sample: Tenant):

@@ -9,6 +9,8 @@ A step is one thing that the operator has to supply.
 
 Reading and scrolling are free on both sides, and so are the commands in NOT_FOR_A_PAGE. If a whole command counted as
 one step, the mouse could not win, because each change needs a second click. `pytest -s` prints the counts.
+
+`make test` takes one walk, and `make soak` takes the others.
 """
 
 import json
@@ -336,7 +338,9 @@ def check_the_alerts(mouse: Mouse, _: Tenant):
     mouse.read("Evaluated")
 
 
-@pytest.mark.parametrize("by_mouse", WALKS)
+@pytest.mark.parametrize(
+    "by_mouse", [pytest.param(each, marks=() if each is sweep else pytest.mark.soak) for each in WALKS]
+)
 def test_the_mouse_needs_fewer_steps(page: Page, tenant: Tenant, by_mouse: Walk):
     page.goto(tenant.base + "now")
     mouse, by_command = Mouse(page), sum(map(count_steps, WALKS[by_mouse]))

@@ -10,18 +10,23 @@ from plane import Plane, beat, send
 
 from postseal.device import Device
 
+STRIDE = 3
+"""An exchange with the service has three steps, so a kill at every third step still interrupts each exchange."""
+
 
 def key(number: int) -> str:
     """The idempotency key of a numbered event."""
     return f"key-{number:05}"
 
 
-@pytest.mark.parametrize("work", ["send", "sync", "rotate"])
-def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: str):
+@pytest.mark.parametrize(
+    ("work", "stride"), [("send", 1), ("rotate", 1), ("sync", STRIDE), pytest.param("sync", 1, marks=pytest.mark.soak)]
+)
+def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: str, stride: int):
     """A kill during `send` neither loses nor duplicates events."""
     numbers: list[int] = []
     with driver() as child:
-        for number in count(1):
+        for number in count(1, stride):
             numbers.append(number)
             if work != "send":
                 send(device, number, idempotency_key=key(number))
@@ -42,24 +47,25 @@ def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: s
 
 
 @pytest.mark.usefixtures("unordered")
-def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: Device):
+@pytest.mark.parametrize("stride", [STRIDE, pytest.param(1, marks=pytest.mark.soak)])
+def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: Device, stride: int):
     """An event is handled twice only if the process died between its handler and the next commit."""
     handled: Counter[int] = Counter()
     with driver() as child:
-        for steps in count(1):
+        for runs in count(1):
             plane.deliver("sensor")
-            ended, output = child.run("receive", home, 0, steps=steps)
+            ended, output = child.run("receive", home, 0, steps=runs * stride)
             handled.update(output)
             plane.make_due()
             receive(device, lambda sequence: handled.update([sequence]))
             if ended:
                 break
-    assert plane.states("sensor") == ["delivered"] * steps
-    assert handled.keys() == set(range(1, steps + 1))
-    assert steps > 10
+    assert plane.states("sensor") == ["delivered"] * runs
+    assert handled.keys() == set(range(1, runs + 1))
+    assert runs > 10
     device.sync()
     answered = [event["data"]["command"] for event in plane.retained("sensor").values()]
-    assert len(answered) == len(set(answered)) == steps
-    twice = sorted(step for step, times in handled.items() if times > 1)
+    assert len(answered) == len(set(answered)) == runs
+    twice = sorted(run for run, times in handled.items() if times > 1)
     assert twice == list(range(twice[0], twice[-1] + 1))
-    assert len(twice) <= 20  # the statements of one transaction
+    assert (len(twice) - 1) * stride < 20  # the statements of one transaction

@@ -135,6 +135,7 @@ def test_quickstart(home: Path, output: dict[str, str]):
         assert re.search(rf"^{device} +pull +enabled +0 ", output["settle"], re.MULTILINE)
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(STARTED_S + DONE_S)
 def test_demo(home: Path):
     """The demo shows both directions, ignores the user's deployment, and cleans up after Ctrl-C. CI runs `--once`."""

@@ -51,18 +51,9 @@ def test_corpus_inputs_pass_their_harness(name: str, file: Path):
     HARNESSES[name](bytes_of(file.read_text("ascii")))
 
 
-needs_atheris = pytest.mark.skipif(
+@pytest.mark.skipif(
     importlib.util.find_spec("atheris") is None, reason="atheris has no wheel for this machine or this Python"
 )
-
-
-@needs_atheris
-def test_a_seeded_fuzzer_run_finds_no_failure(tmp_path: Path):
-    """Instrumenting takes seconds per harness, so only the soak test fuzzes the others."""
-    fuzz("body", tmp_path, "-seed=1", "-runs=2000", deadline_s=200)
-
-
-@needs_atheris
 @pytest.mark.soak
 @pytest.mark.parametrize("name", HARNESSES)
 def test_a_long_fuzzer_run_finds_no_failure(name: str, tmp_path: Path, seed: int):

@@ -157,8 +157,9 @@ async def test_an_interrupted_move_ends_in_exactly_one_cell(cells: Cells, *, abo
         assert rows_of(cells.target).keys() <= set(move.KEPT_TABLES)
 
 
-async def test_the_command_continues_after_it_is_killed_at_each_step(
-    cells: Cells, healthy: Healthy, tmp_path: Path
+@pytest.mark.parametrize("steps", [("copied", "switched"), pytest.param(STEPS, marks=pytest.mark.soak)], ids="-".join)
+async def test_the_command_continues_after_it_is_killed(
+    cells: Cells, healthy: Healthy, tmp_path: Path, steps: tuple[str, ...]
 ) -> None:
     """A neighbour sends events throughout, and none is refused."""
     before, file = rows_of(cells.source), tmp_path / "target.toml"
@@ -181,7 +182,7 @@ async def test_the_command_continues_after_it_is_killed_at_each_step(
 
     await cells.stop_at("paused")  # Otherwise the service's background work could change the tenant's rows.
     async with running_service(structs.replace(cells.settings, sync_burst=10**9), cells.source) as service:
-        for step in STEPS:
+        for step in steps:
             killed = await run(step)
             assert killed.returncode == -signal.SIGKILL, killed.stderr
             assert cells.active() == ([cells.target] if step == "activated" else [])

@@ -442,7 +442,7 @@ async def _keep_delivering(access: Access, folder: Path, done: asyncio.Event) ->
 
 
 # The traffic during one check makes the next check longer, so the duration grows exponentially with `times`.
-@pytest.mark.parametrize("times", [3, pytest.param(12, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("times", [2, pytest.param(12, marks=pytest.mark.soak)])
 def test_concurrent_traffic_causes_no_violations(access: Access, tmp_path: Path, times: int):
     devices = [enrol(access, f"device-{n}") for n in range(2)]
     signing_key(access, tmp_path)

@@ -7,7 +7,7 @@ import ast
 import json
 import random
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
@@ -588,8 +588,8 @@ def test_refusals_match_the_documented_status_and_reason(world: World, document:
                 assert f"`{answer.reason}`" in operation["responses"][str(status)]["description"], (method, path)
 
 
-def check_random_requests(world: World, seed: int, examples: int) -> None:
-    """Send random valid and invalid requests to every call as every caller. Half refer to existing resources."""
+def check_random_requests(world: World, seed: int, examples: int, calls: Iterable[str]) -> None:
+    """Send random valid and invalid requests to the calls as every caller. Half refer to existing resources."""
     print(f"{seed=}")
     spare = enrol(world.site.access, f"spare-{uuid4()}")
     token = issue(world.site.access, "acme", spare.name, ["apollo"])
@@ -609,9 +609,9 @@ def check_random_requests(world: World, seed: int, examples: int) -> None:
         "kind": "acme.note",
     }
     statuses: set[int] = set()
-    for name, operation in world.operations.items():
+    for name in calls:
         print(name)
-        statuses |= answered(world, operation, there, seed, examples)
+        statuses |= answered(world, world.operations[name], there, seed, examples)
     assert 200 in statuses
 
 
@@ -648,13 +648,13 @@ random_module = pytest.mark.filterwarnings("ignore:Do not use the `random` modul
 
 @random_module
 def test_random_requests_get_documented_responses(world: World) -> None:
-    check_random_requests(world, seed=1, examples=EXAMPLES)
+    check_random_requests(world, seed=1, examples=EXAMPLES, calls=list(world.operations)[::12])
 
 
 @random_module
 @pytest.mark.soak
 def test_many_random_requests_get_documented_responses(world: World, seed: int) -> None:
-    check_random_requests(world, seed, SOAK_EXAMPLES)
+    check_random_requests(world, seed, SOAK_EXAMPLES, world.operations)
 
 
 def test_docs_page_is_self_contained_and_lists_every_call(site: Site, document: dict[str, Any]) -> None:
