@@ -19,10 +19,10 @@ from postseal.http.server import _FairAcceptor, bind
 from until import until
 
 
-@pytest.fixture
-def family(access: Access, tmp_path: Path) -> Iterator[Family]:
-    """A running supervisor with two children."""
-    with running_family(access, tmp_path) as family:
+@pytest.fixture(scope="module")
+def family(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Family]:
+    """A running supervisor. Each test leaves it with two children, which may still be starting."""
+    with running_family(shared_access, tmp_path_factory.mktemp("metrics")) as family:
         yield family
 
 
