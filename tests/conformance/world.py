@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from client import Caller, Device, Key
+from client import Caller, Device, Key, canonical
 from program import Program
 
 TENANT = "acme"
@@ -54,13 +54,15 @@ def populated(program: Program, address: str) -> World:
         f"credential create other --role consumer --project {PROJECT}",
         f"device invite other walker --project {PROJECT}",
     )
-    codes = program.run_all(*(f"device invite {TENANT} {name} --project {PROJECT}" for name in DEVICES))
+    consumer, operator, outsider = (Caller(address, made["credential"]) for made in credentials)
+    invitations = [canonical({"device": name, "projects": [PROJECT]}) for name in DEVICES]
+    headers = {"Content-Type": "application/json"}
+    codes = [operator.call("POST", "/v1/admin/devices", invitation, headers).body for invitation in invitations]
     stranger, *devices = [
         Device(address, None, tenant, PROJECT, name)
         for tenant, name in [("other", "walker"), *((TENANT, name) for name in DEVICES)]
     ]
     for device, code in zip([stranger, *devices], [other_code, *codes], strict=True):
         assert device.enrol(code["code"]).status == 200
-    consumer, operator, outsider = (Caller(address, made["credential"]) for made in credentials)
     named = {device.name: device for device in devices}
     return World(program, address, named, consumer, operator, stranger, outsider)
