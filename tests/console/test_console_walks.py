@@ -339,7 +339,7 @@ def check_the_alerts(mouse: Mouse, _: Tenant):
 
 
 @pytest.mark.parametrize(
-    "by_mouse", [pytest.param(each, marks=() if each is sweep else pytest.mark.soak) for each in WALKS]
+    "by_mouse", [pytest.param(each, marks=() if each.__name__ == "sweep" else pytest.mark.soak) for each in WALKS]
 )
 def test_the_mouse_needs_fewer_steps(page: Page, tenant: Tenant, by_mouse: Walk):
     page.goto(tenant.base + "now")
