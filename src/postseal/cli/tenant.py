@@ -79,7 +79,7 @@ def delete_tenant(
     reason: Annotated[str, Option(metavar="TEXT", help="The reason, for the platform's audit log.")],
     yes: Annotated[bool, Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Delete a tenant with all its events, deliveries, credentials and audit events. This cannot be undone."""
+    """Delete a tenant and all its data. This includes its audit events, and cannot be undone."""
     from postseal.recovery import move
     from postseal.recovery.cells import open_cell
     from postseal.registry.signing_keys import folder_of
