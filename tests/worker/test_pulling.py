@@ -70,6 +70,13 @@ async def test_a_device_claims_and_settles_only_its_own_deliveries(access: Acces
     assert stages(access, *foreign) == {"fresh": 12}
 
 
+@pytest.mark.parametrize("limit", [4, 100])
+async def test_both_parts_of_a_claim_share_one_byte_limit(access: Access, database: Database, limit: int):
+    device = caller(pull_destination(access, queued=10))
+    sql(access, "UPDATE payloads SET payload = repeat('x', 250000)::bytea")
+    assert len(await pulling_on(database).claim(device, limit=limit)) == 3
+
+
 async def test_a_failing_device_and_its_recovery_are_logged(access: Access, database: Database):
     device, pulling = caller(pull_destination(access, queued=1)), pulling_on(database)
     with capture_logs() as logs:

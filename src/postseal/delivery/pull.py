@@ -323,7 +323,8 @@ class PullQueue:
             if not unused or (limit > 1 and not claimed.leases and not claimed.ended):
                 return claimed
             limits = [ClaimLimit(stream, unused, unused) for stream in streams]
-            more = await claim(connection, tenant, limits, total=unused)
+            used_bytes = sum(len(each.payload) for each in claimed.leases)
+            more = await claim(connection, tenant, limits, total=unused, used_bytes=used_bytes)
             return Claimed([*claimed.leases, *more.leases], claimed.ended + more.ended, claimed.dead + more.dead)
 
         return await self._database.transact(lease, tenant=tenant)

@@ -265,6 +265,7 @@ async def claim(
     mode: Mode,
     lease_s: float,
     total: int = MAX_CLAIMED,
+    used_bytes: int = 0,
     commit: bool = False,
     token: UUID | None = None,
 ) -> Claimed:
@@ -272,6 +273,7 @@ async def claim(
 
     Skips locked rows, and destinations that are disabled or paused. Runs in the caller's transaction, or with `commit`
     in its own. Raises Unavailable if that commit is uncertain; nothing may be sent then.
+    `used_bytes` of CLAIM_BYTES went to an earlier part of the same claim.
     """
     token = token or uuid4()
     ranges = [
@@ -287,7 +289,7 @@ async def claim(
         "max_rows": arrays.int8s([count for _, _, count, _ in ranges]),
         "from_ms": arrays.int8s([from_ms for _, _, _, from_ms in ranges]),
         "total": arrays.int8(total),
-        "max_bytes": arrays.int8(CLAIM_BYTES[mode]),
+        "max_bytes": arrays.int8(CLAIM_BYTES[mode] - used_bytes),
         "lease": arrays.interval(timedelta(seconds=lease_s)),
         "token": arrays.uuid(token.bytes),
     }
