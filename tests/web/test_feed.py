@@ -39,7 +39,7 @@ def project(site: Site) -> Iterator[Project]:
 
 def test_an_event_has_its_data_and_on_request_its_envelope(project: Project):
     assert project.get("events").document == {"items": [], "next": 0, "check": "", "head": 0}
-    [body] = project.send(project.a, 1)
+    [body] = project.send(project.a, 1, issuedAtMs=0)
     payload, [item] = payload_of(body), project.get("events").document["items"]
     [retained] = project.get("streams/a/envelopes").document["items"]
     assert item == {"position": 1, "type": "event", "check": item["check"], "device": "a", "kind": "heartbeat"} | {
@@ -54,6 +54,7 @@ def test_an_event_has_its_data_and_on_request_its_envelope(project: Project):
     event, closed = json.loads(answer.body)
     assert (event["id"], event["type"], event["data"]) == (payload["eventId"], "heartbeat", payload["data"])
     assert (event["specversion"], event["time"][-1], event["envelope"]) == ("1.0", "Z", body.decode())
+    assert (event["issuedatms"], "issuedatms" in closed) == ("0", False)
     assert (closed["type"], closed["data"]["lastSequence"]) == ("postseal.feed.closed", 9)
 
 

@@ -299,7 +299,7 @@ def encode_cloudevents(feed: FeedKey, items: Sequence[FeedItem]) -> bytes:
             "position": str(item.position),
             "check": item.check,
             "sequence": item.sequence and f"{item.sequence:016}",  # The extension compares sequences as text.
-            "issuedatms": item.issued_at_ms and str(item.issued_at_ms),
+            "issuedatms": item.issued_at_ms is not UNSET and str(item.issued_at_ms),
             "eventidentity": item.event_identity,
             "envelope": item.envelope and bytes(item.envelope).decode(),
             "datacontenttype": "application/json",
