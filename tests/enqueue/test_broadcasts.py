@@ -27,7 +27,7 @@ from outgoing import (
 )
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
-from postseal.delivery import broadcasts, destinations, pending
+from postseal.delivery import broadcasts, commands, destinations, pending
 from postseal.delivery.dead_letters import DISMISS_LISTED, DeadFilter, dismiss_some, redrive_some
 from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.enqueue import NotEnqueued, Outbox
@@ -193,6 +193,19 @@ async def cancel(access: Access, outbox: Outbox, broadcast: str) -> tuple[int, d
         result = await broadcasts.cancel_broadcast(operator, request)
         shown = await broadcasts.show_broadcast(operator, request)
     return result.cancelled, {state: count for state, count in shown.states.items() if count}
+
+
+@pytest.mark.usefixtures("devices")
+async def test_results_keep_a_device_whose_name_a_push_destination_has_taken(outbox: Outbox, access: Access):
+    sent = await send(outbox, "first")
+    await drain(outbox)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET mode = 'push', url = 'https://example.net/' WHERE destination = 'b'")
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        operator = Operator(admin, Settings(), "owner-1", TENANT)
+        for broadcast, names in ((sent.broadcast, "abc"), (None, "ac")):
+            listed = await commands.list_commands(operator, commands.CommandsQuery(PROJECT, broadcast=broadcast))
+            assert [each.device for each in listed.items] == list(names)
 
 
 async def test_cancelling_ends_unsigned_and_queued_commands_of_one_broadcast(

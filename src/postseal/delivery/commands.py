@@ -119,13 +119,15 @@ LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
 LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
                            BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
 CROSS JOIN LATERAL read_command(v.tenant, d.project, d.destination, v.stream, v.sequence, v.event_identity) AS c
-WHERE d.project = %(project)s AND d.mode = 'pull'
+WHERE d.project = %(project)s AND (d.mode = 'pull' OR %(any_mode)s)
 ORDER BY d.destination, v.sequence
 """.replace("{state}", STATE)
 
 
-async def _read(connection: Connection, tenant: str, project: str, commands: Sequence[str]) -> list[Command]:
-    parameters = {"tenant": tenant, "project": project, "commands": [UUID(each) for each in commands]}
+async def _read(
+    connection: Connection, tenant: str, project: str, commands: Sequence[str], *, any_mode: bool = False
+) -> list[Command]:
+    parameters = {"tenant": tenant, "project": project, "commands": list(map(UUID, commands)), "any_mode": any_mode}
     return [_describe(row) for row in await decode_rows(await execute_indexed(connection, READ, parameters), _Row)]
 
 
@@ -288,8 +290,12 @@ async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList
     """List commands with their results, by device and oldest first."""
     connection, tenant, project = operator.connection, operator.tenant, query.project
     filters = DeliveriesQuery(query.device, idempotency_key=query.idempotency_key, after=query.after, limit=query.limit)
-    page = await deliveries.find_page(connection, tenant, project, filters, pull_only=True, broadcast=query.broadcast)
-    return CommandList(await _read(connection, tenant, project, [item.delivery for item in page.items]), page.next)
+    # A broadcast has only commands, even if a push destination has since taken a device's name.
+    page = await deliveries.find_page(
+        connection, tenant, project, filters, pull_only=not query.broadcast, broadcast=query.broadcast
+    )
+    commands = [item.delivery for item in page.items]
+    return CommandList(await _read(connection, tenant, project, commands, any_mode=True), page.next)
 
 
 async def cancel_as(connection: Connection, account: str, tenant: str, project: str, command: str) -> Command:
