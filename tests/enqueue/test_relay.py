@@ -28,6 +28,7 @@ from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.wire import ed25519
+from turns import record_turns
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -152,6 +153,15 @@ async def test_refusal_names_the_invalid_member(relay: Relay, access: Access, de
         details = dict(owner.execute("SELECT delivery, detail FROM intents").fetchall())
     assert details[wrong[0]] == "$.data.decision is not one of the allowed values"
     assert details[wrong[1]] == "data is not a valid JSON object"
+
+
+@pytest.mark.usefixtures("destination")
+async def test_decoding_an_intent_waits_for_the_tenants_turn(
+    relay: Relay, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    insert_intent(access, data="[]")
+    turns = record_turns(monkeypatch)
+    assert (await relay.once(), turns) == (1, ["acme"])
 
 
 async def test_invalid_intent_is_given_up_after_max_tries(

@@ -22,6 +22,7 @@ from postseal.fleet.alerts import AlertFeedQuery, AlertQuery, AlertWebhook, Eval
 from postseal.registry.operation import Operator, Request
 from postseal.settings import Settings
 from postseal.wire import ed25519
+from turns import record_turns
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -298,3 +299,12 @@ async def test_alerts_for_a_deleted_destination_are_logged(watched: Watched, acc
         ("alert_firing", "device/sensor"),
         ("alert_resolved", "device/sensor"),
     ]
+
+
+async def test_logging_a_change_waits_for_the_tenants_turn(watched: Watched, monkeypatch: pytest.MonkeyPatch):
+    turns = record_turns(monkeypatch)
+    await watched.evaluator().once()
+    without_change = len(turns)
+    watched.execute(CLONE)
+    await watched.evaluator().once()
+    assert turns[without_change:] == ["acme"] * (without_change + 1)

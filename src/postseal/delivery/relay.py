@@ -41,7 +41,7 @@ from postseal.delivery.pending import (
     project_table,
 )
 from postseal.errors import Unavailable
-from postseal.limits import Cache
+from postseal.limits import Cache, pause_if_busy
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode, gives_up
@@ -288,6 +288,7 @@ class Relay:
         requests: dict[WaitingIntent, DeliveryRequest] = {}
         max_bytes = self._outbox.max_payload_bytes
         for intent in intents:
+            await pause_if_busy(tenant)
             try:
                 data = _DATA.decode(intent.data)
             except (ValueError, RecursionError):

@@ -27,6 +27,7 @@ from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued
 from postseal.errors import AdminError, Reason, Refused
 from postseal.fleet import health
 from postseal.fleet.health import DeviceStatus
+from postseal.limits import metered, pause_if_busy
 from postseal.logs import logging_errors
 from postseal.registry import signing_keys
 from postseal.registry.operation import (
@@ -366,20 +367,25 @@ class Evaluator:
         await self._operator.transact(Operator.execute, CREATE_FEEDS)
         tenant = ""
         while tenant := await self._operator.transact(_claim_tenant, tenant):
-            operator, started_s = self._operator.for_tenant(tenant), time.monotonic()
-            for rule in RULES:
-                with logging_errors("alerts_not_evaluated", tenant=tenant, kind=rule.kind):
-                    for change in await operator.transact(self._apply, rule):
-                        log = _log.bind(tenant=tenant, project=change.project, kind=rule.kind, subject=change.subject)
-                        if change.is_firing:
-                            log.warning("alert_firing", detail=change.detail)
-                        else:
-                            log.info("alert_resolved")
-            with logging_errors("alerts_not_evaluated", tenant=tenant):
-                await self._push(operator)
-                await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES)
-                await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
+            started_s = time.monotonic()
+            await metered(self._evaluate(tenant), lambda: tenant)
             await asyncio.sleep((time.monotonic() - started_s) * REST_FACTOR)
+
+    async def _evaluate(self, tenant: str) -> None:
+        operator = self._operator.for_tenant(tenant)
+        for rule in RULES:
+            with logging_errors("alerts_not_evaluated", tenant=tenant, kind=rule.kind):
+                for change in await operator.transact(self._apply, rule):
+                    await pause_if_busy(tenant)  # A whole fleet can change at once.
+                    log = _log.bind(tenant=tenant, project=change.project, kind=rule.kind, subject=change.subject)
+                    if change.is_firing:
+                        log.warning("alert_firing", detail=change.detail)
+                    else:
+                        log.info("alert_resolved")
+        with logging_errors("alerts_not_evaluated", tenant=tenant):
+            await self._push(operator)
+            await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES)
+            await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
 
     async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
         await operator.execute(LOCK_FEED)
