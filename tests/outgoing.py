@@ -1,5 +1,7 @@
 """Outbound test helpers: signing keys, destinations and stored deliveries."""
 
+import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -10,6 +12,7 @@ import msgspec
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.delivery.enqueue import DeliveryRequest
+from postseal.delivery.push import secrets
 from postseal.registry.signing_keys import write_key
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap, wrap
@@ -17,6 +20,11 @@ from postseal.wire.payload import Route, open_delivery
 
 TENANT, PROJECT, DESTINATION = "acme", "apollo", "orders"
 URL = "https://receiver.example.net/hook"
+
+
+def sign(keys: Sequence[secrets.Secret], delivery: UUID, body: bytes, now_s: float) -> dict[str, str]:
+    """Return a request's webhook headers."""
+    return asyncio.run(secrets.sign(keys, delivery, body, now_s))
 
 
 @dataclass(frozen=True, slots=True)

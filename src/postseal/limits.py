@@ -177,6 +177,15 @@ async def pause_if_busy(tenant: str | None) -> None:
         await share_of(tenant).pause_if_busy()
 
 
+async def pause_in_background(tenant: str | None) -> None:
+    """Like `pause_if_busy`, for a tenant's pushes. They take turns as one caller, so they delay no transaction long."""
+    token = current_caller.set("pushes")
+    try:
+        await pause_if_busy(tenant)
+    finally:
+        current_caller.reset(token)
+
+
 async def wait_in_line(*names: str) -> None:
     """Wait in the named queue, which releases one caller in each pass.
 

@@ -19,10 +19,10 @@ import tables
 from programs import line_of, of_deployment, running, serving
 
 from fleet import as_owner, enrol, issue
-from outgoing import decision, new_destination, signing_key
+from outgoing import decision, new_destination, sign, signing_key
 from postseal.database.access import Access
 from postseal.delivery.push.http import HttpSender, PushRequest
-from postseal.delivery.push.secrets import PROBE, Scheme, Secret, for_receiver, make_secret, sign
+from postseal.delivery.push.secrets import PROBE, Scheme, Secret, for_receiver, make_secret
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, wrap

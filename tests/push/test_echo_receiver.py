@@ -14,7 +14,8 @@ from uuid import UUID, uuid4
 import pytest
 from receivers import PAIR, SHARED, close_after, receiving, response
 
-from postseal.delivery.push.secrets import PROBE, Verifier, for_receiver, sign
+from outgoing import sign
+from postseal.delivery.push.secrets import PROBE, Verifier, for_receiver
 from postseal.receiver import Echo, EnvelopeKeys, KeysUnreadable, Result, fetch_key_set, listen, parse_key_set
 from postseal.registry.kind_schemas import load_kinds
 from postseal.wire import ed25519

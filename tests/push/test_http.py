@@ -88,6 +88,13 @@ async def test_retry_has_the_same_id_a_new_timestamp_and_no_cookie():
             assert {"cookie", "authorization"}.isdisjoint(headers)
 
 
+@pytest.mark.parametrize(("age_s", "timestamp"), [(59, "1000"), (60, "1060")])
+async def test_a_signed_request_is_signed_again_only_if_it_is_old(age_s: int, timestamp: str):
+    async with receiving(NO_CONTENT) as receiver, local_sender(now=lambda: 1000 + age_s) as sender:
+        await sender.send(await to(receiver.url).sign(1000))
+    assert receiver.requests[0].headers["webhook-timestamp"] == timestamp
+
+
 async def test_nothing_is_sent_unsigned_or_without_tls():
     async with receiving(NO_CONTENT) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url, secrets=())) == AttemptResult(Code.SECRET_UNUSABLE, ours=True)

@@ -6,10 +6,12 @@ import json
 import os
 import re
 import sys
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -33,6 +35,7 @@ from postseal.service.compose import Service, running_service
 from postseal.service.status import read_backlog
 from postseal.service.worker import composed_worker, running_worker
 from postseal.settings import Settings
+from turns import record_turns
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -136,6 +139,24 @@ async def test_the_next_batch_has_the_new_secret(project: Project, overlap_s: in
     request = receiver.requests[-1]
     Webhook(secret).verify(request.body, request.headers)
     assert len(request.headers["webhook-signature"].split()) == (2 if overlap_s else 1)
+
+
+async def test_waiting_for_the_tenants_turn_counts_against_no_webhook(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        await project.run(webhooks.rotate_webhook_secret)
+        turns = record_turns(monkeypatch)
+        monkeypatch.setattr(pusher, "time", SimpleNamespace(time=time.time, monotonic=lambda: 60 * len(turns)))
+        with monkeypatch.context() as patch:
+            patch.setattr(project.pusher, "_lease_s", 100)  # Any wait leaves less than `send_timeout_s`.
+            assert await project.pusher.once() == 0
+        assert turns == [project.device.tenant] * 3  # before the encoding and each signature
+        assert await project.pusher.once() == 1
+    assert (positions(receiver), project.pusher.totals) == ([[1, 2, 3]], {"delivered": 1})
+    with as_owner(project.access) as owner:
+        assert owner.execute("SELECT slowness FROM webhooks").fetchall() == [(0,)]
 
 
 async def test_cloudevents_of_one_device(project: Project):

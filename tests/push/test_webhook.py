@@ -9,7 +9,8 @@ from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 from standardwebhooks import Webhook, WebhookVerificationError
 
-from postseal.delivery.push.secrets import Scheme, Secret, SignatureInvalid, Verifier, for_receiver, make_secret, sign
+from outgoing import sign
+from postseal.delivery.push.secrets import Scheme, Secret, SignatureInvalid, Verifier, for_receiver, make_secret
 from postseal.wire import ed25519
 
 DELIVERY = UUID("0190d3a4-7b7c-7cc1-8e5b-0123456789ab")

@@ -38,6 +38,7 @@ from postseal.delivery.worker import Counts
 from postseal.errors import Unavailable
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult, Backoff, Code
+from turns import record_turns
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -68,6 +69,22 @@ async def test_claims_skip_finished_index_entries_until_the_next_scan(access: Ac
     clock.now_s += schedule.SCAN_EVERY_S
     await run_batch(one)
     assert sql(access, "SELECT state FROM settlements WHERE sequence = 101") == [("delivered",)]
+
+
+async def test_waiting_for_the_tenants_turn_counts_against_no_receiver(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    destination, clock = make_destination(access, queued=6), StillClock()
+    one = batch_worker(database, at_once(), clock=clock)
+
+    def wait() -> None:
+        assert [batch.timeout.when() for batch in one._running] == [None]
+        clock.now_s += worker.MAX_SIGNING_S / 4
+
+    turns = record_turns(monkeypatch, wait)
+    assert await run_batch(one) == Counts(claimed=6, delivered=4, released=2)
+    assert (turns, one._concurrency.quick) == (["acme"] * 4, {"acme": {destination.stream}})
+    assert sql(access, "SELECT FROM attempts") == []
 
 
 async def test_a_stopped_worker_claims_nothing(access: Access, database: Database):

@@ -26,12 +26,12 @@ from postseal.database.pool import Database
 from postseal.delivery import queue
 from postseal.delivery.destination_secrets import Target, Targets
 from postseal.delivery.pending import EXPIRE_LISTED, end_listed, find_expired
-from postseal.delivery.push.http import PushRequest, Sender
+from postseal.delivery.push.http import PushRequest, Sender, paused
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
 from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_S, Concurrency, Due, TenantScheduler
 from postseal.errors import TenantFenced, Unavailable
-from postseal.limits import Rate, RateLimiter
+from postseal.limits import Rate, RateLimiter, metered
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
@@ -43,6 +43,8 @@ SLOW_BATCH_S = 0.05
 SETTLE_EVERY_S = 0.2
 """The longest that a result waits for the slower pushes of its batch."""
 RENEWALS_PER_LEASE = 3
+MAX_SIGNING_S = 10.0
+"""A batch that has waited this long for its tenant's turns releases the deliveries that it has not signed."""
 CANCEL_TIMEOUT_S = 1.0
 FINAL_SETTLE_TIMEOUT_S = 3.0
 DATABASE_RETRY_S = 1.0
@@ -114,6 +116,7 @@ class _Push:
     lease: Lease
     leased_until_s: float
     """The earliest time at which the lease can expire, on the worker's clock."""
+    request: PushRequest | None = None
     attempted: AttemptResult | None = None
     """None releases the delivery without charging an attempt."""
     pause_s: float = 0.0
@@ -223,7 +226,7 @@ class Worker:
         """Run one batch, or return None if nothing is due. Raises Unavailable and TimeoutError."""
         dues = await self._scheduler.next_batch(self._has_room, self._concurrency.quick)
         try:
-            return await self._run_batch(dues) if dues else None
+            return await metered(self._run_batch(dues), lambda: dues[0].tenant) if dues else None
         finally:
             self._reports.flush()
 
@@ -289,7 +292,7 @@ class Worker:
             permit.callback(self._batch_permits.release)
             permit.callback(asyncio.get_running_loop().call_later(SLOW_BATCH_S, permit.close).cancel)
             try:
-                await self._run_batch(dues, on_sent=permit.close)
+                await metered(self._run_batch(dues, on_sent=permit.close), lambda: dues[0].tenant)
             except TimeoutError:
                 self.timed_out_batches += 1
                 _log.warning("batch_timed_out", tenant=dues[0].tenant, seconds=self._config.batch_timeout_s)
@@ -298,7 +301,7 @@ class Worker:
                 _log.warning("batch_failed", **cause_of(error))
 
     async def _run_batch(self, dues: Sequence[Due], on_sent: Callable[[], None] = lambda: None) -> BatchReport:
-        """Claim, send, settle."""
+        """Claim, sign, send, settle."""
         began_s = self._clock()
         batch = _Batch(dues[0].tenant, asyncio.timeout(self._config.batch_timeout_s))
         self._running.add(batch)
@@ -386,6 +389,8 @@ class Worker:
         try:
             resumes = {push.lease.stream: push.lease.resumes for push in batch.unsettled}
             targets = await self._targets.get(batch.tenant, resumes)
+            with paused(batch.timeout):
+                await self._sign(batch, targets)
         except Unavailable:
             targets = {}  # The batch releases its deliveries, and retries that until the database is back.
         except BaseException:
@@ -403,10 +408,24 @@ class Worker:
             task = batch.sending[push] = asyncio.create_task(self._push(batch, push, targets.get(push.lease.stream)))
             task.add_done_callback(partial(on_done, push))
 
+    async def _sign(self, batch: _Batch, targets: Mapping[int, Target]) -> None:
+        """Build the requests in the tenant's turns. No attempt has begun, so the waits count against no receiver."""
+        until_s = self._clock() + min(MAX_SIGNING_S, self._config.lease_s / RENEWALS_PER_LEASE)
+        for push in batch.unsettled:
+            lease = push.lease
+            if target := targets.get(lease.stream):
+                destination = lease.tenant, lease.project, lease.destination, lease.url or ""
+                body = wrap(lease.payload, lease.keyid, lease.signature)
+                request = PushRequest(lease.delivery, *destination, body, target.secrets, lease.attempt)
+                push.request = await request.sign(time.time())
+                if self._is_stopping or self._clock() >= until_s:
+                    return
+
     async def _push(self, batch: _Batch, push: _Push, target: Target | None) -> None:
         """Make one attempt under the destination's flow control. Returning early releases the delivery."""
-        lease = push.lease
-        if target is None or self._is_stopping or self._clock() >= push.leased_until_s:
+        lease, request = push.lease, push.request
+        push.request = None  # The batch may last much longer than this push, and must not keep its body.
+        if target is None or request is None or self._is_stopping or self._clock() >= push.leased_until_s:
             return
         flow = self._concurrency.get_flow(lease.tenant, lease.stream)
         began_s = self._clock()
@@ -422,7 +441,7 @@ class Worker:
             on_slow = asyncio.get_running_loop().call_later(QUICK_S, self._concurrency.record_overdue, *destination)
             stalls = self._count_stalls()
             try:
-                push.attempted = self._excuse(await self._send(lease, target), stalls)
+                push.attempted = self._excuse(await metered(self._send(lease, request), lambda: lease.tenant), stalls)
             except asyncio.CancelledError:
                 if batch.timeout.expired() and not self._is_stopping:  # Any other cancellation is our fault.
                     push.attempted = self._excuse(AttemptResult(Code.SENDER_FAILED), stalls)
@@ -441,17 +460,13 @@ class Worker:
         is_ours = result.code and not result.status and self._count_stalls() > stalls_before
         return msgspec.structs.replace(result, ours=True) if is_ours else result
 
-    async def _send(self, lease: Lease, target: Target) -> AttemptResult:
-        url, body = lease.url or "", wrap(lease.payload, lease.keyid, lease.signature)
-        request = PushRequest(
-            lease.delivery, lease.tenant, lease.project, lease.destination, url, body, target.secrets, lease.attempt
-        )
+    async def _send(self, lease: Lease, request: PushRequest) -> AttemptResult:
         try:
             with tracing.span("push", "CLIENT", [lease.traceparent]):
                 lease.describe_span()
                 result = await self._sender.send(request)
                 tracing.describe({"http.response.status_code": result.status}, error=result.code)
-            return self._outage.classify(result, url)
+            return self._outage.classify(result, request.url)
         except Exception as error:  # noqa: BLE001 - a faulty sender must not affect the rest of the batch
             _log.error("sender_failed", **cause_of(error))
             return AttemptResult(Code.SENDER_FAILED)

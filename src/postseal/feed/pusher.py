@@ -27,6 +27,7 @@ from postseal.delivery.schedule import QUICK_IN_A_ROW, QUICK_S
 from postseal.delivery.worker import SETTLE_EVERY_S
 from postseal.errors import TenantFenced, Unavailable
 from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
+from postseal.limits import metered, pause_in_background
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.feed import FeedKey
 from postseal.rules.delivery import MAX_RETRY_AFTER_S, AttemptResult, Backoff, Code
@@ -150,7 +151,11 @@ class Pusher:
             self._reports.flush()
 
     async def _push(self, webhook: DueWebhook) -> bool:
-        """Attempt one batch. Returns False if the webhook is no longer due."""
+        """Attempt one batch. Returns False if the webhook is no longer due, or if too little of its lease is left."""
+        await pause_in_background(webhook.tenant)
+        return await metered(self._attempt(webhook), lambda: webhook.tenant)
+
+    async def _attempt(self, webhook: DueWebhook) -> bool:
         tenant, lease_ends_s = webhook.tenant, asyncio.get_running_loop().time() + self._lease_s
         token = uuid4()
         release_lease = partial(release, webhook=webhook, token=token)
@@ -167,14 +172,20 @@ class Pusher:
         try:
             async with asyncio.timeout_at(lease_ends_s):
                 page = await reader.read(lease.position, limit=lease.batch_items)
-                # A `trimmed` item stands for the positions before its own, so it can end after the batch.
-                items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
-                reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
-                result, began_s = AttemptResult(), time.monotonic()
-                if items:
-                    result = await self._send(lease, items, reader.traceparents)
-                    is_slow = time.monotonic() - began_s >= QUICK_S
-                    lease = structs.replace(lease, slowness=QUICK_IN_A_ROW if is_slow else max(0, lease.slowness - 1))
+            # A `trimmed` item stands for the positions before its own, so it can end after the batch.
+            items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
+            reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
+            result = AttemptResult(Code.SECRET_UNUSABLE if items else None)
+            if items and (request := await self._sign(lease, items)):
+                if lease_ends_s - asyncio.get_running_loop().time() < self._settings.send_timeout_s:
+                    # Our own waits were long. The receiver gets its full time under a new lease.
+                    await self._database.transact(release_lease, tenant=tenant)
+                    return False
+                began_s = time.monotonic()
+                async with asyncio.timeout_at(lease_ends_s):
+                    result = await self._send(lease, request, [reader.traceparents.get(i.position) for i in items])
+                is_slow = time.monotonic() - began_s >= QUICK_S
+                lease = structs.replace(lease, slowness=QUICK_IN_A_ROW if is_slow else max(0, lease.slowness - 1))
         except asyncio.CancelledError:  # The process stops. Another one should not have to wait for the lease.
             with logging_errors("webhook_not_pushed", tenant=tenant):
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):
@@ -202,11 +213,13 @@ class Pusher:
                     raise
             await asyncio.sleep(SETTLE_EVERY_S)
 
-    async def _send(self, lease: WebhookLease, items: list[FeedItem], commits: dict[int, str]) -> AttemptResult:
+    async def _sign(self, lease: WebhookLease, items: list[FeedItem]) -> PushRequest | None:
+        """Encode and sign a batch in the tenant's turns. Returns None if the webhook has no usable secret."""
         feed, name = FeedKey(lease.tenant, lease.project), lease.subscription
         target = (await self._targets.get(feed.tenant, {lease.stream: lease.secret_ids})).get(lease.stream)
         if target is None or target.fault:
-            return AttemptResult(Code.SECRET_UNUSABLE)
+            return None
+        await pause_in_background(lease.tenant)
         if lease.format == "cloudevents":
             body, media_type = encode_cloudevents(feed, items), CLOUDEVENTS
         else:
@@ -215,8 +228,12 @@ class Pusher:
         # A receiver may drop a repeated id, so a batch that has changed its size must get another id.
         webhook_id = uuid5(lease.batch, f"{items[0].position}-{items[-1].position}")
         request = PushRequest(webhook_id, *feed, name, lease.url, body, target.secrets, lease.failures + 1, media_type)
-        with tracing.span("webhook", "CLIENT", [commits.get(item.position) for item in items]):
-            tracing.describe(**feed._asdict(), subscription=name, events=len(items), attempt=request.attempt)
+        return await request.sign(time.time())
+
+    async def _send(self, lease: WebhookLease, request: PushRequest, commits: list[str | None]) -> AttemptResult:
+        with tracing.span("webhook", "CLIENT", commits):
+            tracing.describe(tenant=lease.tenant, project=lease.project, subscription=lease.subscription)
+            tracing.describe(events=len(commits), attempt=request.attempt)
             self._sent_at_s[lease.stream] = time.monotonic()
             try:
                 result = await self._sender.send(request)

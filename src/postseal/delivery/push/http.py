@@ -24,13 +24,14 @@ from uuid import UUID
 
 import structlog
 from msgspec import Struct
+from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
 from postseal.delivery.push import addresses, connections
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
 from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, ResponseTooLarge
-from postseal.delivery.push.secrets import TOLERANCE_S, Secret, sign
+from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
 from postseal.errors import StartupError
 from postseal.limits import Cache, wait_in_line
 from postseal.logs import cause_of
@@ -41,6 +42,7 @@ from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
 MAX_RETRY_AFTER_S = 604_800.0
 MAX_CLOCK_SKEW_S = 60.0
+MAX_SIGNATURE_AGE_S = 60.0
 MAX_PROXY_ADDRESSES = 16  # per attempt
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
@@ -74,6 +76,17 @@ class PushRequest(Struct, frozen=True):
     secrets: Sequence[Secret]
     attempt: int
     media_type: str = ENVELOPE_MEDIA_TYPE
+    signature: Mapping[str, str] = {}
+    """The webhook headers, once the request is signed."""
+
+    async def sign(self, now_s: float) -> Self:
+        """Return the request with a recent `signature`. Signing can wait for the tenant's turn.
+
+        The worker and the pusher therefore call this before they measure the receiver's time.
+        """
+        if self.signature and abs(now_s - int(self.signature[TIMESTAMP])) < MAX_SIGNATURE_AGE_S:
+            return self
+        return replace(self, signature=await sign(self.secrets, self.delivery, self.body, now_s, self.tenant))
 
     def __repr__(self) -> str:
         return f"PushRequest({self.delivery}, attempt {self.attempt})"  # Keeps the URL, body and secrets out of logs.
@@ -146,7 +159,7 @@ class HttpSender:
             origin, host, path = _parse_url(request.url, self._allow_http)
         except ValueError as error:
             return _blocked(Code.ADDRESS_REFUSED, str(error))
-        attempt = _Attempt(request, origin, host, path)
+        attempt = _Attempt(await request.sign(self._now()), origin, host, path)
         try:
             async with asyncio.timeout(self._timeout_s) as limit:
                 *others, last = await self._list_origins(attempt, limit)
@@ -182,7 +195,7 @@ class HttpSender:
 
     async def _resolve(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[str]:
         """Return the vetted addresses, rotated so that each attempt starts with a different one."""
-        with _paused(limit):
+        with paused(limit):
             vetted = await self._resolver.resolve(attempt.request.tenant, attempt.origin.host)
         first = (attempt.request.attempt - 1) % len(vetted)
         return vetted[first:] + vetted[:first]
@@ -194,7 +207,7 @@ class HttpSender:
                 return await self._post(connection, attempt)
         attempt.is_connected = False
         if origin.tls or (proxy and proxy.tls):
-            with _paused(limit):  # Spreads a tenant's TLS handshakes over the passes of the event loop.
+            with paused(limit):  # Spreads a tenant's TLS handshakes over the passes of the event loop.
                 await wait_in_line(attempt.request.tenant)
         if proxy:
             connection = await self._pool.connect_by_proxy(origin, proxy)
@@ -205,8 +218,7 @@ class HttpSender:
     async def _post(self, connection: connections.Connection, attempt: _Attempt) -> AttemptResult:
         request, host, path = attempt.request, attempt.host, attempt.path
         attempt.is_connected = attempt.is_sent = True
-        signature = sign(request.secrets, request.delivery, request.body, self._now())
-        fields = {"Content-Type": request.media_type} | signature
+        fields = {"Content-Type": request.media_type, **request.signature}
         if traceparent := tracing.current_traceparent():
             fields["traceparent"] = traceparent
         headers = _HEADERS + "".join([f"{name}: {value}\r\n" for name, value in fields.items()])
@@ -231,7 +243,7 @@ class HttpSender:
 
 
 @contextmanager
-def _paused(limit: asyncio.Timeout) -> Generator[None]:
+def paused(limit: asyncio.Timeout) -> Generator[None]:
     """Keep a wait on our side from using up the receiver's time."""
     now = asyncio.get_running_loop().time
     remaining_s = (limit.when() or 0.0) - now()

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Self
 
 from postseal import broker
 from postseal.delivery.push.http import HttpSender, PushRequest, http_sender
-from postseal.delivery.push.secrets import sign
 from postseal.errors import StartupError
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
@@ -54,6 +53,7 @@ class NatsSender:
             return await self._http.send(request)
         if not request.secrets:
             return AttemptResult(Code.SECRET_UNUSABLE, ours=True)
+        request = await request.sign(time.time())
         try:
             async with asyncio.timeout(self._timeout_s):
                 return await self._publish(await self._connect(), request, target[1])
@@ -75,8 +75,7 @@ class NatsSender:
         # A dot would put tenant `a.b` inside the subjects of tenant `a`. No id contains a tilde.
         tenant, project = request.tenant.replace(".", "~"), request.project.replace(".", "~")
         stream, prefix = f"POSTSEAL_DELIVERIES_{tenant}", f"postseal.deliveries.{tenant}"
-        headers = {"Nats-Msg-Id": str(request.delivery), "Content-Type": request.media_type}
-        headers |= sign(request.secrets, request.delivery, request.body, time.time())
+        headers = {"Nats-Msg-Id": str(request.delivery), "Content-Type": request.media_type, **request.signature}
         try:
             await client.jetstream().publish(
                 f"{prefix}.{project}.{name}", request.body, timeout=self._timeout_s, stream=stream, headers=headers

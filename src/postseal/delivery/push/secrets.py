@@ -20,6 +20,7 @@ from nacl.exceptions import CryptoError
 from nacl.secret import Aead
 
 from postseal.errors import PostsealError, StartupError
+from postseal.limits import pause_in_background
 from postseal.private_files import NotPrivate, read_private, sync_folder, write_private
 from postseal.wire import ed25519
 
@@ -72,14 +73,22 @@ def for_receiver(secret: Secret) -> str:
     return prefix + base64.b64encode(key).decode()
 
 
-def sign(keys: Sequence[Secret], delivery: UUID, body: bytes, now_s: float) -> dict[str, str]:
-    """Return the three webhook headers, with one signature per secret and `v1a` signatures first."""
+async def sign(
+    keys: Sequence[Secret], delivery: UUID, body: bytes, now_s: float, tenant: str | None = None
+) -> dict[str, str]:
+    """Return the three webhook headers, with one signature per secret and `v1a` signatures first.
+
+    Each signature reads the whole body, so it waits for the turn of `tenant`.
+    """
     webhook_id, timestamp = str(delivery), str(int(now_s))
     message = f"{webhook_id}.{timestamp}.".encode() + body
-    signatures = [("v1a", ed25519.sign_with(each.key, message)) for each in keys if each.scheme is Scheme.V1A]
-    signatures += [("v1", hmac.digest(each.key, message, "sha256")) for each in keys if each.scheme is Scheme.V1]
-    header = " ".join(f"{scheme},{base64.b64encode(signature).decode()}" for scheme, signature in signatures)
-    return {ID: webhook_id, TIMESTAMP: timestamp, SIGNATURE: header}
+    signatures: list[str] = []
+    for each in sorted(keys, key=lambda each: each.scheme is Scheme.V1):
+        await pause_in_background(tenant)
+        is_shared = each.scheme is Scheme.V1
+        signature = hmac.digest(each.key, message, "sha256") if is_shared else ed25519.sign_with(each.key, message)
+        signatures.append(f"{each.scheme},{base64.b64encode(signature).decode()}")
+    return {ID: webhook_id, TIMESTAMP: timestamp, SIGNATURE: " ".join(signatures)}
 
 
 class Verifier:
