@@ -830,16 +830,25 @@ def test_odd_classes_and_waits_cause_no_retry(device: Device, commands: Commands
             raise RuntimeError("\ud800")
 
     class OwnReject(Reject):
-        def __init__(self) -> None:
-            pass
+        def __init__(self, **members: object) -> None:
+            vars(self).update(members)
 
     def reject(_command: Command) -> None:
-        raise OwnReject
+        raise OwnReject(**members)
 
-    for handler, wait_s, code in ((lambda _: UnreadableValue(a=1), 0.5, "value_invalid"), (reject, -1, "rejected")):
+    command = send(commands)
+    device.receive(lambda _: UnreadableValue(a=1), wait_s=0.5)
+    assert commands.status(command).code == "value_invalid"
+    for members, code, text in (  # noqa: B007 - `reject` reads it
+        ({}, "rejected", None),
+        ({"code": "no_job", "text": "x" * 600}, "no_job", "x" * 500),
+        ({"code": "no_job", "text": None}, "no_job", None),
+        ({"code": "No-Job", "text": "x"}, "rejected", "No-Job: x"),
+    ):
         command = send(commands)
-        device.receive(handler, wait_s=wait_s)
-        assert commands.status(command).code == code
+        device.receive(reject, wait_s=-1)
+        status = commands.status(command)
+        assert (status.state, status.code, status.text) == ("rejected", code, text)
 
 
 @pytest.mark.usefixtures("device")

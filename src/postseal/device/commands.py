@@ -48,9 +48,9 @@ class Reject(Exception):
 
     code, text = "rejected", ""  # For subclasses with their own constructor.
 
-    def __init__(self, code: str = "rejected", text: str = "") -> None:
+    def __init__(self, code: str = "rejected", text: str | None = None) -> None:
         # An error here would turn the refusal into a retry, which blocks the device's later commands.
-        code, text = str(code), str(text)
+        code, text = str(code), "" if text is None else str(text)
         if not RESULT_CODE.fullmatch(code):
             code, text = "rejected", f"{code}: {text}" if text else code
         self.code, self.text = code, text[:MAX_RESULT_TEXT].encode(errors="replace").decode()
@@ -89,7 +89,8 @@ def run_handler(handlers: Handlers, command: Command) -> Event:
     """Handle a command and return its result event. Any exception means that the command must be retried."""
     try:
         result = {"status": "succeeded", **_describe_value(command, dispatch(handlers, command))}
-    except Reject as rejection:
+    except Reject as error:
+        rejection = Reject(error.code, error.text)  # A subclass may have skipped the checks of the constructor.
         _log.warning("command %s is rejected: %s", command.id, rejection.code)
         result = {"status": "rejected", "code": rejection.code, "text": rejection.text}
     return result_event(command, result)
