@@ -89,16 +89,18 @@ def test_a_settlement_that_never_gets_through_holds_back_no_others(plane: Plane,
 
     plane.deliver("sensor", 3)
     with firewall(plane, device, refuses):
-        with pytest.raises(Unreachable):
-            device.receive(lambda _: None)
-        assert device.receive(lambda _: None).claimed == 0
+        for _ in range(2):  # The second claim is empty, which must not clear the condition.
+            with pytest.raises(Unreachable):
+                device.receive(lambda _: None)
+            [condition] = device.status().conditions
+        assert "cannot be settled" in condition.text
         assert plane.states("sensor") == ["pending", "delivered", "delivered"]
         device._workers.receiver._unconfirmed = [
             (0, settlement) for _, settlement in device._workers.receiver._unconfirmed
         ]
         plane.make_due()
         assert device.receive(lambda _: None).duplicates == 1
-    assert plane.states("sensor") == ["delivered"] * 3
+    assert (plane.states("sensor"), device.status().conditions) == (["delivered"] * 3, [])
 
 
 def test_a_failure_is_shown_before_a_long_round_ends(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

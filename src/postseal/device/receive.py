@@ -247,9 +247,12 @@ class Receiver:
                 return
             self._require_room()
             self._refresh_keyset(KEYSET_MAX_AGE_S)
-            if self._unconfirmed:
-                with suppress(Unreachable):  # Settle first: the claim would count their expired leases as failures.
+            settle_error = None
+            try:
+                if self._unconfirmed:  # Settle first: the claim would count their expired leases as failures.
                     self._settle([])
+            except Unreachable as error:
+                settle_error = error
             if self._is_claim_lost and self._recover_claim(handler, report, stop):
                 wait_s = 0
                 continue
@@ -267,6 +270,8 @@ class Receiver:
                 self._conditions.clear("receiver")
             if not claim.items:
                 self._forget_ended_commands(claim.lease_s)
+                if settle_error:  # The claim may be empty only because an unsettled command holds back the others.
+                    raise settle_error
                 return
             deferred_before = report.deferred
             self._handle_claim(claim, handler, report, stop)
@@ -544,10 +549,12 @@ class Receiver:
             try:
                 self._post("/v1/deliveries/settle", {"items": items}).read(Settlements)
                 del self._unconfirmed[:count]
-            except RequestLost:
+            except RequestLost as error:
                 if count == 1:
                     self._unconfirmed.append(self._unconfirmed.pop(0))  # A firewall may refuse only this one.
-                    raise
+                    problem = f"a command cannot be settled: {error.problem}"
+                    advice = f"{error.advice} A proxy must allow POST /v1/deliveries/settle."
+                    raise RequestLost(problem, advice=advice, code=error.code) from None
                 count = max(1, count // 4)
                 self._claim_size = min(self._claim_size, count)
 
