@@ -11,6 +11,7 @@ from itertools import count, repeat
 from pathlib import Path
 from ssl import SSLContext
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from hostile import Script, answer, listening, problem, read_request, recording, responding
@@ -118,6 +119,43 @@ def test_the_pause_after_a_throttled_request_can_be_aborted(monkeypatch: pytest.
     with calling(responding(answer("429 X", LOGIN))) as client, pytest.raises(RequestLost):
         client.post("/", {}, wait_s=is_long_poll)
     assert time.monotonic() - started_s < WAIT_LIMIT_S
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_an_address_that_accepts_and_then_hangs_is_avoided(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
+):
+    """A request that was sent fails. A handshake that hangs does not, because nothing was sent yet."""
+    authority, resolve, connect = make_authority(tmp_path), socket.getaddrinfo, socket.create_connection
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    monkeypatch.setenv("no_proxy", "*")
+    hosts = list[str]()
+
+    def resolve_to_two(host: str, *arguments: Any, **options: Any) -> list[Any]:
+        found = ["127.0.0.2", "127.0.0.1"] if host == "two.example" else [host]
+        return [info for each in found for info in resolve(each, *arguments, **options)]
+
+    def connect_with_timeouts(*arguments: Any) -> socket.socket:
+        sock = connect(*arguments)
+        hosts.append(sock.getpeername()[0])
+        for name in ("CONNECT_TIMEOUT_S", "RESPONSE_TIMEOUT_S"):
+            monkeypatch.setattr(http, name, 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
+        return sock
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_to_two)
+    monkeypatch.setattr(socket, "create_connection", connect_with_timeouts)
+    context = authority.serving("DNS:two.example") if scheme == "https" else None
+    with (
+        listening(responding(answer("200 OK", b"{}", "Connection: close")), context) as port,
+        socket.create_server(("127.0.0.2", port)),
+        closing(HttpClient(Session(f"{scheme}://two.example:{port}"))) as client,
+    ):
+        if scheme == "http":
+            with pytest.raises(RequestLost, match="timed out"):
+                client.get("/")
+        for _ in range(2):
+            assert client.get("/").read(dict[str, int]) == {}
+    assert hosts == ["127.0.0.2", "127.0.0.1", "127.0.0.1"]
 
 
 @pytest.mark.parametrize("proxy", [True, False])

@@ -18,6 +18,7 @@ import threading
 import time
 import zlib
 from calendar import timegm
+from collections import deque
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -232,6 +233,7 @@ class HttpClient:
         self._aborted = threading.Event()  # Each request has its own.
         self._started_s = 0.0  # The start of the latest request.
         self._url = ""
+        self._addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
         self._connection: http.client.HTTPConnection | None = None
         self._socket: socket.socket | None = None
         _clients.add(self)
@@ -259,6 +261,9 @@ class HttpClient:
         if only_long_poll and not self._is_long_poll:
             return
         self._aborted.set()
+        self._shut_down_socket()
+
+    def _shut_down_socket(self) -> None:
         if (sock := self._socket) is not None:
             with suppress(OSError):
                 # After SSLSocket.shutdown, the socket would send further data in plain text.
@@ -361,6 +366,7 @@ class HttpClient:
                 raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
         except BaseException as error:
             self.failed_s, self._is_failing = time.monotonic(), True
+            self._addresses.rotate(-1)
             self._disconnect()  # Also after a signal: the next request would read this request's response.
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
                 raise
@@ -416,7 +422,7 @@ class HttpClient:
         def watch() -> None:
             while not has_ended.wait(deadline_s - time.monotonic()):
                 if time.monotonic() >= deadline_s:
-                    self.abort()
+                    self._shut_down_socket()
                     return
 
         start_timer(0, watch)
@@ -442,29 +448,56 @@ class HttpClient:
         port = target.port or (http.client.HTTPS_PORT if is_https else http.client.HTTP_PORT)
         proxy = _proxy_for(host) if is_https else None
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        sock = self._open_tunnel(proxy, address) if proxy else self._open_socket(host, port)
         if is_https:
             context = ssl.create_default_context()
-            with self._deadline(CONNECT_TIMEOUT_S):
-                self._socket = sock = context.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
-                sock.do_handshake()
+            if proxy:
+                sock = self._start_tls(self._open_tunnel(proxy, address), host, context)
+            else:
+                sock = self._open_socket(host, port, context)
             self._connection = http.client.HTTPSConnection(host, port, context=context)
         else:
+            sock = self._open_socket(host, port)
             self._connection = http.client.HTTPConnection(host, port)
         self._connection.sock, self._url = sock, url
         if self._is_closed:
             raise ConnectionAbortedError
         return self._connection
 
-    def _open_socket(self, host: str, port: int) -> socket.socket:
+    def _open_socket(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
+        """Connect to the first address that accepts, and that completes the TLS handshake if there is a `context`."""
+        with self._connecting():
+            infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        # Unlike the plain address, the numeric name includes an IPv6 scope.
+        found = [socket.getnameinfo(info[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for info in infos]
+        self._addresses = deque(dict.fromkeys(each for each in [*self._addresses, *found] if each in found))
+        last = self._addresses[-1]
+        while True:
+            try:
+                with self._connecting():
+                    self._socket = sock = socket.create_connection((self._addresses[0], port), CONNECT_TIMEOUT_S)
+                # `_deadline` takes over. On Windows, its shutdown may not wake a thread that waits for a silent peer.
+                sock.settimeout(3 * RESPONSE_TIMEOUT_S if sys.platform == "win32" else None)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                return self._start_tls(sock, host, context) if context else sock
+            except OSError as error:
+                # The error of another address must not hide a TLS error, which has better advice.
+                if self._addresses[0] == last or self._aborted.is_set() or isinstance(error, ssl.SSLError):
+                    raise
+            self._disconnect()
+            self._addresses.rotate(-1)
+
+    @contextmanager
+    def _connecting(self) -> Generator[None]:
         self.is_connecting = True
         try:
-            self._socket = sock = socket.create_connection((host, port), CONNECT_TIMEOUT_S)
+            yield
         finally:
             self.is_connecting = False
-        # `_deadline` takes over. On Windows, its shutdown may not wake a thread that waits for a silent peer.
-        sock.settimeout(3 * RESPONSE_TIMEOUT_S if sys.platform == "win32" else None)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def _start_tls(self, sock: socket.socket, host: str, context: ssl.SSLContext) -> socket.socket:
+        with self._deadline(CONNECT_TIMEOUT_S):
+            self._socket = sock = context.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
+            sock.do_handshake()
         return sock
 
     def _open_tunnel(self, proxy: SplitResult, target: str) -> socket.socket:
