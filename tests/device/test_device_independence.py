@@ -16,7 +16,7 @@ from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Command, Device, Unreachable, batches, client, receive, sync
+from postseal.device import Command, Device, Unreachable, batches, client, receive, sync, trust
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
 from postseal.registry.operation import Request
@@ -221,7 +221,7 @@ def test_a_signing_key_that_is_revoked_during_a_slow_download_is_not_trusted(
         plane.operate(keys.revoke_key, KeyName(old))
         plane.operate(lambda operator, _: operator.transact(signing_keys.add, ed25519.public_key(seed)), Request())
 
-    monkeypatch.setattr(receive, "KEYSET_MAX_AGE_S", 0.0)
+    monkeypatch.setattr(trust, "KEYSET_MAX_AGE_S", 0.0)
     plane.deliver("sensor")
     with outlasting_lease(plane, revoke) as port:
         set_url(device, f"http://127.0.0.1:{port}")
@@ -238,8 +238,8 @@ def test_a_command_that_expires_while_the_signing_keys_are_fetched_does_not_star
         return forward(plane.url, request)
 
     device.receive(print)
-    device._workers.receiver._keys_replaced = True
-    monkeypatch.setattr(receive, "KEYSET_RETRY_S", 0.0)
+    device._workers.receiver._keys._is_replaced = True
+    monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
     plane.deliver("sensor", expires_in_s=25)
     with listening(between(plane.url, delay)) as port:
         set_url(device, f"http://127.0.0.1:{port}")

@@ -10,7 +10,7 @@ import pytest
 from plane import BOOT_ID, Opened, Plane, beat
 
 from fleet import as_owner
-from postseal.device import Command, Device, HomeUnusable, NotEnrolled, OutboxFull, Reject, Unreachable, receive
+from postseal.device import Command, Device, HomeUnusable, NotEnrolled, OutboxFull, Reject, Unreachable, receive, trust
 from postseal.device.http import HttpClient, Response
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
@@ -208,7 +208,7 @@ def test_signing_key_endorsed_by_the_old_key_is_trusted(
         lambda operator, _: operator.transact(signing_keys.rotate, ed25519.public_key(seed), overlap_s=60), Request()
     )
     plane.deliver("sensor")
-    monkeypatch.setattr(receive, "KEYSET_RETRY_S", 0.0)
+    monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
     if is_full:
         monkeypatch.setattr(device._store, "write", refuse)
     assert device.receive(kept.append).handled == 1
@@ -227,7 +227,7 @@ def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     plane.operate(keys.revoke_key, KeyName(old))
     plane.operate(lambda operator, _: operator.transact(signing_keys.add, ed25519.public_key(seed)), Request())
     plane.deliver("sensor")
-    monkeypatch.setattr(receive, "KEYSET_RETRY_S", 0.0)
+    monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
     assert device.receive(lambda _event: None).deferred == 1
     [condition] = device.status().conditions
     assert (condition.code, "Ask an operator for a code" in condition.advice) == ("signing_keys_replaced", True)

@@ -25,11 +25,12 @@ from postseal.device.identity import (
     renewal_time_ms,
 )
 from postseal.device.outbox import Outbox
-from postseal.device.receive import Settlements, fetch_keyset
+from postseal.device.receive import Settlements
 from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.results import Results, write_waiting
 from postseal.device.store import Store, create, retry_repaired
 from postseal.device.sync import Syncer
+from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
 from postseal.wire.identity import FLEET_CODE_PREFIX

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 from uuid import UUID, uuid4
@@ -27,10 +27,11 @@ from postseal.device.commands import Command, Handlers, fingerprint, result_even
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Response, start_timer, upkeep_pause_s
-from postseal.device.identity import KEY_PROBLEMS, Identity, Renewer, read_identity
+from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import Outbox
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
+from postseal.device.trust import TrustedKeys
 from postseal.errors import (
     DeviceError,
     HomeUnusable,
@@ -41,7 +42,6 @@ from postseal.errors import (
     RequestLost,
     Unreachable,
 )
-from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import MAX_INTEGER, unwrap
 from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, Id, open_delivery
 
@@ -54,8 +54,6 @@ MAX_WAIT_S: Final = 30
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
-KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
-KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
 
 _Settlements = list[tuple[float, dict[str, object]]]  # Each has the end of its lease.
 
@@ -130,26 +128,6 @@ class Settlements(msgspec.Struct, frozen=True):
     items: list[msgspec.Raw]
 
 
-class _PublicKeys(msgspec.Struct, frozen=True):
-    keys: list[msgspec.Raw]
-
-
-def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], version: int) -> keyset.Keyset | None:
-    """Fetch the tenant's signing keys, if any. Raises KeysetRefused. An empty `trusted` means trust on first use."""
-    if not trusted and not http.get("/v1/keys").read(_PublicKeys).keys:
-        return None  # A tenant needs no signing key. Asking for the signed set would be audited as a refusal.
-    response = http.get("/v1/keyset")
-    if response.reason == Reason.SIGNING_UNAVAILABLE:
-        if trusted:  # A trusted key may have been revoked.
-            advice = "Ask an operator to activate a signing key."
-            raise Unreachable("the service cannot sign its key set", advice=advice, code=response.reason)
-        return None
-    response.read(keyset.SignedKeyset)
-    if not trusted:
-        return keyset.trust_on_first_use(response.body, tenant=tenant)
-    return keyset.verify_update(response.body, tenant=tenant, trusted=trusted, version=version)
-
-
 @dataclass(slots=True)
 class _RunningHandlers:
     """The state that a receiver shares with its threads while it holds the `receiving` lock."""
@@ -170,8 +148,7 @@ class Receiver:
     ) -> None:
         self._outbox, self._results = outbox, results
         self._home, self._store, self._http, self._renewer = home, store, http, renewer
-        self._conditions = home.conditions
-        self._keyset_fetched_s = -math.inf
+        self._conditions, self._keys = home.conditions, TrustedKeys(store, http, home.conditions)
         self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self._claim_number, self._claim_token = 0, ""  # A repeat of the latest claim sends both again.
@@ -179,10 +156,7 @@ class Receiver:
         self._is_claim_lost = False  # The latest claim may have leases that this device has not seen.
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
-        self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
-        self._keyset: keyset.Keyset | None = None  # The latest key set. A full disk may have refused it.
         self._unconfirmed: _Settlements = []
-        self._identity: Identity | None = None  # As of the last claim.
         self._handlers = _RunningHandlers()
 
     @property
@@ -241,12 +215,14 @@ class Receiver:
         self, handler: Handlers | None, wait_s: int, report: ReceiveReport, stop: threading.Event
     ) -> None:
         """Claim again for as long as a settlement may have freed the next command."""
-        self._resume()
+        self._keys.resume(identity := read_identity(self._store))
+        with self._handlers.lock:
+            self._results.resume(identity)
         for _ in range(MAX_CLAIMS):
             if stop.is_set():
                 return
             self._require_room()
-            self._refresh_keyset(KEYSET_MAX_AGE_S)
+            self._keys.refresh()
             settle_error = None
             try:
                 if self._unconfirmed:  # Settle first: the claim would count their expired leases as failures.
@@ -292,14 +268,6 @@ class Receiver:
             problem = "too many results of commands wait outside the outbox"
             raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
 
-    def _resume(self) -> None:
-        """Store the waiting results, and discard the signing keys of an earlier enrolment."""
-        previous, self._identity = self._identity, (identity := read_identity(self._store))
-        if previous and previous.keyid != identity.keyid:  # Each enrolment has a new key.
-            self._keyset, self._keyset_fetched_s = None, -math.inf
-        with self._handlers.lock:
-            self._results.resume(identity)
-
     def _record(self, result: Result) -> str:
         """Store a result and return its verdict. The service must keep a command whose result is only in memory."""
         with self._handlers.lock:
@@ -318,43 +286,6 @@ class Receiver:
         for condition in self._conditions.current():
             if condition.subject.startswith("commands of "):
                 self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
-
-    def _read_identity(self) -> Identity:
-        """Return the stored identity with the latest signing keys."""
-        stored, latest = read_identity(self._store), self._keyset
-        if latest and latest.version > stored.keyset_version:
-            return replace(stored, trusted=latest.trusted(), keyset_version=latest.version)
-        return stored
-
-    def _refresh_keyset(self, max_age_s: float) -> None:
-        if time.monotonic() - self._keyset_fetched_s < max_age_s:
-            return
-        identity = self._read_identity()
-        try:
-            latest = fetch_keyset(self._http, identity.tenant, identity.trusted, identity.keyset_version)
-        except RequestLost as error:  # The device would miss the revocation of a key.
-            problem = f"commands wait until the signing keys are refreshed: {error.problem}"
-            advice = f"{error.advice} A proxy must allow GET /v1/keys and GET /v1/keyset."
-            raise RequestLost(problem, advice=advice, code=error.code) from None
-        except keyset.KeysetUntrusted:
-            self._keys_replaced = True
-            problem = "this device trusts none of the service's current signing keys, so it receives nothing"
-            self._conditions.report("signing keys", "signing_keys_replaced", problem, NEW_CODE)
-        except keyset.KeysetRefused as refused:
-            problem = f"this device ignores the service's signing keys, and may miss a revocation: {refused}"
-            advice = (
-                f"If the service was restored, its operator must repeat the lost key changes. Otherwise: {NEW_CODE}"
-            )
-            self._conditions.report("signing keys", "keyset_refused", problem, advice)
-        else:
-            if latest is None:
-                return
-            update = "UPDATE device SET trusted = ?1, keyset_version = ?2 WHERE keyset_version <= ?2"
-            with suppress(OutboxFull, HomeUnusable):  # The next refresh writes it again.
-                self._store.write(update, msgspec.json.encode(latest.trusted()).decode(), latest.version)
-            self._conditions.clear("signing keys")
-            self._keyset, self._keys_replaced = latest, False
-        self._keyset_fetched_s = time.monotonic()
 
     def _claim(self, wait_s: int) -> _Claim:
         started_s = time.monotonic()
@@ -482,7 +413,7 @@ class Receiver:
         if time.monotonic() > claim.last_start_s:
             with suppress(Unreachable):
                 renewal = self._renew_claim()
-                self._refresh_keyset(KEYSET_MAX_AGE_S)  # A key may have been revoked during the download.
+                self._keys.refresh()  # A key may have been revoked during the download.
                 latest = renewal
             if len(claim.items) == 1 and time.monotonic() > latest.last_start_s:  # No smaller claim can help.
                 problem = f"a command arrives too late to start within its lease of {latest.lease_s:.0f} s"
@@ -658,13 +589,7 @@ class Receiver:
 
     def _verify(self, delivery: _Delivery) -> Command:
         envelope = unwrap(bytes(delivery.envelope))
-        if self._keys_replaced or envelope.keyid not in self._read_identity().trusted:
-            self._refresh_keyset(KEYSET_RETRY_S)
-        own = self._read_identity()
-        if self._keys_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
-            raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
-        if not ed25519.verify(public_key, envelope.signed_bytes, envelope.signature):
-            raise Refused(Reason.SIGNATURE_INVALID, "the signature is not valid")
+        own = self._keys.verify(envelope)
         open_delivery(envelope.payload, ANY_KIND)
         payload = decode_payload(envelope.payload)
         route = {"tenant": own.tenant, "project": delivery.project, "producer": "controlplane", "audience": own.device}

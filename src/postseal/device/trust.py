@@ -1,0 +1,109 @@
+"""The service's signing keys that a device trusts, and their refresh."""
+
+import math
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+
+from postseal.device.home import Conditions
+from postseal.device.http import NEW_CODE, HttpClient
+from postseal.device.identity import Identity, read_identity
+from postseal.device.store import Store
+from postseal.errors import HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
+from postseal.wire import ed25519, keyset
+from postseal.wire.envelope import Envelope
+
+KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
+KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
+
+
+class _PublicKeys(msgspec.Struct, frozen=True):
+    keys: list[msgspec.Raw]
+
+
+def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], version: int) -> keyset.Keyset | None:
+    """Fetch the tenant's signing keys, if any. Raises KeysetRefused. An empty `trusted` means trust on first use."""
+    if not trusted and not http.get("/v1/keys").read(_PublicKeys).keys:
+        return None  # A tenant needs no signing key. Asking for the signed set would be audited as a refusal.
+    response = http.get("/v1/keyset")
+    if response.reason == Reason.SIGNING_UNAVAILABLE:
+        if trusted:  # A trusted key may have been revoked.
+            advice = "Ask an operator to activate a signing key."
+            raise Unreachable("the service cannot sign its key set", advice=advice, code=response.reason)
+        return None
+    response.read(keyset.SignedKeyset)
+    if not trusted:
+        return keyset.trust_on_first_use(response.body, tenant=tenant)
+    return keyset.verify_update(response.body, tenant=tenant, trusted=trusted, version=version)
+
+
+class TrustedKeys:
+    """Verifies the signatures of deliveries with the latest key set."""
+
+    def __init__(self, store: Store, http: HttpClient, conditions: Conditions) -> None:
+        self._store, self._http, self._conditions = store, http, conditions
+        self._keyset: keyset.Keyset | None = None  # The latest key set. A full disk may have refused it.
+        self._fetched_s = -math.inf
+        self._is_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
+        self._device_keyid: str | None = None
+
+    def resume(self, identity: Identity) -> None:
+        """Discard the key set of an earlier enrolment."""
+        if identity.keyid != self._device_keyid:  # Each enrolment has a new key.
+            self._device_keyid, self._keyset, self._fetched_s = identity.keyid, None, -math.inf
+
+    def refresh(self) -> None:
+        """Fetch the key set if it is older than KEYSET_MAX_AGE_S. Raises Unreachable."""
+        self._refresh(KEYSET_MAX_AGE_S)
+
+    def verify(self, envelope: Envelope) -> Identity:
+        """Return the identity that trusts the envelope's signature. Raises Refused and Unreachable."""
+        if self._is_replaced or envelope.keyid not in self._read_identity().trusted:
+            self._refresh(KEYSET_RETRY_S)
+        own = self._read_identity()
+        if self._is_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
+            raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
+        if not ed25519.verify(public_key, envelope.signed_bytes, envelope.signature):
+            raise Refused(Reason.SIGNATURE_INVALID, "the signature is not valid")
+        return own
+
+    def _read_identity(self) -> Identity:
+        """Return the stored identity with the latest signing keys."""
+        stored, latest = read_identity(self._store), self._keyset
+        if latest and latest.version > stored.keyset_version:
+            return replace(stored, trusted=latest.trusted(), keyset_version=latest.version)
+        return stored
+
+    def _refresh(self, max_age_s: float) -> None:
+        if time.monotonic() - self._fetched_s < max_age_s:
+            return
+        identity = self._read_identity()
+        try:
+            latest = fetch_keyset(self._http, identity.tenant, identity.trusted, identity.keyset_version)
+        except RequestLost as error:  # The device would miss the revocation of a key.
+            problem = f"commands wait until the signing keys are refreshed: {error.problem}"
+            advice = f"{error.advice} A proxy must allow GET /v1/keys and GET /v1/keyset."
+            raise RequestLost(problem, advice=advice, code=error.code) from None
+        except keyset.KeysetUntrusted:
+            self._is_replaced = True
+            problem = "this device trusts none of the service's current signing keys, so it receives nothing"
+            self._conditions.report("signing keys", "signing_keys_replaced", problem, NEW_CODE)
+        except keyset.KeysetRefused as refused:
+            problem = f"this device ignores the service's signing keys, and may miss a revocation: {refused}"
+            advice = (
+                f"If the service was restored, its operator must repeat the lost key changes. Otherwise: {NEW_CODE}"
+            )
+            self._conditions.report("signing keys", "keyset_refused", problem, advice)
+        else:
+            if latest is None:
+                return
+            update = "UPDATE device SET trusted = ?1, keyset_version = ?2 WHERE keyset_version <= ?2"
+            with suppress(OutboxFull, HomeUnusable):  # The next refresh writes it again.
+                self._store.write(update, msgspec.json.encode(latest.trusted()).decode(), latest.version)
+            self._conditions.clear("signing keys")
+            self._keyset, self._is_replaced = latest, False
+        self._fetched_s = time.monotonic()
