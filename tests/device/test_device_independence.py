@@ -16,11 +16,13 @@ from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Command, Device, Unreachable, batches, client, receive, sync, trust
+from postseal.device import Command, Device, Unreachable, batches, client, http, receive, sync, trust
+from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
 from postseal.registry.operation import Request
 from postseal.registry.signing_keys import write_key
+from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
 from until import until
@@ -212,6 +214,39 @@ def test_a_command_that_arrives_after_its_lease_starts_if_the_lease_can_be_renew
     assert device.status().conditions == []
 
 
+@pytest.mark.parametrize(
+    ("waited_s", "frozen_s", "expires_in_s", "expected"),
+    [(0, 35, 25, 0), (0, 35, 3600, 1), (0, 300, 3600, 0), (30, 0, 25, 1)],
+    ids=["expired", "not expired", "lease lost", "only a long poll"],
+)
+def test_time_in_which_the_device_is_suspended_during_a_claim_counts(
+    plane: Plane,
+    device: Device,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    waited_s: int,
+    frozen_s: int,
+    expires_in_s: int,
+    expected: int,
+):
+    """The expiry and the lease counted from when the device read the response."""
+    read_clock, parse_date = time.clock_gettime, http._date_ms
+
+    def suspend(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if b'"envelope"' in response:
+            monkeypatch.setattr(http, "_date_ms", lambda text: (parse_date(text) or 0) + waited_s * 1_000)
+            monkeypatch.setattr(time, "clock_gettime", lambda clock: read_clock(clock) + waited_s + frozen_s)
+            if frozen_s > Settings().lease_s:
+                plane.query("UPDATE queue SET token = gen_random_uuid() WHERE tenant = %s")
+        return response
+
+    plane.deliver("sensor", expires_in_s=expires_in_s)
+    with listening(between(plane.url, suspend)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print) == receive.ReceiveReport(handled=expected, deferred=1 - expected)
+
+
 def test_a_signing_key_that_is_revoked_during_a_slow_download_is_not_trusted(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
@@ -234,7 +269,7 @@ def test_a_command_that_expires_while_the_signing_keys_are_fetched_does_not_star
 ):
     def delay(request: bytes) -> bytes:
         if b"/v1/keyset" in request:
-            monkeypatch.setattr(receive, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 25))
+            monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 25)
         return forward(plane.url, request)
 
     device.receive(print)

@@ -12,6 +12,7 @@ from plane import BOOT_ID, Opened, Plane, beat
 from fleet import as_owner
 from postseal.device import Command, Device, HomeUnusable, NotEnrolled, OutboxFull, Reject, Unreachable, receive, trust
 from postseal.device.http import HttpClient, Response
+from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
 from postseal.registry.operation import Request
@@ -135,8 +136,8 @@ def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened
 def test_handler_does_not_start_near_lease_expiry(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Another process could claim the delivery before the handler finishes."""
     plane.deliver("sensor", 2)
-    much_later = SimpleNamespace(monotonic=lambda: time.monotonic() + Settings().lease_s - 4)
-    report = device.receive(lambda _event: monkeypatch.setattr(receive, "time", much_later))
+    passed_s = Settings().lease_s - 4
+    report = device.receive(lambda _event: monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + passed_s))
     assert (report.handled, report.deferred) == (1, 1)
 
 
@@ -152,7 +153,7 @@ def test_handler_does_not_start_after_the_commands_expiry(
 
     def take_long(command: Command) -> None:
         seen.append(command.sequence)
-        monkeypatch.setattr(receive, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 25))
+        monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 25)
 
     if is_lost:
         receiver._post_claim(0)
@@ -182,8 +183,7 @@ def test_slow_handler_loses_no_deliveries(plane: Plane, device: Device, monkeypa
         nonlocal handling_s
         handling_s += Settings().lease_s
 
-    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + handling_s, time_ns=time.time_ns)
-    monkeypatch.setattr(receive, "time", clock)
+    monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + handling_s)
     plane.deliver("sensor", 10)
     for _ in range(10):
         plane.make_due()

@@ -34,11 +34,11 @@ class _Client(HttpClient):
     max_response_bytes = 64 << 20  # An operator's page can hold many large results.
     throttled_repeats = 0  # Not every operation is safe to repeat, and a gateway may have forwarded the request.
 
-    def _parse(self, status: int, headers: HTTPMessage, raw: bytes, received_s: float) -> Response:
+    def _parse(self, status: int, headers: HTTPMessage, raw: bytes) -> Response:
         if status == HTTPStatus.NO_CONTENT:
-            response = Response(None, b"null", None, None, received_s, lambda: None)
+            response = Response(None, b"null", None, None, lambda: None)
         else:
-            response = super()._parse(status, headers, raw, received_s)
+            response = super()._parse(status, headers, raw)
         # A full service sends `unavailable` before it reads the request. That reason claims nothing about the outcome.
         if "postseal-nonce" not in headers and response.reason != Reason.UNAVAILABLE:
             advice = f"{RETRIES} look for a gateway or proxy that responds itself or removes the Postseal-Nonce header."

@@ -145,8 +145,8 @@ class Response:
     body: bytes = field(repr=False)
     retry_after_s: float | None
     now_ms: int | None  # By the service's clock.
-    received_s: float  # When the headers arrived, by the monotonic clock.
     on_verified: Callable[[], None] = field(repr=False)
+    sent_s: float = 0.0  # When the service sent the headers, by `system.uptime_s`.
 
     @property
     def reason(self) -> str:
@@ -232,6 +232,7 @@ class HttpClient:
         self._is_closed = self._is_long_poll = self._is_failing = False
         self._aborted = threading.Event()  # Each request has its own.
         self._started_s = 0.0  # The start of the latest request.
+        self._date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
         self._url = ""
         self._addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
         self._connection: http.client.HTTPConnection | None = None
@@ -343,21 +344,21 @@ class HttpClient:
             echo = uuid4().hex if "?" in path else nonce  # The service echoes the query's nonce, if that arrives.
             path += f"{'&' if '?' in path else '?'}nonce={echo}"
         try:
-            connection = self._connect(url)
+            connection, requested_s = self._connect(url), system.uptime_s()
             with self._deadline(RESPONSE_TIMEOUT_S + wait_s) as on_progress:
                 with suppress(BrokenPipeError):  # An early response may explain why the peer stopped reading.
                     connection.request(method, target.path.rstrip("/") + path, body, headers)
                 with connection.getresponse() as response:
-                    received_s = time.monotonic()
+                    received_s, body_started_s = system.uptime_s(), time.monotonic()
                     while len(raw) <= self.max_response_bytes and (part := response.read1(1 << 16)):
                         raw += part
-                        arriving_s = time.monotonic() - received_s
+                        arriving_s = time.monotonic() - body_started_s
                         on_progress(len(part))
                 if len(raw) > self.max_response_bytes or response.length:
                     raise http.client.IncompleteRead(b"")
             if response.will_close:
                 self._disconnect()
-            parsed = self._parse(response.status, response.headers, _decompress(response, bytes(raw)), received_s)
+            parsed = self._parse(response.status, response.headers, _decompress(response, bytes(raw)))
             if (echoed := response.headers.get("postseal-nonce", echo)) != echo:
                 if echoed == nonce:
                     advice = "Make the proxy pass query strings to the service."
@@ -379,9 +380,21 @@ class HttpClient:
             raise _network_error(target.hostname, error, is_connected=connection is not None) from None
         self._is_failing = False
         limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
-        return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s))
+        sent_s = self._estimate_sent_s(parsed.now_ms, requested_s, received_s)
+        return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s), sent_s=sent_s)
 
-    def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes, received_s: float) -> Response:
+    def _estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
+        """Return when a response was sent. A suspended process reads it much later.
+
+        Earlier responses relate `Date` to the local clock. Even with a wrong `Date`, the result is within the request.
+        """
+        if date_ms is None:
+            return received_s
+        sent_s = min(max(date_ms / 1_000 - self._date_offset_s, requested_s), received_s)
+        self._date_offset_s = date_ms / 1_000 - sent_s
+        return min(sent_s + 1, received_s)  # `Date` has whole seconds.
+
+    def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes) -> Response:
         now_ms, started_s = _date_ms(headers.get("date")), self._started_s
         media_type, is_ok = headers.get_content_type(), status in self.success_statuses
 
@@ -392,7 +405,7 @@ class HttpClient:
             self.session.on_contact(contact_ms, is_authenticated=status != HTTPStatus.UNAUTHORIZED, elapsed_s=elapsed_s)
 
         if is_ok and media_type in ("application/json", "application/x-ndjson"):
-            return Response(None, raw, None, now_ms, received_s, on_verified)
+            return Response(None, raw, None, now_ms, on_verified)
         with suppress(ValueError, RecursionError):
             problem = msgspec.json.decode(raw, type=_Problem)
             is_problem = media_type == "application/problem+json" and problem.type == f"/problems/{problem.reason}"
@@ -403,7 +416,7 @@ class HttpClient:
                     raise RequestLost("the service does not know the path", advice=advice, code="path_unknown")
                 seconds = headers.get("retry-after", "")
                 retry_after_s = float(seconds) if seconds.isascii() and seconds.isdigit() else None
-                return Response(problem, raw, retry_after_s, now_ms, received_s, on_verified)
+                return Response(problem, raw, retry_after_s, now_ms, on_verified)
         raise _foreign_response(status)
 
     @contextmanager

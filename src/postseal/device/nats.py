@@ -79,7 +79,7 @@ class NatsClient(HttpClient):
         headers = HTTPMessage()
         for name, value in reply.headers.items():
             headers[name] = value
-        response = self._parse(reply.status, headers, reply.body.encode(), time.monotonic())
+        response = self._parse(reply.status, headers, reply.body.encode())
         return None if response.reason in RETRIED_OVER_HTTP else response
 
     async def _publish(self, exchange: Exchange, message: bytes) -> Reply | None:

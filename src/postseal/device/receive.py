@@ -31,6 +31,7 @@ from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import Outbox
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
+from postseal.device.system import uptime_s
 from postseal.device.trust import TrustedKeys
 from postseal.errors import (
     DeviceError,
@@ -96,21 +97,21 @@ class _Claim(msgspec.Struct, frozen=True, rename="camel"):
     lease_s: float  # Counted from the response, because the clocks may differ.
     disabled: tuple[str, ...] = ()
     omitted: tuple[_Attempt, ...] = ()
-    received_s: float = 0.0  # When the response began, by the monotonic clock. `_read_claim` sets it.
+    sent_s: float = 0.0  # When the service sent the response, by `uptime_s`. `_read_claim` sets it.
 
     @property
     def last_start_s(self) -> float:
         """The last time within the lease at which a handler may start."""
-        return self.received_s + max(self.lease_s - LEASE_MARGIN_S, self.lease_s / 2)
+        return self.sent_s + max(self.lease_s - LEASE_MARGIN_S, self.lease_s / 2)
 
 
 def _read_claim(response: Response) -> _Claim:
-    return msgspec.structs.replace(response.read(_Claim), received_s=response.received_s)
+    return msgspec.structs.replace(response.read(_Claim), sent_s=response.sent_s)
 
 
 @dataclass(frozen=True, slots=True)
 class _Lease:
-    """A delivery with its deadlines, by the monotonic clock."""
+    """A delivery with its deadlines, by `uptime_s`."""
 
     delivery: _Delivery
     last_start_s: float  # The delivery's expiry also limits this.
@@ -119,7 +120,7 @@ class _Lease:
 
     @property
     def is_late(self) -> bool:
-        return time.monotonic() > self.last_start_s
+        return uptime_s() > self.last_start_s
 
 
 class Settlements(msgspec.Struct, frozen=True):
@@ -223,12 +224,7 @@ class Receiver:
                 return
             self._require_room()
             self._keys.refresh()
-            settle_error = None
-            try:
-                if self._unconfirmed:  # Settle first: the claim would count their expired leases as failures.
-                    self._settle([])
-            except Unreachable as error:
-                settle_error = error
+            settle_error = self._settle_unconfirmed()  # The claim would count their expired leases as failures.
             if self._is_claim_lost and self._recover_claim(handler, report, stop):
                 wait_s = 0
                 continue
@@ -255,6 +251,15 @@ class Receiver:
             is_ordered = any(item.ordered for item in claim.items)
             if is_stuck or handler is None or self._handlers.has_threads or not is_ordered:
                 return
+
+    def _settle_unconfirmed(self) -> Unreachable | None:
+        """Return the error instead of raising it, because other commands may still get through."""
+        try:
+            if self._unconfirmed:
+                self._settle([])
+        except Unreachable as error:
+            return error
+        return None
 
     def _require_room(self) -> None:
         """Raise unless the result of another command can be stored."""
@@ -288,7 +293,7 @@ class Receiver:
                 self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
 
     def _claim(self, wait_s: int) -> _Claim:
-        started_s = time.monotonic()
+        started_s = uptime_s()
         try:
             response = self._post_claim(wait_s)
             if response.problem and response.problem.highest == self._claim_number:
@@ -405,25 +410,25 @@ class Receiver:
         return response
 
     def _secure_leases(self, claim: _Claim) -> list[_Lease]:
-        """Return the claim's leases, renewed if the download has used them up.
+        """Return the claim's leases, renewed if the download or a suspension has used them up.
 
         A lease that is not renewed stays late, because its command may have been cancelled or replaced meanwhile.
         """
         latest = claim
-        if time.monotonic() > claim.last_start_s:
+        if uptime_s() > claim.last_start_s:
             with suppress(Unreachable):
                 renewal = self._renew_claim()
                 self._keys.refresh()  # A key may have been revoked during the download.
                 latest = renewal
-            if len(claim.items) == 1 and time.monotonic() > latest.last_start_s:  # No smaller claim can help.
+            if len(claim.items) == 1 and uptime_s() > latest.last_start_s:  # No smaller claim can help.
                 problem = f"a command arrives too late to start within its lease of {latest.lease_s:.0f} s"
                 advice = "Use a faster link, or ask the service's operator to raise lease_s or cancel the command."
                 self._report_failure(claim.items[0], "link_too_slow", problem, advice)
         leases: list[_Lease] = []
         for item in claim.items:
             grant = latest if _Attempt(item.delivery, item.project, item.attempt) in latest.omitted else claim
-            last_start_s = min(grant.last_start_s, claim.received_s + item.expires_in_s)
-            leases.append(_Lease(item, last_start_s, grant.received_s + grant.lease_s, grant.lease_s))
+            last_start_s = min(grant.last_start_s, claim.sent_s + item.expires_in_s)
+            leases.append(_Lease(item, last_start_s, grant.sent_s + grant.lease_s, grant.lease_s))
         return leases
 
     def _handle_claim(

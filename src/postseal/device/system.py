@@ -5,6 +5,7 @@ import shutil
 import signal
 import struct
 import sys
+import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -36,6 +37,13 @@ def state_folder(environment: Mapping[str, str]) -> Path:
     if sys.platform == "win32":
         return Path(environment.get("LOCALAPPDATA") or "~/AppData/Local")
     return Path(environment.get("XDG_STATE_HOME") or "~/.local/state")
+
+
+def uptime_s() -> float:
+    """Read a monotonic clock that also counts while the machine is suspended. `time.monotonic` does only on Windows."""
+    if sys.platform == "win32":
+        return time.monotonic()
+    return time.clock_gettime(time.CLOCK_BOOTTIME if sys.platform == "linux" else time.CLOCK_MONOTONIC)
 
 
 def register_at_fork(**hooks: Callable[[], object]) -> None:

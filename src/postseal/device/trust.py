@@ -1,7 +1,6 @@
 """The service's signing keys that a device trusts, and their refresh."""
 
 import math
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -13,6 +12,7 @@ from postseal.device.home import Conditions
 from postseal.device.http import NEW_CODE, HttpClient
 from postseal.device.identity import Identity, read_identity
 from postseal.device.store import Store
+from postseal.device.system import uptime_s
 from postseal.errors import HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import Envelope
@@ -79,7 +79,7 @@ class TrustedKeys:
         return stored
 
     def _refresh(self, max_age_s: float) -> None:
-        if time.monotonic() - self._fetched_s < max_age_s:
+        if uptime_s() - self._fetched_s < max_age_s:
             return
         identity = self._read_identity()
         try:
@@ -106,4 +106,4 @@ class TrustedKeys:
                 self._store.write(update, msgspec.json.encode(latest.trusted()).decode(), latest.version)
             self._conditions.clear("signing keys")
             self._keyset, self._is_replaced = latest, False
-        self._fetched_s = time.monotonic()
+        self._fetched_s = uptime_s()
