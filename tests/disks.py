@@ -1,4 +1,4 @@
-"""Per-test disks that can be filled or made read-only, and a shim that makes fsync fail."""
+"""Per-test disks that can be filled or made read-only, and shims that make fsync and reads fail."""
 
 import ctypes
 import os
@@ -15,13 +15,36 @@ SYNC_SHIM = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
+#include <stdlib.h>
 #include <unistd.h>
 static int sync_by(const char *name, int descriptor) {
-    if (access(FLAG, F_OK) == 0) { errno = EIO; return -1; }
+    if (access(FLAG, F_OK) == 0) { if (getenv("SYNC_EXITS")) _exit(0); errno = EIO; return -1; }
     return ((int (*)(int))dlsym(RTLD_NEXT, name))(descriptor);
 }
 int fsync(int descriptor) { return sync_by("fsync", descriptor); }
 int fdatasync(int descriptor) { return sync_by("fdatasync", descriptor); }
+"""
+
+READ_SHIM = r"""
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <stdlib.h>
+#include <sys/stat.h>
+#include <unistd.h>
+ssize_t pread64(int descriptor, void *buffer, size_t size, off64_t at) {
+    struct stat file;
+    if (getenv("BAD_BLOCKS") && !fstat(descriptor, &file) && file.st_ino == INODE && at < END && at + size > START) {
+        errno = EIO;
+        return -1;
+    }
+    return ((ssize_t (*)(int, void *, size_t, off64_t))dlsym(RTLD_NEXT, "pread64"))(descriptor, buffer, size, at);
+}
+ssize_t read(int descriptor, void *buffer, size_t size) {
+    off64_t at = lseek64(descriptor, 0, SEEK_CUR);
+    if (at >= 0 && pread64(descriptor, buffer, size, at) < 0 && errno == EIO) return -1;
+    return ((ssize_t (*)(int, void *, size_t))dlsym(RTLD_NEXT, "read"))(descriptor, buffer, size);
+}
 """
 
 
@@ -63,6 +86,14 @@ def build_sync_shim(folder: Path) -> tuple[Path, Path]:
     subprocess.run(command, input=SYNC_SHIM, text=True, check=True)
     library.chmod(0o755)
     return library, flag
+
+
+def with_bad_blocks(folder: Path, file: Path, blocks: range) -> dict[str, str]:
+    """Return an environment in which these blocks of a file are unreadable, until the process unsets BAD_BLOCKS."""
+    values = [f"-DINODE={file.stat().st_ino}", f"-DSTART={blocks.start * 4096}", f"-DEND={blocks.stop * 4096}"]
+    command = ["gcc", "-shared", "-fPIC", *values, "-x", "c", "-", "-o", str(folder / "read_shim.so")]
+    subprocess.run(command, input=READ_SHIM, text=True, check=True)
+    return os.environ | {"LD_PRELOAD": str(folder / "read_shim.so"), "BAD_BLOCKS": "1"}
 
 
 def _mount(folder: Path, flags: int, options: str) -> None:

@@ -109,6 +109,16 @@ def replace_private(file: Path, content: bytes) -> None:
     sync_folder(file.parent)
 
 
+def rewrite_in_place(file: Path) -> None:
+    """Write a file's content again and sync it. After a failed fsync, a mere second fsync would write nothing."""
+    with file.open("r+b") as opened:
+        while content := opened.read(1 << 20):
+            opened.seek(-len(content), os.SEEK_CUR)
+            opened.write(content)
+        opened.flush()
+        _sync(opened.fileno())
+
+
 def sync_folder(folder: Path) -> None:
     """Flush a directory's entries to disk. Windows cannot open a directory as a file, and NTFS journals them."""
     if sys.platform == "win32":

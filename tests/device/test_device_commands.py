@@ -21,7 +21,7 @@ import pytest
 from hostile import between, forward, listening
 from plane import PROJECT, Opened, Plane, beat, run_program, running_plane, set_url
 
-from disks import in_own_namespace, mounted
+from disks import in_own_namespace, mounted, with_bad_blocks
 from fleet import issue
 from outgoing import new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, CommandTimeout, Feed, Refused
@@ -914,7 +914,7 @@ def test_no_flipped_bit_hides_a_waiting_result(home: Path, device: Device, comma
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)
         device.receive(echo)
-    [result], content = device._results.waiting(), (home / "results").read_bytes().rstrip() + b"\n\n"
+    [result], content = device._results.waiting(), re.sub(rb"\n{3,}", b"\n\n", (home / "results").read_bytes())
     for at, byte in enumerate(content):
         (home / "results").write_bytes(content[:at] + bytes([byte ^ 1 << at % 8]) + content[at + 1 :])
         [found] = device._results.waiting()
@@ -937,10 +937,26 @@ def test_a_waiting_result_survives_a_power_cut_while_others_come_and_go(
     device.receive(echo)
     assert len(device._results.waiting()) == 3 - is_first_stored
     after = (home / "results").read_bytes()
-    for cut in range(0, len(after.rstrip()), 64):
+    for cut in (*range(0, 2_048, 64), *range(len(after) - 2_048, len(after), 64)):
         for content in (after[:cut] + before[cut:], before[:cut] + after[cut:]):  # A disk writes in any order.
             (home / "results").write_bytes(content)
             assert second in device._results.waiting()
+
+
+@pytest.mark.parametrize(
+    ("blocks", "code"),
+    [(range(50, 51), None), (range(1), "result_lost"), (range(64), None)],
+    ids=["padding", "result", "whole disk"],
+)
+def test_bad_blocks_hide_no_waiting_result(home: Path, device: Device, commands: Commands, blocks: range, code: str):
+    command = send(commands)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", full)
+        device.receive(echo)
+    run_program(home, "Device(home).receive(print)", env=with_bad_blocks(home.parent, home / "results", blocks))
+    assert [condition.code for condition in device.status().conditions] == ["result_damaged"]
+    device.sync()
+    assert ((status := commands.status(command)).state, status.code) == ("succeeded", code)
 
 
 def test_unreadable_waiting_results_are_reported(home: Path, device: Device):

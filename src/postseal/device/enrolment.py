@@ -13,7 +13,7 @@ from uuid import uuid4
 import msgspec
 
 from postseal.device.events import readdress
-from postseal.device.home import Home
+from postseal.device.home import Home, read_file, translate_disk_errors
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     Identity,
@@ -66,8 +66,7 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
     if not is_allowed_url(url):
         raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
     home.create()
-    _create_database(home)
-    with closing(Store(home.database)) as store:
+    with translate_disk_errors(home.root), closing(_open_store(home)) as store:
         is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code)
         if is_enrolled():
             return  # An installer or a boot script runs again, perhaps beside an application that is syncing.
@@ -140,10 +139,11 @@ def _is_enrolled(home: Home, store: Store, url: str, tenant: str, device: str, c
     return True
 
 
-def _create_database(home: Home) -> None:
+def _open_store(home: Home) -> Store:
     with home.lock("renewing"):
         if not can_repair(home.database):
             create(home.database)
+    return Store(home.database)
 
 
 @contextmanager
@@ -215,7 +215,7 @@ def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
     """After a lost response, the service accepts the code again only with the same key."""
     code_hash = hashlib.sha256(code.encode()).hexdigest()
     with suppress(FileNotFoundError, ValueError, KeyError):  # A damaged file counts as missing.
-        return keys.find(msgspec.json.decode(home.enrolling.read_bytes(), type=dict[str, str])[code_hash])
+        return keys.find(msgspec.json.decode(read_file(home.enrolling)[0], type=dict[str, str])[code_hash])
     key = keys.generate()
     replace_private(home.enrolling, msgspec.json.encode({code_hash: key.keyid}))
     return key

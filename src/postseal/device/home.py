@@ -31,6 +31,8 @@ KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated
 SHARED_CODES: Final = ("unreachable", "proxy_failed", "credential_refused", "disk_full")
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
 DISK_FULL_MARK: Final = b"\0"  # As a sparse file, it needs no block.
+BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
+MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
 OWNER_ADVICE: Final = "Run this as the owner of the device's home, who must own all files in it: `chown -R`."
 DISK_ADVICE: Final = {
@@ -98,6 +100,35 @@ def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
     return HomeUnusable(f"{error.filename or path} cannot be {action}: {error.strerror}", advice)
 
 
+@contextmanager
+def translate_disk_errors(path: Path) -> Generator[None]:
+    """Raise HomeUnusable for a fault of the disk, which even a look at a file's metadata can meet."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in DISK_ADVICE:
+            raise
+        raise file_error(path, "used", error) from None
+
+
+def read_at(descriptor: int, offset: int, size: int = BLOCK) -> bytes:
+    """Return a part of a file. A bad sector makes the result short or empty."""
+    with suppress(OSError):
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        return os.read(descriptor, size)
+    return b""
+
+
+def read_file(file: Path) -> tuple[bytes, int]:
+    """Return the content with zeros for unreadable blocks, and their count. Raises OSError if it cannot be opened."""
+    with file.open("rb") as opened:
+        size = os.fstat(opened.fileno()).st_size
+        if len(content := read_at(opened.fileno(), 0, size)) == size:
+            return content, 0
+        blocks = [read_at(opened.fileno(), offset) for offset in range(0, size, BLOCK)]
+    return b"".join(block.ljust(BLOCK, b"\0") for block in blocks)[:size], blocks.count(b"")
+
+
 class Home:
     """The private directory of one device. It may not exist yet."""
 
@@ -150,7 +181,7 @@ class Home:
 
     def report_crash(self) -> bool:
         """Report and return whether a process died in a handler. The caller holds the `receiving` lock."""
-        if has_crashed := self.handling.exists():
+        if has_crashed := os.path.exists(self.handling):  # noqa: PTH110 - `Path.exists` raises on an I/O error
             advice = "The service sends it again. If this repeats, look for a crash in the application's log."
             self.conditions.report("handling", "handler_died", "a process ended while it handled a command", advice)
             for condition in self.conditions.current():
@@ -256,7 +287,7 @@ class FileLock:
             self.holder_pid = system.find_lock_holder(descriptor)
             self.refused_since_s = min(self.refused_since_s, time.monotonic())
             with suppress(ValueError):
-                self.holder_pid, self.held_since_s = map(int, os.read(descriptor, 100).split())
+                self.holder_pid, self.held_since_s = map(int, read_at(descriptor, 0).split())
             return False
         self.holder_pid, self.refused_since_s = 0, math.inf
         if self._records_holder:

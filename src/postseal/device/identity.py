@@ -67,6 +67,8 @@ class KeyStore:
             self._keyring: Any = import_module("keyring") if home.keyring.exists() else None
         except ModuleNotFoundError:
             raise HomeUnusable("the system's keyring needs a library: pip install keyring") from None
+        except OSError as error:
+            raise file_error(home.keyring, "read", error) from None
 
     def generate(self) -> SigningKey:
         """Create a key, store it durably, and read it back: some keyrings accept a key and keep nothing."""

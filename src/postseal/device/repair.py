@@ -1,6 +1,6 @@
 """Repair of a damaged SQLite database: every readable row is copied into a new database.
 
-1. Move the damaged files into the folder `damaged`.
+1. Move the damaged files into the folder `damaged`. If blocks are unreadable, wait for the fault to end.
 2. Apply the write-ahead log (WAL) by hand. SQLite would ignore all frames after a damaged one.
 3. Read each leaf page on its own, so that a damaged page costs only its own rows.
 4. Put the new database in place, and rename the folder to `damaged-1`, `damaged-2` and so on.
@@ -13,9 +13,11 @@ An enrolment removes the previous identity from all three files. If one of them 
 the higher generation wins.
 """
 
+import errno
 import os
 import sqlite3
 import struct
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -24,7 +26,8 @@ from typing import Any, Final
 
 import msgspec
 
-from postseal.device.home import Condition, file_error
+from postseal.device.home import BLOCK, DISK_ADVICE, MAX_BAD_BLOCKS, Condition, file_error, read_at, read_file
+from postseal.errors import HomeUnusable
 from postseal.private_files import make_private_folder, open_private, replace_private, sync_folder
 from postseal.wire.envelope import KEYID
 
@@ -40,6 +43,8 @@ INTEGER_BYTES: Final = {1: 1, 2: 2, 3: 3, 4: 4, 5: 6, 6: 8}  # By serial type.
 CONSTANTS: Final = {0: None, 8: 0, 9: 1}  # By serial type.
 FIRST_BLOB: Final = 12  # Serial type of an empty blob. 13 is an empty text, 14 a blob of one byte, and so on.
 MAX_LEAD: Final = 1_000  # Sequences that a stream may have assigned without any other trace.
+READ_RETRY_S: Final = 5.0  # A repair retries unreadable blocks for this long, and then gives up their rows.
+POSTPONE_S: Final = 600.0  # Applies instead to more than MAX_BAD_BLOCKS. Calls fail meanwhile.
 COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
 
 Row = dict[str, Any]
@@ -53,9 +58,10 @@ class _Report(msgspec.Struct, frozen=True):
 
 def past_repairs(file: Path) -> Iterator[Condition]:
     """Yield a condition for each repair whose damaged files still exist, oldest first."""
-    for folder in sorted(file.parent.glob("damaged-*"), key=lambda folder: (len(folder.name), folder.name)):
-        with suppress(OSError, msgspec.DecodeError):
-            yield _describe(folder)
+    with suppress(OSError):
+        for folder in sorted(file.parent.glob("damaged-*"), key=lambda folder: (len(folder.name), folder.name)):
+            with suppress(OSError, msgspec.DecodeError):
+                yield _describe(folder)
 
 
 def _describe(folder: Path) -> Condition:
@@ -111,7 +117,9 @@ def write_snapshot(copy: Path, snapshot: Snapshot) -> None:
     """Save a snapshot in the file `copy`, without fsync."""
     content = msgspec.msgpack.encode(snapshot)
     with os.fdopen(open_private(copy), "wb", buffering=0) as output:
-        output.write(struct.pack("<II", len(content), zlib.crc32(content)) + content)
+        # To change a part of a block, the system must read the block first. A bad sector would prevent every write.
+        padding = bytes(-(8 + len(content)) % BLOCK)
+        output.write(struct.pack("<II", len(content), zlib.crc32(content)) + content + padding)
 
 
 def discard_snapshot(file: Path) -> None:
@@ -126,7 +134,7 @@ def discard_snapshot(file: Path) -> None:
 def read_snapshot(file: Path) -> Snapshot | None:
     """Return the snapshot, or None if it is missing or damaged."""
     with suppress(OSError, struct.error, msgspec.DecodeError):
-        raw = Path(f"{file}-copy").read_bytes()
+        raw, _ = read_file(Path(f"{file}-copy"))
         size, checksum = struct.unpack_from("<II", raw)
         if zlib.crc32(content := raw[8 : 8 + size]) == checksum:
             return msgspec.msgpack.decode(content, type=Snapshot)
@@ -142,11 +150,13 @@ def is_next_plausible(database: sqlite3.Connection, saved: Row) -> bool:
 
 
 def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowledged: bool) -> Condition:
-    """Replace the damaged database. The caller holds the write lock. Raises OSError and sqlite3.Error."""
+    """Replace the damaged database. The caller holds the write lock. Raises OSError, HomeUnusable, sqlite3.Error."""
     folder, rebuilt = file.with_name("damaged"), Path(f"{file}.repaired")
     damaged = folder / file.name
     if not (damaged.exists() and file.exists()):  # Otherwise only the folder's rename is left to do.
         _move_aside(file, damaged)
+        _wait_until_readable(file, damaged)
+        _apply_wal(damaged)
         delete_unfinished(file)
         create_empty(rebuilt)
         with closing(sqlite3.connect(rebuilt, isolation_level=None)) as database:
@@ -163,10 +173,15 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
         replace_private(folder / "report.json", msgspec.json.encode(report))
         rebuilt.replace(file)
         sync_folder(file.parent)
+    return finish(file)
+
+
+def finish(file: Path) -> Condition:
+    """Rename the folder of a repair whose new database is in place. The caller holds the write lock. Raises OSError."""
     number = 1
     while (final := file.with_name(f"damaged-{number}")).exists():
         number += 1
-    folder.rename(final)
+    file.with_name("damaged").rename(final)
     sync_folder(file.parent)
     return _describe(final)
 
@@ -181,15 +196,35 @@ def _move_aside(file: Path, damaged: Path) -> None:
         with suppress(FileNotFoundError):
             Path(f"{file}{suffix}").replace(f"{damaged}{suffix}")
     sync_folder(file.parent)
-    with suppress(FileNotFoundError):
-        _apply_wal(Path(f"{damaged}-wal").read_bytes(), damaged)
 
 
-def _apply_wal(wal: bytes, damaged: Path) -> None:
+def _wait_until_readable(file: Path, damaged: Path) -> None:
+    """Give a read fault time to end, because heartbeats replace unreadable events for good. Raises HomeUnusable."""
+    moved_s = damaged.parent.stat().st_mtime
+    while count := sum(map(_count_unreadable, (damaged, Path(f"{damaged}-wal"), Path(f"{file}-copy")))):
+        waited_s = abs(time.time() - moved_s)
+        if waited_s >= (READ_RETRY_S if count <= MAX_BAD_BLOCKS else POSTPONE_S):
+            return
+        if waited_s >= READ_RETRY_S:
+            advice = f"If the fault lasts for {POSTPONE_S / 60:g} minutes, the device goes on without their events."
+            raise HomeUnusable(f"{count} blocks of {file} cannot be read", f"{DISK_ADVICE[errno.EIO]} {advice}")
+        time.sleep(READ_RETRY_S / 20)
+
+
+def _count_unreadable(file: Path) -> int:
+    with suppress(FileNotFoundError), file.open("rb") as opened:
+        return sum(not read_at(opened.fileno(), offset) for offset in range(0, file.stat().st_size, BLOCK))
+    return 0
+
+
+def _apply_wal(damaged: Path) -> None:
     """Write the committed pages into the file, and discard the old copies of the pages that a shrink has moved.
 
     An old copy may hold rows that were deleted later. Truncating the file would lose rows if the WAL's end is missing.
     """
+    if not (damaged.exists() and Path(f"{damaged}-wal").exists()):
+        return
+    wal, _ = read_file(Path(f"{damaged}-wal"))
     pages, page_count = _committed_pages(wal, damaged.stat().st_size // PAGE)
     with damaged.open("r+b") as database:
         for number, content in pages:
@@ -208,6 +243,13 @@ def _apply_wal(wal: bytes, damaged: Path) -> None:
 def _identify_rows(page: bytes) -> tuple[bytes, ...]:
     """Return the start of each row. It has no pointer to an overflow page, so a shrink does not change it."""
     return tuple(page[offset : offset + MIN_LOCAL] for offset in _find_cells(page))
+
+
+def read_frame_headers(wal: Path) -> dict[int, bytes]:
+    """Return the header of each frame, by the offset at which the frame ends. Raises OSError."""
+    with wal.open("rb") as opened:
+        frames = range(WAL_HEADER, wal.stat().st_size, FRAME_HEADER + PAGE)
+        return {frame + FRAME_HEADER + PAGE: read_at(opened.fileno(), frame, FRAME_HEADER) for frame in frames}
 
 
 def _committed_pages(wal: bytes, file_pages: int) -> tuple[list[tuple[int, bytes]], int | None]:
@@ -352,7 +394,9 @@ def _reconcile(database: sqlite3.Connection) -> _Report:
     )
     database.execute("""
         UPDATE streams SET
-            next = max(next, 1 + coalesce((SELECT max(sequence) FROM events e WHERE e.project = streams.project), 0),
+            next = max(next,
+                1 + coalesce((SELECT max(sequence) FROM events e WHERE e.project = streams.project
+                    AND (state <> 'rejected' OR route(payload, 'producer') = (SELECT device FROM device))), 0),
                 1 + coalesce((SELECT max(sequence) FROM omitted o WHERE o.project = streams.project), 0)),
             pending = (SELECT count(*) FROM events e WHERE e.project = streams.project AND state = 'pending'),
             rejected = (SELECT count(*) FROM events e WHERE e.project = streams.project AND state = 'rejected')""")
@@ -386,10 +430,7 @@ def _find_cells(page: bytes) -> tuple[int, ...]:
 
 
 def _read_page(file: int, number: int) -> bytes:
-    with suppress(OSError):  # A bad sector.
-        os.lseek(file, (number - 1) * PAGE, os.SEEK_SET)
-        return os.read(file, PAGE)
-    return b""
+    return read_at(file, (number - 1) * PAGE, PAGE)
 
 
 def _free_pages(file: int) -> set[int]:

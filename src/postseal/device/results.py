@@ -4,7 +4,8 @@ One transaction marks a command as handled and puts its result into the outbox. 
 file that was allocated in advance and is overwritten in place. If that fails too, the result waits in memory.
 
 Each line of the file has a checksum. Each result has a second line without its value, which replaces a damaged first
-line. The command then does not run again, and its sender gets `result_lost`.
+line. The command then does not run again, and its sender gets `result_lost`. Results fill the file from the start and
+their substitutes from the end, so that one bad block does not destroy both.
 """
 
 import logging
@@ -19,12 +20,12 @@ from typing import Final
 import msgspec
 
 from postseal.device.events import Event
-from postseal.device.home import Home
+from postseal.device.home import MAX_BAD_BLOCKS, Home, read_file
 from postseal.device.identity import Identity
 from postseal.device.outbox import Outbox
 from postseal.device.store import retry_repaired
 from postseal.errors import DeviceError, EventInvalid
-from postseal.private_files import open_private
+from postseal.private_files import open_private, rewrite_in_place
 from postseal.wire.payload import MAX_VALUE_BYTES, RESULT_KEY_PREFIX
 
 FILE_BYTES: Final = 256 << 10  # About 14 of the largest results, or 250 small ones.
@@ -49,28 +50,31 @@ class Result(msgspec.Struct, frozen=True):
         return self.event.data["status"] == "rejected"
 
 
-def _encode(results: list[Result]) -> list[bytes]:
-    """Return the lines of the results and of their substitutes."""
+def _encode(results: list[Result]) -> dict[bytes, bool]:
+    """Return the lines of the results and of their substitutes, and whether each is a substitute."""
     substitutes: list[Result] = []
     for result in results:
         data = {name: value for name, value in result.event.data.items() if name in ("command", "status")}
         event = replace(result.event, data=data | {"code": "result_lost"})
         substitutes.append(msgspec.structs.replace(result, event=event, is_substitute=True))
+    lines = {msgspec.json.encode(result): result.is_substitute for result in results + substitutes}
     # With two line breaks, a damaged one cannot join two lines.
-    return [b"%08x%b\n\n" % (zlib.crc32(line), line) for line in map(msgspec.json.encode, results + substitutes)]
+    return {b"%08x%b\n\n" % (zlib.crc32(line), line): is_substitute for line, is_substitute in lines.items()}
 
 
-def _read_lines(home: Home) -> bytes:
-    """Return the used part of the file."""
-    with suppress(OSError):
-        return home.results.read_bytes().rstrip(b"\n")
-    return b""
+def _read(home: Home) -> tuple[bytes, bool]:
+    """Return the file's content, and whether it may be overwritten. A fault of the whole disk may end."""
+    try:
+        content, bad_blocks = read_file(home.results)
+    except OSError as error:
+        return b"", isinstance(error, FileNotFoundError)
+    return content, bad_blocks <= MAX_BAD_BLOCKS
 
 
-def _read_waiting(home: Home) -> tuple[list[Result], bool]:
-    """Return the results in the file, and whether a line is damaged."""
-    results, is_damaged = dict[bytes, Result](), False
-    for checksum, line in re.findall(rb"(.{8})(.+)", _read_lines(home)):
+def _decode(content: bytes) -> tuple[list[Result], bool]:
+    """Return the results in the file's content, and whether a line is damaged."""
+    results, is_damaged = dict[bytes, Result](), b"\0" in content
+    for checksum, line in re.findall(rb"(.{8})(.+)", content.replace(b"\0", b"\n").strip(b"\n")):
         if checksum == b"%08x" % zlib.crc32(line):
             result = msgspec.json.decode(line, type=Result)
             if not result.is_substitute or result.event_identity not in results:
@@ -86,11 +90,17 @@ def write_waiting(home: Home, results: list[Result]) -> bool:
     A line that stays keeps its place and its bytes, so that a power cut during the write cannot damage it.
     """
     with suppress(OSError), os.fdopen(open_private(home.results), "r+b") as file:
-        before, content = _read_lines(home) + b"\n\n", b""
-        places = {line: before.find(line) for line in _encode(results)}
-        for line, place in sorted(places.items(), key=lambda item: (item[1] < 0, item[1])):  # New lines come last.
-            content = content.ljust(place, b"\n") + line
-        file.write(content.ljust(max(FILE_BYTES, len(before)), b"\n"))
+        before, _ = read_file(home.results)
+        content, start = bytearray(b"\n" * max(FILE_BYTES, len(before))), 0
+        for line, is_substitute in sorted(_encode(results).items(), key=lambda item: item[0] not in before):
+            if (place := before.find(line)) < 0:
+                gap = b"\n" * (2 + len(line))
+                found = -1 if is_substitute else content.find(gap, start)  # Results keep their order if possible.
+                found = content.rfind(gap) if found < 0 else found
+                place = len(content) if found < 0 else found + 2
+            content[place : place + len(line)] = line
+            start = start if is_substitute else max(start, place)
+        file.write(content)
         file.flush()
         os.fsync(file.fileno())
         return True
@@ -107,24 +117,24 @@ class Results:
 
     def waiting(self) -> list[Result]:
         """Return the results that are not in the outbox yet, oldest first."""
-        results, _ = _read_waiting(self._home)
+        return self._list_waiting(_decode(_read(self._home)[0])[0])
+
+    def _list_waiting(self, results: list[Result]) -> list[Result]:
         return results + [result for result in self._in_memory if result not in results]
 
     def has_room(self, count: int) -> bool:
         """Whether the file is unused, or can take `count` more results of any size."""
         if self._in_memory:
             return False
-        return not self.waiting() or len(_read_lines(self._home)) + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
+        content, _ = _read(self._home)
+        used = len(content) - max(map(len, re.findall(rb"\n+", content)), default=0)
+        return not _decode(content)[0] or used + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
 
     def is_writable(self) -> bool:
         """Whether the file can be overwritten. On a full disk, a copy-on-write file system refuses that."""
-        with suppress(OSError), self._home.results.open("r+b") as file:
-            content = file.read()
-            file.seek(0)
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-            return len(content) >= FILE_BYTES and not self._in_memory
+        with suppress(OSError):
+            rewrite_in_place(self._home.results)
+            return self._is_allocated() and not self._in_memory
         return False
 
     def resume(self, identity: Identity) -> None:
@@ -137,12 +147,14 @@ class Results:
 
     def store(self, *new: Result) -> bool:
         """Put the waiting and the new results into the outbox if possible. Return whether all of them are on disk."""
-        waiting, left = self.waiting(), list[Result]()
+        content, is_readable = _read(self._home)
+        on_disk, is_damaged = _decode(content)
+        waiting, left = self._list_waiting(on_disk), list[Result]()
         tenant = self._owner.tenant if self._owner else ""
         results = [result for result in waiting if result.tenant == tenant]
         if len(results) < len(waiting):
             _log.warning("%d results are dropped, because they belong to another tenant", len(waiting) - len(results))
-        is_damaged = self._report_damage(results)
+        is_damaged = self._report_damage(results, is_damaged=is_damaged)
         known = {result.event_identity for result in results}
         results += [msgspec.structs.replace(each, tenant=tenant) for each in new if each.event_identity not in known]
         for index, result in enumerate(results):
@@ -157,15 +169,15 @@ class Results:
                 self._home.conditions.report("results", error.code, text, error.advice)
                 break
         if left != waiting or is_damaged or self._in_memory or not self._is_allocated():
-            self._in_memory = [] if write_waiting(self._home, left) else left
+            self._in_memory = [] if is_readable and write_waiting(self._home, left) else left
         if not left:
             self._home.conditions.clear("results")
         return not self._in_memory
 
-    def _report_damage(self, results: list[Result]) -> bool:
+    def _report_damage(self, results: list[Result], *, is_damaged: bool) -> bool:
         """Report damage until the substitutes leave the file, because a full disk cannot store a condition."""
         lost = ", ".join(result.event.data["command"] for result in results if result.is_substitute)
-        if is_damaged := bool(lost) or _read_waiting(self._home)[1]:
+        if is_damaged := bool(lost) or is_damaged:
             effect = f"the results of these commands are lost: {lost}" if lost else "results of commands may be lost"
             advice = "A command that is not named here may run again. Check this disk for faults: see `dmesg`."
             text = f"{self._home.results} was damaged, and {effect}"
