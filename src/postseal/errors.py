@@ -207,7 +207,10 @@ class OutboxFull(DeviceError):
 
 
 class HomeUnusable(DeviceError):
-    """A device file is damaged, missing, read-only or owned by another user. It was not changed."""
+    """A device file is damaged, missing, read-only or owned by another user.
+
+    Nothing was changed, unless `code` is `outcome_unknown`: then the disk failed during a commit.
+    """
 
     code = "home_unusable"
 

@@ -16,7 +16,7 @@ from unittest.mock import patch
 import pytest
 from plane import Opened, Plane, beat, program, require_once, run_program, send
 
-from disks import build_sync_shim, in_own_namespace, mounted, read_only
+from disks import build_sync_shim, in_own_namespace, mounted, read_only, with_bad_blocks
 from postseal.device import Device, DeviceError, Event, HomeUnusable, NotEnrolled, OutboxFull, repair
 from postseal.device.home import DISK_ADVICE
 from postseal.device.store import Store, create
@@ -358,26 +358,123 @@ def send_on(device: Device, sent: dict[str, int]) -> None:
         sent[device.send("heartbeat", beat(number)).event_id] = number
 
 
-SENDS = """
-with Device(home) as device:
-    open(flag, "w").close()
-    try:
-        send(device, 1, idempotency_key="order-0001")
-    except HomeUnusable as error:
-        print(error)
-    os.unlink(flag)
+FAILS_TO_SYNC = """
+device = Device(home)
+send(device, 2)
+open(flag, "w").close()
+try:
+    send(device, 3)
+except HomeUnusable as error:
+    print(error.code, error, flush=True)
+os._exit(0)
 """
 
 
-def test_event_is_not_stored_if_fsync_fails(plane: Plane, home: Path, opened: Opened, tmp_path: Path):
-    """`send` returns only once the event is durable. A failed send can be retried."""
-    library, flag = build_sync_shim(tmp_path)
-    output = run_program(home, f"flag = '{flag}'{SENDS}", env=os.environ | {"LD_PRELOAD": str(library)})
-    assert "cannot be read or written" in output
-    device = opened(home)
-    sent = {device.send("heartbeat", beat(1), idempotency_key="order-0001").event_id: 1}
-    device.sync()
-    require_once(plane, device, "sensor", sent)
+def fail_to_sync(home: Path, **variables: str) -> str:
+    """Let another process send event 2, fail to sync event 3, and die."""
+    library, flag = build_sync_shim(home.parent)
+    return run_program(
+        home, f"flag = '{flag}'{FAILS_TO_SYNC}", env=os.environ | variables | {"LD_PRELOAD": str(library)}
+    )
+
+
+def pending(device: Device) -> list[int]:
+    return [entry.data["uptimeMs"] for entry in device.outbox.entries("pending", limit=1_000)]
+
+
+@pytest.mark.parametrize("is_repaired", [False, True])
+def test_event_is_not_stored_if_fsync_fails(home: Path, opened: Opened, *, is_repaired: bool):
+    """Regression: the next start replayed the event from the WAL, so the application's retry duplicated it."""
+    output = fail_to_sync(home)
+    if is_repaired:
+        os.truncate(home / "device.db", 0)
+    send(device := opened(home), 3)
+    assert pending(device) == [2, 3]
+    assert output.startswith("outcome_unknown")
+    assert "idempotency key" in output
+
+
+@pytest.mark.parametrize("variables", [{}, {"SYNC_EXITS": "1"}], ids=["error", "death"])
+def test_no_send_relies_on_a_wal_whose_fsync_failed(home: Path, device: Device, variables: dict[str, str]):
+    """Regression: other processes appended behind a gap on the disk, and a power cut lost their events."""
+    send(device, 1)
+    fail_to_sync(home, **variables)
+    salt = (home / "device.db-wal").read_bytes()[16:24]
+    send(device, 4)
+    assert salt not in (home / "device.db-wal").read_bytes()
+    assert (pending(device), device.status().conditions) == ([1, 2, 4], [])
+
+
+def test_a_wal_whose_fsync_failed_is_rewritten_while_a_reader_needs_it(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.store.rewrite_in_place", (rewritten := list[Path]()).append)
+    fail_to_sync(home)
+    with closing(Store(home / "device.db")) as other, other.reading():
+        send(device, 4, 5)
+    assert (pending(device), rewritten) == ([2, 4, 5], [home / "device.db-wal"])
+
+
+def test_blocks_that_vanish_after_a_failed_fsync_do_not_reach_the_database(home: Path, device: Device):
+    """The system evicts the only good copy of the last frames."""
+    send(device, 1)
+    fail_to_sync(home)
+    device._store.write("UPDATE events SET detail = 'not durable'", durable=False)
+    with (home / "device.db-wal").open("r+b") as wal:
+        wal.seek(-4096, os.SEEK_END)
+        wal.write(bytes(4096))
+    send(device, 4)
+    assert pending(device) == [1, 2, 4]
+
+
+def test_the_wal_stays_small(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.device.store.CHECKPOINT_BYTES", 100_000)
+    send(device, *range(1, 31))
+    assert (home / "device.db-wal").stat().st_size < 200_000
+
+
+def test_a_bad_sector_in_the_wal_costs_only_its_own_events(home: Path, opened: Opened, tmp_path: Path):
+    """Regression: every repair failed."""
+    run_program(home, DIES)
+    code = "from postseal.device import repair\nrepair.READ_RETRY_S = 0\nsend(Device(home), 61)"
+    run_program(home, code, env=with_bad_blocks(tmp_path, home / "device.db-wal", range(25, 26)))
+    assert pending(opened(home)) == list(range(1, 62))  # Later frames have the same page.
+
+
+@pytest.mark.parametrize(
+    ("code", "is_lost"),
+    [
+        pytest.param("time.sleep = lambda _: os.unsetenv('BAD_BLOCKS')", False, id="ends during the call"),
+        pytest.param("repair.READ_RETRY_S = 0", False, id="ends after the call"),
+        pytest.param("repair.READ_RETRY_S = repair.POSTPONE_S = 0", True, id="lasts"),
+    ],
+)
+def test_a_repair_waits_for_a_read_fault_to_end(home: Path, opened: Opened, code: str, *, is_lost: bool):
+    """Regression: heartbeats replaced intact events."""
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
+    code = f"from postseal.device import repair\n{code}\nprint(*Device.inspect(home).conditions)"
+    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(1, 25)))
+    assert ("24 blocks" in output) == ("READ_RETRY_S = 0" in code)
+    assert (len(pending(opened(home))) < 200) == is_lost
+
+
+def test_a_repair_that_died_before_its_last_rename_is_reported(home: Path, opened: Opened):
+    os.truncate(home / "device.db", 0)
+    Device(home).close()
+    (home / "damaged-1").rename(home / "damaged")
+    assert [condition.code for condition in opened(home).status().conditions] == ["database_repaired"]
+
+
+def test_a_repair_ignores_the_sequence_of_an_event_rejected_under_another_name(
+    plane: Plane, home: Path, opened: Opened
+):
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(1)), Event("acme.unknown", {})])
+        assert device.sync().rejected == 1
+    plane.enrol(home, "second")
+    scribble(home / "device.db", 0, b"X")
+    assert opened(home).send("heartbeat", beat(2)).sequence == 1
 
 
 def test_a_read_only_disk_is_reported(plane: Plane, tmp_path: Path, opened: Opened):

@@ -191,7 +191,8 @@ class Device:
 
         Repeating an `idempotency_key` returns the earlier event, or raises EventConflict if the data differs. The
         device keeps a key for a week. After that, the service detects the repeat or the conflict.
-        Also raises EventInvalid, OutboxFull, NotEnrolled and HomeUnusable. Nothing is stored after an error.
+        Also raises EventInvalid, OutboxFull, NotEnrolled and HomeUnusable. Nothing is stored after an error, except
+        perhaps if its code is `outcome_unknown`. An `idempotency_key` makes the retry safe in that case too.
         """
         return self.send_all([Event(kind, data, idempotency_key, project)])[0]
 
@@ -201,7 +202,10 @@ class Device:
         try:
             sent = self.outbox.add(list(events))
         except (HomeUnusable, OutboxFull) as error:
-            conditions.report("outbox", error.code, f"events are not stored: {error.problem}", error.advice)
+            conditions.report("outbox", error.code, f"events cannot be stored: {error.problem}", error.advice)
+            if error.code == "outcome_unknown":
+                advice = f"{error.advice} A retry is safe only if both sends have the same idempotency key."
+                raise HomeUnusable(error.problem, advice, code=error.code) from None
             raise
         with suppress(DeviceError):  # The events are stored.
             if conditions.get("outbox") and not self.outbox.is_full():

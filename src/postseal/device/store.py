@@ -1,4 +1,9 @@
-"""The device's SQLite database, shared by threads and processes. A damaged file is repaired automatically."""
+"""The device's SQLite database, shared by threads and processes. A damaged file is repaired automatically.
+
+After a failed fsync, Linux marks the unwritten blocks as clean. The WAL then looks intact but has a gap on the disk,
+and a power cut would lose every commit behind the gap. So a durable transaction first secures a WAL that is in doubt.
+The processes share the WAL's state as the size of the lock file, which needs no block on a full or failing disk.
+"""
 
 import errno
 import logging
@@ -19,18 +24,19 @@ from typing import Any, Final, ParamSpec, TypeVar
 import msgspec
 
 from postseal.device import repair, system
-from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error, interruptible
+from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error, interruptible, translate_disk_errors
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
-from postseal.private_files import open_private, sync_folder
+from postseal.private_files import open_private, rewrite_in_place, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
 VERSION: Final = 6  # Change it only together with SCHEMA: another version with this schema counts as damage.
 BUSY_TIMEOUT_S: Final = 30.0
 STOPPING_TIMEOUT_S: Final = 3.0  # Applies instead during a shutdown, to all waits together.
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
-CHECKPOINT_BYTES: Final = 4 << 20  # WAL size at which SQLite checkpoints by itself.
+CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
 FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, because other programs may fill the disk.
 VACUUM_PAGES: Final = 16  # Per transaction. Moving a page changes up to three others, and all must fit the reserve.
+WAL_SAFE, WAL_IN_DOUBT, WAL_FAILED = range(3)
 READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
 WAL_INDEX_ERRORS: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY}
 MESSAGES: Final = {
@@ -156,7 +162,9 @@ class Store:
         self.inode: Inode = None  # Changes with a repair or a restore.
         self._wal_inode: Inode = None
         self._wal_index_inode: Inode = None
-        self._file_lock = FileLock(file.with_name("writing"), self._explain_lock)
+        self._lock_file = file.with_name("writing")
+        self._file_lock = FileLock(self._lock_file, self._explain_lock)
+        self._has_secured_wal = False  # Each connection must do so: SQLite hides a failed fsync when it closes.
         self.is_stopping = False  # A shutdown waits for the threads that use the store.
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
@@ -201,12 +209,18 @@ class Store:
             self._connected() as connection,
         ):
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
+            with suppress(OSError):
+                if self._file.with_name("damaged").exists():  # A process died just before the end of its repair.
+                    repair.finish(self._file)
             if (spare_bytes := self.spare_bytes()) < RESERVE_BYTES:
                 repair.delete_damaged(self._file)
-            if spare_bytes < 2 * CHECKPOINT_BYTES:
-                # A WAL that no longer fits into the database would block every write, including deletions.
-                with suppress(sqlite3.OperationalError):
-                    connection.execute("PRAGMA wal_checkpoint").fetchall()
+            # A WAL that no longer fits into the database would block every write, including deletions.
+            if spare_bytes < 2 * CHECKPOINT_BYTES or _size(self._wal) > CHECKPOINT_BYTES:
+                if _size(self._lock_file) == WAL_FAILED:
+                    self._secure_wal(connection)
+                self._checkpoint(connection, "PASSIVE")
+            if durable and (_size(self._lock_file) != WAL_SAFE or not self._has_secured_wal):
+                self._secure_wal(connection)
             try:
                 connection.execute("BEGIN IMMEDIATE")
                 _verify_checksum(connection)  # Otherwise the damage would also reach the snapshot.
@@ -215,10 +229,12 @@ class Store:
                 stored, actual = _read_checksums(connection, snapshot)
                 if stored != actual:
                     connection.execute("UPDATE device SET checksum = ?", [actual])
-                connection.execute("COMMIT")
                 if durable:
+                    self._commit_durably(connection)
                     with suppress(OSError):  # The commit has already succeeded.
                         repair.write_snapshot(self._snapshot_file, snapshot)
+                else:
+                    connection.execute("COMMIT")
             finally:
                 connection.rollback()
 
@@ -305,6 +321,93 @@ class Store:
                 problem = f"the enrolment is not complete, because another process keeps reading {self._file}"
                 raise HomeUnusable(problem, "Stop it, and run this command again with the same code.")
 
+    def _commit_durably(self, connection: sqlite3.Connection) -> None:
+        try:
+            self._execute_syncing(connection, "COMMIT")
+        except sqlite3.OperationalError as error:
+            if _code(error) & 0xFF != sqlite3.SQLITE_IOERR or _code(error) in READ_ERRORS:
+                raise
+            with suppress(sqlite3.DatabaseError, OSError):
+                self._erase_failed_commit(connection)
+            if _code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
+                raise
+            problem = f"{self._file} cannot be written, and it is unknown whether the last change is stored"
+            raise HomeUnusable(problem, MESSAGES[sqlite3.SQLITE_IOERR][1], code="outcome_unknown") from None
+
+    def _erase_failed_commit(self, connection: sqlite3.Connection) -> None:
+        """Cut the commit's frames off the WAL, or the next start would replay them. A power cut may undo this.
+
+        SQLite does not tell where its last good frame is. A commit of only the first page shows the place.
+        """
+        connection.rollback()
+        before = repair.read_frame_headers(self._wal)
+        try:
+            connection.executescript(f"PRAGMA synchronous = OFF; PRAGMA user_version = {VERSION}")
+        finally:
+            connection.execute("PRAGMA synchronous = FULL")
+        changed = list(repair.read_frame_headers(self._wal).items() - before.items())
+        if len(changed) == 1 and int.from_bytes(changed[0][1][:4]) == 1:
+            os.truncate(self._wal, changed[0][0])
+
+    def _secure_wal(self, connection: sqlite3.Connection) -> None:
+        """Empty the WAL, or rewrite it if that is not possible now. Either way, no gap remains on the disk."""
+        if _size(self._lock_file) == WAL_FAILED:
+            # The system may have evicted the unwritten blocks, and a checkpoint would copy garbage over good pages.
+            connection.execute("PRAGMA shrink_memory")
+            if not _is_intact(connection):
+                raise Damaged
+        connection.execute("PRAGMA busy_timeout = 0")  # A reader must not delay a send.
+        code = self._checkpoint(connection, "TRUNCATE")
+        connection.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_S * 1_000:.0f}")
+        if code in READ_ERRORS:
+            raise Damaged
+        if code != sqlite3.SQLITE_OK:
+            self._set_wal_state(max(_size(self._lock_file), WAL_IN_DOUBT))
+            try:
+                rewrite_in_place(self._wal)
+            except OSError as error:
+                if error.errno not in NO_SPACE:
+                    self._set_wal_state(WAL_FAILED)
+                raise self._explain_lock(error) from None
+        if code == sqlite3.SQLITE_IOERR_FSYNC:
+            # The disk works again. An old fault is reported once per file, so a third failure means a bad sector.
+            is_lasting = all(self._checkpoint(connection, "PASSIVE") == code for _ in range(2))
+            if is_lasting and self.has_room_for_copy():
+                raise Damaged
+        self._set_wal_state(WAL_SAFE)
+        self._has_secured_wal = True
+
+    def _checkpoint(self, connection: sqlite3.Connection, mode: str) -> int:
+        """Copy the WAL into the database, and return SQLite's result code."""
+        try:
+            [[is_busy, *_]] = self._execute_syncing(connection, f"PRAGMA wal_checkpoint({mode})")
+        except sqlite3.OperationalError as error:
+            return _code(error)
+        return sqlite3.SQLITE_BUSY if is_busy else sqlite3.SQLITE_OK
+
+    def _execute_syncing(self, connection: sqlite3.Connection, statement: str) -> list[Any]:
+        """Run a statement that calls fsync. The WAL is in doubt meanwhile, because the process may die at any time."""
+        self._set_wal_state(max(state := _size(self._lock_file), WAL_IN_DOUBT))
+        try:
+            rows = connection.execute(statement).fetchall()
+        except sqlite3.OperationalError as error:
+            if _code(error) & 0xFF != sqlite3.SQLITE_IOERR:
+                self._set_wal_state(state)
+            self._note_write_error(error)
+            raise
+        self._set_wal_state(state)
+        return rows
+
+    def _note_write_error(self, error: Exception) -> None:
+        if _code(error) in (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_FSYNC):
+            self._has_secured_wal = False
+        if _code(error) == sqlite3.SQLITE_IOERR_FSYNC:
+            self._set_wal_state(WAL_FAILED)
+
+    def _set_wal_state(self, state: int) -> None:
+        with suppress(OSError):  # Linux also reports a failed write to every process that has the WAL open.
+            os.truncate(self._lock_file, state)
+
     def _write_lock(self, *, ignores_shutdown: bool = True) -> AbstractContextManager[bool]:
         """Poll at a short random interval. SQLite's own backoff lets busy writers starve others for seconds."""
         self._require_usable()
@@ -325,7 +428,7 @@ class Store:
     @interruptible
     def _connected(self) -> Generator[sqlite3.Connection]:
         connection = None
-        with self._lock, _translate_errors(self._file):
+        with self._lock, translate_disk_errors(self._file), _translate_errors(self._file):
             self._require_usable()
             if self._connection is not None and self._is_replaced():
                 self._disconnect()  # Writes to the old files would be lost.
@@ -335,6 +438,7 @@ class Store:
                 connection = self._connection or self._open()
                 yield connection
             except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
+                self._note_write_error(error)
                 if isinstance(error, Damaged) or _is_damage(error, self._connection):
                     raise Damaged(self.inode) from None
                 if _code(error) == sqlite3.SQLITE_READONLY and os.access(self._file, os.W_OK):
@@ -351,6 +455,7 @@ class Store:
                     connection.close()
 
     def _open(self) -> sqlite3.Connection:
+        self._has_secured_wal = False
         try:
             return self._connect()
         except sqlite3.OperationalError as error:
@@ -376,10 +481,12 @@ class Store:
         return self._connection is not None and _inode(self._wal_index) != self._wal_index_inode
 
     def _rescue_wal(self) -> None:
-        """Trigger a repair if the WAL index is lost. Closing the connection would delete the commits that it missed."""
+        """Repair or secure the WAL if necessary, because closing the connection checkpoints and deletes it."""
         with suppress(DeviceError):
-            if self._has_lost_wal_index() and not self._is_replaced():
-                self.require_writable()
+            has_failed = self._connection is not None and _size(self._lock_file) == WAL_FAILED
+            if (has_failed or self._has_lost_wal_index()) and not self._is_replaced():
+                with self.transaction():
+                    pass
 
     def _connect(self) -> sqlite3.Connection:
         """On damage the connection stays open, because closing it would delete a WAL that the repair needs."""
@@ -411,7 +518,7 @@ class Store:
             connection = _connect(self._file)
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # Keeps the WAL index in memory.
             return connection
-        if self._wal.exists() and self._wal.stat().st_size:
+        if _size(self._wal):
             raise _database_error(self._file, sqlite3.SQLITE_CANTOPEN)
         return _connect(self._file, "&immutable=1")
 
@@ -430,7 +537,7 @@ class Store:
             self._thread.is_inside = True
             yield
         except Damaged as damaged:
-            with self._write_lock(), self._lock, _translate_errors(self._file):
+            with self._write_lock(), self._lock, translate_disk_errors(self._file), _translate_errors(self._file):
                 try:
                     if _inode(self._file) == damaged.inode:  # Otherwise another thread or process has repaired it.
                         self._repair()
@@ -454,6 +561,7 @@ class Store:
             repair.delete_damaged(self._file)
             with self._translate_repair_errors():
                 result = repair.rebuild(self._file, create, keeps_acknowledged=False)
+        self._set_wal_state(WAL_SAFE)
         logging.getLogger("postseal.device").error("%s", result)
 
     @contextmanager
@@ -480,12 +588,13 @@ def create(file: Path) -> None:
         Path(f"{temporary}{suffix}").unlink(missing_ok=True)
     try:
         os.close(open_private(temporary, os.O_EXCL))
-        with _translate_errors(file), closing(_connect(temporary)) as connection:  # Closing checkpoints the WAL.
+        with _translate_errors(file), closing(_connect(temporary)) as connection:
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # This works only before the first write.
             connection.execute("PRAGMA journal_mode = WAL")
             connection.executescript(f"BEGIN; {SCHEMA} COMMIT")
             connection.execute(f"PRAGMA user_version = {VERSION}")
             connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
+            connection.execute("PRAGMA wal_checkpoint").fetchall()  # Closing would hide a failure.
         os.link(temporary, file)  # A rename would overwrite an existing database.
         sync_folder(file.parent)
     except OSError as error:
@@ -501,7 +610,8 @@ def _connect(file: Path, options: str = "") -> sqlite3.Connection:
     connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
     connection.execute("PRAGMA cell_size_check = ON")  # Otherwise a write to a damaged page can destroy other rows.
     connection.execute("PRAGMA secure_delete = ON")  # Otherwise a repair can bring back deleted rows.
-    connection.execute(f"PRAGMA journal_size_limit = {2 * CHECKPOINT_BYTES}")  # Otherwise the WAL never shrinks.
+    connection.execute(f"PRAGMA journal_size_limit = {CHECKPOINT_BYTES}")  # Otherwise the WAL never shrinks.
+    connection.execute("PRAGMA wal_autocheckpoint = 0")  # SQLite would hide a failed fsync.
     return connection
 
 
@@ -513,6 +623,15 @@ def _inode(file: Path) -> Inode:
     except OSError as error:
         raise file_error(file, "read", error) from None
     return stat.st_dev, stat.st_ino
+
+
+def _size(file: Path) -> int:
+    try:
+        return file.stat().st_size
+    except FileNotFoundError:
+        return 0
+    except OSError as error:
+        raise file_error(file, "read", error) from None
 
 
 def _contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
