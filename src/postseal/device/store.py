@@ -216,9 +216,7 @@ class Store:
                 repair.delete_damaged(self._file)
             # A WAL that no longer fits into the database would block every write, including deletions.
             if spare_bytes < 2 * CHECKPOINT_BYTES or _size(self._wal) > CHECKPOINT_BYTES:
-                if _size(self._lock_file) == WAL_FAILED:
-                    self._secure_wal(connection)
-                self._checkpoint(connection, "PASSIVE")
+                self._apply_wal(connection)
             if durable and (_size(self._lock_file) != WAL_SAFE or not self._has_secured_wal):
                 self._secure_wal(connection)
             try:
@@ -307,7 +305,7 @@ class Store:
                         database.execute("PRAGMA incremental_vacuum(1)")  # Python would stop after one page anyway.
                 excess -= VACUUM_PAGES
             with self._repair_on_damage(), self._write_lock(), self._connected() as connection:
-                connection.execute("PRAGMA wal_checkpoint").fetchall()  # Only a checkpoint truncates the file.
+                self._apply_wal(connection)  # Only a checkpoint truncates the file.
 
     def require_writable(self) -> None:
         """Raise HomeUnusable or OutboxFull unless a write succeeds."""
@@ -376,6 +374,12 @@ class Store:
                 raise Damaged
         self._set_wal_state(WAL_SAFE)
         self._has_secured_wal = True
+
+    def _apply_wal(self, connection: sqlite3.Connection) -> None:
+        """Checkpoint as far as the readers allow. A WAL that may have a gap is secured first."""
+        if _size(self._lock_file) == WAL_FAILED:
+            self._secure_wal(connection)
+        self._checkpoint(connection, "PASSIVE")
 
     def _checkpoint(self, connection: sqlite3.Connection, mode: str) -> int:
         """Copy the WAL into the database, and return SQLite's result code."""
