@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, Literal, LiteralString
 from uuid import UUID, uuid4
 
 import msgspec
-from msgspec import UNSET, Meta, Struct
+from msgspec import Meta, Raw, Struct
 
 from postseal.database.transaction import Connection
 from postseal.delivery import deliveries
@@ -33,7 +33,7 @@ from postseal.registry.operation import (
     doc,
     operation,
 )
-from postseal.wire.payload import CommandResult
+from postseal.wire.payload import MAX_VALUE_BYTES
 
 PATH: Final = "/v1/admin/projects/{project}/commands"
 SEND_REASONS: Final = (
@@ -74,7 +74,7 @@ class Command(Result):
     answered_at_ms: int | None
     may_have_run: bool
     done: bool = False
-    value: dict[str, Any] | None = None
+    value: Annotated[Any, Meta(extra_json_schema={"type": ["object", "null"]})] = None
     text: str | None = None
 
 
@@ -85,14 +85,26 @@ class _Row(Command):
     is_retired: bool = False
 
 
+class _StoredResult(Struct):
+    """A `CommandResult` that ingest has validated. Decoding the values of a page could take more than a second."""
+
+    kind: Literal["command-result"]
+    status: Literal["succeeded", "rejected"]
+    value: Raw = Raw()
+    code: str | None = None
+    text: str | None = None
+
+
 class _ResultEvent(Struct):
-    data: CommandResult
+    data: _StoredResult
 
 
 # Replacing a command makes it expire. It counts as replaced if its successor came before its own expiry.
+# An event with more than `max_bytes` is no result, whatever its key says, so it stays in the database.
 READ: LiteralString = """
 SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {state} AS state,
-       coalesce(s.code, q.code) AS code, v.signed_at AS created_at, v.expires_at, c.answered_at, c.result,
+       coalesce(s.code, q.code) AS code, v.signed_at AS created_at, v.expires_at, c.answered_at,
+       CASE WHEN octet_length(c.result) <= %(max_bytes)s THEN c.result END AS result,
        coalesce(s.attempt, q.attempt) > 0 OR c.answered_at IS NOT NULL AS may_have_run,
        (
            SELECT n.signed_at < coalesce(v.expires_at, 'infinity') FROM deliveries n
@@ -128,6 +140,7 @@ async def _read(
     connection: Connection, tenant: str, project: str, commands: Sequence[str], *, any_mode: bool = False
 ) -> list[Command]:
     parameters = {"tenant": tenant, "project": project, "commands": list(map(UUID, commands)), "any_mode": any_mode}
+    parameters |= {"max_bytes": 2 * MAX_VALUE_BYTES}
     return [_describe(row) for row in await decode_rows(await execute_indexed(connection, READ, parameters), _Row)]
 
 
@@ -148,8 +161,8 @@ def _describe(row: _Row) -> Command:
     if row.result is not None:
         with suppress(ValueError):  # A device can use the key for an event of another kind.
             result = msgspec.json.decode(row.result, type=_ResultEvent).data
-            command.state, command.code, command.text = result.status, result.code or None, result.text or None
-            command.value = None if result.value is UNSET else result.value
+            command.state, command.code, command.text = result.status, result.code, result.text or None
+            command.value = result.value or None
     return command
 
 
