@@ -2,14 +2,16 @@
 
 import json
 import re
+import sys
+from collections import Counter
 from importlib.resources import files
 from pathlib import Path
 
 import pytest
 from console_site import NOTE, ConsoleSite, Tenant
 
-from outgoing import insert_intent
-from postseal.console import audit, deliveries, events, rendering, visit
+from outgoing import decision, insert_intent
+from postseal.console import audit, deliveries, events, forms, rendering, visit
 from postseal.console.now import axis_top
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
@@ -112,6 +114,33 @@ def test_an_event_is_verified_when_it_is_shown(site: ConsoleSite, tenant: Tenant
     assert "does not match" in visitor.get(path).text
     tenant.run("retention.release_hold", hold="case-7", reason="closed")
     assert "payload has expired" in visitor.get(path).text
+
+
+def test_large_data_takes_no_python_calls_for_each_value(site: ConsoleSite, tenant: Tenant):
+    """A page is built in one step of the event loop, during which other tenants wait."""
+    sent = tenant.run("deliveries.enqueue", project="apollo", destination="pump", data=decision())
+    value = {"a": [1e-7] * 1500, "b": "\x7f" * 8000 + "\u202e"}
+    data = {"kind": "command-result", "command": sent.delivery, "status": "succeeded", "value": value}
+    assert tenant.send(3, idempotencyKey=f"result:{sent.event_identity}", data=data) == 201
+    visitor, calls = site.sign_in(), list[str]()
+    for page in ("operations/commands.list_commands", f"deliveries/{sent.delivery}", "events", "events/pump/3"):
+        visitor.get(tenant.base + page)  # compiles the template
+        calls.clear()
+        site.portal.call(sys.setprofile, lambda frame, event, _: event == "call" and calls.append(frame.f_code.co_name))
+        try:
+            reply = visitor.get(tenant.base + page)
+        finally:
+            site.portal.call(sys.setprofile, None)
+        assert (reply.status, reply.find("[\x7f\u202e]")) == (200, []), page
+        assert Counter(calls).most_common(1)[0][1] < 1500, page
+        assert ("1e-7,1e-7" in reply.text) == ("operations" not in page), page
+
+
+def test_a_form_shows_a_bounded_number_of_values(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+    tenant.sql("UPDATE credentials SET projects = array_fill('apollo'::text, '{25}') WHERE tenant = %s")
+    monkeypatch.setattr(forms, "DEFAULT_LIMIT", 1)
+    reply = site.sign_in().get(tenant.base + "operations/credentials.list_credentials?limit=1000")
+    assert reply.find(r"and (\d+) more") == ["5"]
 
 
 def test_changes_are_found_behind_any_number_of_envelopes(

@@ -3,7 +3,7 @@
 from typing import Any, Final, LiteralString, NamedTuple
 
 import msgspec
-from msgspec import Struct
+from msgspec import Raw, Struct
 
 from postseal.console.visit import LIMIT_TIME, PAGE_ROWS, Page, Visit
 from postseal.database.pool import Connection
@@ -123,14 +123,20 @@ async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
     return await visit.service.reads.transact(read_events, tenant=tenant)
 
 
+class _Payload(Struct, rename="camel"):
+    issued_at_ms: int
+    data: dict[str, Raw]
+    """The members stay encoded, because a list shows only the start of each."""
+
+
 def _decode(place: tuple[Any, ...], stored: tuple[Any, ...]) -> Event:
     cursor, device, _, sequence, _ = place
     event_id, identity, accepted_at_ms, keyid, payload, signature, _ = stored
     event = Event(cursor, device, sequence, event_id, identity.hex(), accepted_at_ms, keyid)
     if payload is not None:
-        decoded = msgspec.json.decode(payload)
-        event.kind, event.issued_at_ms = decoded["data"].pop("kind"), decoded["issuedAtMs"]
-        event.data, event.envelope = decoded["data"], msgspec.Raw(wrap(payload, keyid, signature))
+        decoded = msgspec.json.decode(payload, type=_Payload)
+        event.kind, event.issued_at_ms = msgspec.json.decode(decoded.data.pop("kind")), decoded.issued_at_ms
+        event.data, event.envelope = decoded.data, Raw(wrap(payload, keyid, signature))
     return event
 
 

@@ -15,6 +15,7 @@ from postseal.errors import AdminError, Reason, Refused, broken_rule
 from postseal.http.routing import MAX_BODY_BYTES
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
+    DEFAULT_LIMIT,
     AnyOperation,
     Document,
     Field,
@@ -164,6 +165,8 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     project = {} if visit.project == NONE else {"project": visit.project}
     query = {name.removeprefix(INITIAL): text for name, text in visit.query.items()}
     texts = {"projects": project.get("project", ""), **project, **query, **(visit.form or {})}
+    if is_read:
+        texts["limit"] = str(DEFAULT_LIMIT)  # Rendering a longer table would hold up the process.
     fields = [field for field in operation.fields.values() if not (is_read and field.name in CURSORS)]
     inputs = [_input(visit, operation, field, texts.get(field.name, "")) for field in fields]
     verb = operation.command.split()[1]
@@ -194,7 +197,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
             return Page("form.html", **form, question=render(operation.confirm, preview), digest=digest)
         if not (is_read or is_submitted):
             return Page("form.html", **form)
-        result = document_of(await visit.run(operation, request))
+        result = _shown_part(operation, await visit.run(operation, request))
     except Refused as error:
         return Page("form.html", error.reason, **form, error=error.detail)
 
@@ -215,6 +218,15 @@ async def _suggest_kinds(visit: Visit) -> list[str]:
     if not await visit.operator.transact(Operator.covers_tenant):
         return []
     return [each.kind for each in (await visit.run(list_kinds, Request())).items]
+
+
+def _shown_part(operation: AnyOperation, result: Any) -> Document:
+    """Like `document_of`, but decode only the columns of a table. Its other fields can be large payloads."""
+    if not operation.columns:
+        return document_of(result)
+    rows = msgspec.json.decode(msgspec.json.encode(result.items), type=list[dict[str, msgspec.Raw]])
+    items = [{name: row.get(name) for name in operation.columns} for row in rows]
+    return document_of(msgspec.structs.replace(result, items=items))
 
 
 def _default_view(operation: AnyOperation, result: Document) -> View:

@@ -4,13 +4,13 @@ Templates escape every value, and no filter returns markup.
 """
 
 import hashlib
-import json
 import re
 import time
 from functools import cache
 from http import HTTPStatus
 from http.client import responses
 from importlib.resources import files
+from json.encoder import encode_basestring_ascii
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -36,6 +36,8 @@ HEADERS: Final[tuple[Header, ...]] = (
     (b"cross-origin-resource-policy", b"same-origin"),
 )
 MEDIA_TYPES: Final = {"console.css": "text/css", "console.js": "text/javascript", "logo.svg": "image/svg+xml"}
+MAX_HIGHLIGHTED_BYTES: Final = 8192
+"""Highlighting takes Python calls for each token, during which the process serves nobody else."""
 WORDS: Final = {"id": "ID", "keyid": "key ID", "url": "URL", "ms": "", "s": "(seconds)"}
 
 
@@ -145,10 +147,18 @@ def meaning(reason: str) -> str:
     return problem(Refusal(Reason(reason), bytes(16))).title
 
 
-def plain(value: object) -> str:
+def plain(value: object, max_characters: int | None = None) -> str:
     """Format untrusted data on one line. Invisible characters, which can reorder or hide text, become escapes."""
+    if isinstance(value, msgspec.Raw) and bytes(value).startswith(b'"'):
+        value = msgspec.json.decode(value)
     text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-    return text if text.isprintable() else "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
+    if max_characters and len(text) > max_characters:
+        return plain(text[:max_characters]) + "..."
+    return text if text.isprintable() else text.translate({ord(c): _escape(c) for c in set(text)})
+
+
+def _escape(character: str) -> str:
+    return character if character.isprintable() else encode_basestring_ascii(character)[1:-1]
 
 
 _JSON_TOKEN = re.compile(
@@ -157,8 +167,14 @@ _JSON_TOKEN = re.compile(
 
 
 def json_tokens(value: object) -> list[tuple[str | None, str]]:
-    """Format a value as indented JSON, split into pairs of a syntax class and its text."""
-    tokens = _JSON_TOKEN.finditer(msgspec.json.format(msgspec.json.encode(value)).decode())
+    """Format a value as indented JSON, split into pairs of a syntax class and its text. A large value stays compact."""
+    raw = msgspec.json.encode(value)
+    if len(raw) > MAX_HIGHLIGHTED_BYTES:
+        text = raw.decode()
+        if not text.isprintable():
+            text = text.encode("ascii", "backslashreplace").decode().replace("\x7f", r"\x7f")
+        return [(None, text)]
+    tokens = _JSON_TOKEN.finditer(msgspec.json.format(raw).decode())
     return [(token.lastgroup, plain(token[0]) if token.lastgroup else token[0]) for token in tokens]
 
 
