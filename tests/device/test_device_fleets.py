@@ -154,7 +154,7 @@ def test_a_replayed_enrolment_gets_no_credential_of_a_working_device(plane: Plan
 
 
 def test_repeats_create_a_bounded_number_of_credentials(plane: Plane, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("postseal.registry.fleet_codes.MAX_REPEATS", 2)
+    monkeypatch.setattr("postseal.registry.enrolment.MAX_REPEATS", 2)
     request = application(plane, new_code(plane, 1), "kiosk")
     assert [post(plane, "/v1/enrolments", request) for _ in range(4)] == ["", "", "", REFUSED]
 

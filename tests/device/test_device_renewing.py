@@ -174,7 +174,10 @@ def test_a_next_credential_that_was_revoked_is_replaced(plane: Plane, device: De
     make_due(device)
     cut_at(monkeypatch, CREDENTIAL, arrives=True)
     device.sync()
-    plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s AND renewed_from IS NOT NULL")
+    plane.query("""
+        UPDATE credentials SET revoked_at = now()
+        WHERE credential_id = (SELECT credential_id FROM credentials WHERE tenant = %s ORDER BY created_at DESC LIMIT 1)
+    """)
     before = device.status().identity.credential
     for _ in range(2):
         device._workers.renewer._retry_at_s = 0.0

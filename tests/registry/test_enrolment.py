@@ -12,14 +12,15 @@ from postseal.database.access import Access
 from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.errors import Reason, Refused
 from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
+from postseal.registry.credentials import CredentialFilter, revoke_credentials
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
-from postseal.registry.enrolment import Enrolled, enrol, find_tenant
+from postseal.registry.enrolment import Enrolled, enrol, find_tenant, recover_credential
 from postseal.registry.operation import Operator
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.identity import sign_proof
+from postseal.wire.identity import generate_credential, sign_proof
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
@@ -163,6 +164,45 @@ async def test_adds_key_code_adds_a_key_and_projects(applicant: Applicant, acces
     assert identity.account == "ops"
     assert identity.projects == {"gemini"}
     assert (counts(access)["devices"], counts(access)["keys"], counts(access)["streams"]) == (1, 2, 2)
+
+
+async def test_retries_are_limited_for_each_code(applicant: Applicant, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postseal.registry.enrolment.MAX_REPEATS", 1)
+    for adds_key in (False, True):
+        code = await invited(applicant, adds_key=adds_key)
+        assert [(await applicant.send(code)).again for _ in range(2)] == [False, True]
+        await applicant.assert_refused(code)
+
+
+async def test_bulk_revocation_takes_one_step_for_each_chain(
+    applicant: Applicant, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.registry.credentials.ROWS_PER_STEP", 2)
+    for adds_key in (False, True):
+        execute(access, "UPDATE credentials SET expires_at = now()")
+        code = await invited(applicant, adds_key=adds_key)
+        newest = [await applicant.send(code) for _ in range(3)][-1]
+    assert [(await revoke_credentials(applicant.operator, CredentialFilter())).revoked for _ in range(2)] == [2, 0]
+    assert await identity_of(access, newest.credential) is None
+
+
+async def test_bulk_revocation_covers_a_credential_that_is_recovered_meanwhile(
+    applicant: Applicant, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await applicant.send(await invited(applicant))
+    execute(access, "UPDATE credentials SET expires_at = now()")
+    token, fetch = generate_credential(), Operator.fetch
+
+    async def fetch_then_recover(operator: Operator, *args: Any, **values: Any) -> list[Any]:
+        rows = await fetch(operator, *args, **values)
+        new = {"new_id": token.credential_id, "secret_hash": token.secret_hash, "lifetime_s": LIFETIME_S}
+        if rows:
+            await recover_credential(operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
+        return rows
+
+    monkeypatch.setattr(Operator, "fetch", fetch_then_recover)
+    await revoke_credentials(applicant.operator, CredentialFilter())
+    assert await identity_of(access, token.reveal()) is None
 
 
 async def test_invalid_codes_keys_and_proofs_are_refused(applicant: Applicant) -> None:

@@ -17,7 +17,7 @@ from postseal.http.device import RATE
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.identity import PlainCredential, generate_credential, sign_proof
+from postseal.wire.identity import PlainCredential, generate_credential, parse_credential, sign_proof
 
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
 OVERLAP_H = 2
@@ -250,6 +250,26 @@ def test_revocation_covers_the_previous_credential(site: Site, device: Device) -
     assert ask(site, device, CREDENTIAL, next_of(token)).status == 200
     revoke(site, device, token.credential_id)
     assert ask(site, device, CREDENTIAL, next_of(generate_credential())).status in {401, 404}
+
+
+def test_a_device_cannot_make_a_revocation_long(site: Site, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A chain has few valid credentials, and a revocation changes no others."""
+    monkeypatch.setattr("postseal.registry.enrolment.MAX_VALID", 3)
+    other = issue(site.access, device.tenant, device.name, [device.project])
+    expired = renew(site, device)
+    last = renew(site, device, credential=expired)
+    assert ask(site, device, CREDENTIAL, next_of(generate_credential())).reason == "conflict"
+    expired_id = parse_credential(expired).credential_id
+    with as_owner(site.access) as owner:
+        owner.execute("UPDATE credentials SET expires_at = now() WHERE credential_id = %s", [expired_id])
+    renew(site, device, credential=last)
+    revoke(site, device, device.token.credential_id)
+    assert lifetimes(site, device).keys() == {expired_id, other.credential_id}
+
+    revoke(site, device, other.credential_id)
+    operator = issue(site.access, device.tenant, None, [device.project], "operator").reveal()
+    shown = site.ask(get(f"/v1/admin/devices/{device.name}", operator)).document
+    assert (shown["credentialExpiresAtMs"], [each for each in shown["statuses"] if "expir" in each]) == (None, [])
 
 
 def test_revoking_an_expired_credential_does_not_cascade(site: Site, device: Device) -> None:

@@ -87,12 +87,22 @@ EXPIRES_SOON: LiteralString = """
     c.revoked_at IS NULL AND c.expires_at < (SELECT now() + interval '14 days')
 AND c.expires_at < now() + (c.expires_at - c.created_at) / 4
 """
+# Revoking a chain does not change its expired credentials. They must not count as the device's last.
+IS_CURRENT: LiteralString = """
+c.expires_at > now() OR (
+    SELECT true FROM credentials n
+    WHERE n.tenant = c.tenant AND n.device = c.device AND n.chain = c.chain AND n.expires_at > c.expires_at
+    ORDER BY n.expires_at LIMIT 1
+) IS NULL
+"""
 EXPIRING: LiteralString = """
 SELECT device, NULL FROM credentials c
 WHERE tenant = %(tenant)s AND device IS NOT NULL AND {soon}
-  AND expires_at = (SELECT max(o.expires_at) FROM credentials o
-                    WHERE o.tenant = c.tenant AND o.device = c.device AND o.revoked_at IS NULL)
-""".replace("{soon}", EXPIRES_SOON)
+  AND CASE WHEN {current} THEN expires_at = (
+          SELECT max(o.expires_at) FROM credentials o
+          WHERE o.tenant = c.tenant AND o.device = c.device AND o.revoked_at IS NULL
+      ) END
+""".replace("{soon}", EXPIRES_SOON).replace("{current}", IS_CURRENT)
 
 QUERIES: Final[dict[DeviceStatus, tuple[LiteralString, ...]]] = {
     DeviceStatus.RETIRED: (RETIRED,),
@@ -170,8 +180,9 @@ class Device(Result):
 
 DESCRIBE: LiteralString = """
 SELECT d.*, NULL AS status, '{}'::text[] AS statuses, s.*, p.*, commands.*,
-       (SELECT max(c.expires_at) FROM credentials c
-        WHERE c.tenant = %(tenant)s AND c.device = d.device AND c.revoked_at IS NULL) AS credential_expires_at
+       (SELECT CASE WHEN {current} THEN c.expires_at END FROM credentials c
+        WHERE c.tenant = %(tenant)s AND c.device = d.device AND c.revoked_at IS NULL
+        ORDER BY c.expires_at DESC LIMIT 1) AS credential_expires_at
 FROM unnest(%(devices)s::text[]) AS wanted (device)
 CROSS JOIN LATERAL (
     SELECT device, account, created_at, retired_at FROM devices
@@ -206,7 +217,7 @@ CROSS JOIN LATERAL (
     ) AS own (pending, failed)
 ) AS commands
 ORDER BY d.device
-"""
+""".replace("{current}", IS_CURRENT)
 
 
 async def _describe(operator: Operator, scope: list[str], names: list[str]) -> list[Device]:

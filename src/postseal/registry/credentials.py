@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Annotated, Literal, LiteralString
 from uuid import UUID
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
@@ -17,6 +17,7 @@ from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.devices import refuse_reserved, require_visible
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
+    ROWS_PER_STEP,
     DeviceFilter,
     Id,
     Limit,
@@ -34,9 +35,10 @@ from postseal.registry.operation import (
 from postseal.wire.identity import generate_credential
 
 INSERT: LiteralString = """
-INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at, renewed_from)
+INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at, chain)
 VALUES (%(credential_id)s, %(secret_hash)s, %(tenant)s, %(account)s, %(device)s, %(role)s, %(projects)s,
-        clock_timestamp() + make_interval(secs => %(lifetime_s)s), %(renewed_from)s)
+        clock_timestamp() + make_interval(secs => %(lifetime_s)s),
+        coalesce((SELECT chain FROM credentials WHERE credential_id = %(renewed_from)s), gen_random_uuid()))
 ON CONFLICT DO NOTHING
 RETURNING expires_at
 """
@@ -69,6 +71,21 @@ async def find_expiry(connection: Connection, tenant: str, device: str, credenti
     parameters = {"id": credential_id, "tenant": tenant, "device": device}
     row = await (await connection.execute(FIND_EXPIRY, parameters)).fetchone()
     return row[0] if row else None
+
+
+COUNT_CHAIN: LiteralString = """
+SELECT count(*) FROM credentials
+WHERE tenant = %(tenant)s AND device = %(device)s
+  AND chain = (SELECT chain FROM credentials WHERE credential_id = %(id)s)
+  AND expires_at > CASE WHEN %(only_valid)s THEN statement_timestamp() ELSE '-infinity' END
+"""
+
+
+async def count_chain(connection: Connection, tenant: str, device: str, member: UUID, *, only_valid: bool) -> int:
+    """Count the credentials in the chain of `member`, which must be valid. Lock the device first."""
+    parameters = {"id": member, "tenant": tenant, "device": device, "only_valid": only_valid}
+    [(count,)] = await (await connection.execute(COUNT_CHAIN, parameters)).fetchall()
+    return count
 
 
 class NewCredential(Request):
@@ -184,7 +201,7 @@ class CredentialName(Request):
     credential: Annotated[Uuid, doc("The credential's id.", metavar="ID", parse=_normalise_id)]
 
 
-# A renewal locks the device too, so any renewal in progress finishes before REVOKE follows the chain.
+# A renewal locks the device too, so any renewal in progress finishes before REVOKE reads the chain.
 LOCK_DEVICE: LiteralString = """
 SELECT FROM devices
 WHERE (tenant, device) = (SELECT tenant, device FROM credentials
@@ -192,19 +209,16 @@ WHERE (tenant, device) = (SELECT tenant, device FROM credentials
 FOR NO KEY UPDATE
 """
 # After a renewal, a device has two valid credentials for a while and could carry on with the other one. So revoking a
-# valid credential revokes its whole chain of renewals, in both directions.
+# valid credential revokes all valid credentials of its chain, whose number `enrolment.MAX_VALID` limits. The expired
+# ones need no change, because any revocation also prevents their recovery.
 REVOKE: LiteralString = """
-WITH RECURSIVE chain AS (
-    SELECT credential_id, renewed_from, clock_timestamp() < expires_at AS is_valid FROM credentials
-    WHERE credential_id = %(credential)s AND tenant = %(tenant)s AND revoked_at IS NULL
-    UNION
-    SELECT c.credential_id, c.renewed_from, true
-    FROM chain l JOIN credentials c
-        ON c.tenant = %(tenant)s AND (c.renewed_from = l.credential_id OR c.credential_id = l.renewed_from)
-    WHERE l.is_valid
-)
-UPDATE credentials c SET revoked_at = clock_timestamp()
-FROM chain l WHERE c.credential_id = l.credential_id AND c.revoked_at IS NULL
+UPDATE credentials SET revoked_at = clock_timestamp()
+WHERE tenant = %(tenant)s AND revoked_at IS NULL AND credential_id = ANY (%(credential)s::uuid || ARRAY(
+    SELECT o.credential_id
+    FROM credentials c JOIN credentials o USING (tenant, device, chain)
+    WHERE c.credential_id = %(credential)s AND tenant = %(tenant)s AND c.revoked_at IS NULL
+      AND (%(always_with_chain)s OR c.expires_at > statement_timestamp()) AND o.expires_at > statement_timestamp()
+))
 """
 
 
@@ -217,13 +231,17 @@ FROM chain l WHERE c.credential_id = l.credential_id AND c.revoked_at IS NULL
 )
 async def revoke_credential(operator: Operator, request: CredentialName) -> None:
     """Revoke a credential. Running services refuse it within seconds."""
+    await _revoke(operator, request, always_with_chain=False)
+
+
+async def _revoke(operator: Operator, request: CredentialName, *, always_with_chain: bool) -> None:
     cursor = await operator.connection.execute(
         "SELECT unnest(projects) FROM credentials WHERE tenant = %s AND credential_id = %s",
         (operator.tenant, request.credential),
     )
     operator.require_all([project for (project,) in await cursor.fetchall()])
     await operator.execute(LOCK_DEVICE, request)
-    if not await operator.execute(REVOKE, request):
+    if not await operator.execute(REVOKE, request, always_with_chain=always_with_chain):
         raise AdminError(
             Reason.NOT_FOUND,
             f"tenant {operator.tenant!r} has no such credential, or it is revoked already: "
@@ -241,9 +259,30 @@ class CredentialFilter(Request):
 
 
 class Revoked(Result):
-    """The number of revoked credentials."""
+    """The number of revoked credentials. A chain of renewals counts once."""
 
     revoked: int
+
+
+class _Candidate(Struct):
+    credential_id: str
+    chain: str
+    matches: bool
+    is_valid: bool
+
+
+# An expired credential matches if a device could recover it. The other rows are returned too, to bound each scan.
+SCAN: LiteralString = """
+SELECT credential_id, chain, revoked_at IS NULL AND clock_timestamp() < expires_at AS is_valid,
+       revoked_at IS NULL AND (device IS NOT NULL OR clock_timestamp() < expires_at)
+       AND (%(role)s::text IS NULL OR role = %(role)s)
+       AND (%(project)s::text IS NULL OR %(project)s = ANY (projects)) AS matches
+FROM credentials
+WHERE tenant = %(tenant)s AND (%(device)s::text IS NULL OR device = %(device)s)
+  AND (created_at, credential_id)
+      < (coalesce((SELECT created_at FROM credentials WHERE credential_id = %(last)s), 'infinity'), %(last)s::uuid)
+ORDER BY created_at DESC, credential_id DESC LIMIT %(limit)s
+"""
 
 
 @operation(
@@ -257,14 +296,18 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
     """Revoke all credentials that match the filters. After a failure, some may already be revoked."""
     if request.device:
         await operator.transact(require_visible, request.device)
-    revoked = 0
-    for each in reversed(await operator.transact(Operator.fetch, Credential, LIST, request, after=None, limit=None)):
-        is_usable = each.state == "valid" or (each.state == "expired" and each.device)  # A device could recover it.
-        if is_usable and request.role in (None, each.role) and request.project in (None, *each.projects):
-            with suppress(AdminError):  # Revoked in the meantime, perhaps as part of a chain of renewals.
-                await revoke_credential(operator, CredentialName(each.credential_id))
-                revoked += 1
-    return Revoked(revoked)
+    seen, revoked, last = set[str](), set[str](), None
+    while page := await operator.transact(Operator.fetch, _Candidate, SCAN, request, last=last, limit=ROWS_PER_STEP):
+        for each in page:
+            # Of a chain's expired credentials, only the newest can be recovered.
+            if each.matches and each.chain not in (revoked if each.is_valid else seen):
+                with suppress(AdminError):  # Revoked in the meantime.
+                    # The device may have renewed or recovered the credential since the scan.
+                    await operator.transact(_revoke, CredentialName(each.credential_id), always_with_chain=True)
+                    revoked.add(each.chain)
+            seen.add(each.chain)
+        last = page[-1].credential_id
+    return Revoked(len(revoked))
 
 
 class Recovery(Result):

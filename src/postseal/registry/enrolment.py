@@ -6,7 +6,7 @@ A device can repeat each request if the response is lost. All functions need the
 import hashlib
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any, LiteralString, NoReturn
+from typing import Any, Final, LiteralString, NoReturn
 from uuid import UUID
 
 from postseal.database.pool import Connection, Database
@@ -18,6 +18,11 @@ from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.wire import ed25519
 from postseal.wire.identity import FLEET_CODE_PREFIX, generate_credential, verify_proof
+
+MAX_REPEATS: Final = 100
+"""Per invitation. Each repeated enrolment stores another credential."""
+MAX_VALID: Final = 2 * MAX_REPEATS
+"""Valid credentials in one chain. This bounds a revocation, and replayed enrolments leave room for renewals."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +194,8 @@ async def _check_repeat(connection: Connection, invitation: Invitation, keyid: s
     await _require_active_key(connection, tenant, device, keyid)
     if earlier is None or await credentials.find_expiry(connection, tenant, device, earlier) is None:
         _refuse()
+    if await credentials.count_chain(connection, tenant, device, earlier, only_valid=False) > MAX_REPEATS:
+        _refuse()
 
 
 async def _require_active_key(connection: Connection, tenant: str, device: str, keyid: str) -> None:
@@ -243,7 +250,7 @@ async def renew_credential(
     """Add a credential for a device whose request signature was verified, and return its expiry.
 
     Raises Refused `not_found` if the caller's credential is not valid in this database, `conflict` if `new_id` is
-    taken or revoked, and Unavailable.
+    taken or revoked or the chain is full, and Unavailable.
     """
     tenant, device = caller.tenant, caller.device or ""
     not_renewable = Refused(Reason.NOT_FOUND, "this service cannot renew the credential")
@@ -259,6 +266,8 @@ async def renew_credential(
             raise not_renewable
         if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
             return expires_at
+        if await credentials.count_chain(connection, tenant, device, current_id, only_valid=True) >= MAX_VALID:
+            raise Refused(Reason.CONFLICT, "the device has too many valid credentials: renew after one has expired")
         renewed = replace(caller, credential_id=str(new_id))
         expires_at = await credentials.insert(connection, renewed, secret_hash, lifetime_s, renewed_from=current_id)
         await _audit(

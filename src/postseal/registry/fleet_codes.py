@@ -31,8 +31,6 @@ from postseal.registry.operation import (
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
 PATH: Final = "/v1/admin/fleet-codes"
-MAX_REPEATS: Final = 100
-"""Per device. Each repeated enrolment stores another credential."""
 
 
 class FleetCodeName(Request):
@@ -177,8 +175,8 @@ FOR NO KEY UPDATE
 """
 # A code can be valid for years. A recorded request must not yield credentials for all that time.
 IS_ENROLMENT_OVER: LiteralString = """
-SELECT WHERE (SELECT count(*) FROM credentials WHERE tenant = %(tenant)s AND device = %(device)s) > %(max_repeats)s
-   OR EXISTS (SELECT FROM presence WHERE tenant = %(tenant)s AND device = %(device)s AND reported_at IS NOT NULL)
+SELECT
+WHERE EXISTS (SELECT FROM presence WHERE tenant = %(tenant)s AND device = %(device)s AND reported_at IS NOT NULL)
    OR EXISTS (SELECT FROM streams
               WHERE tenant = %(tenant)s AND project = ANY (%(projects)s) AND producer = %(device)s AND highest > 0)
 """
@@ -214,5 +212,5 @@ async def invite(connection: Connection, hash_of_code: bytes, device: str) -> by
     if (await connection.execute(INVITE, parameters)).rowcount:
         return invitation
     tenant, projects = code
-    repeat = {"tenant": tenant, "projects": projects, "device": device, "max_repeats": MAX_REPEATS}
+    repeat = {"tenant": tenant, "projects": projects, "device": device}
     return None if (await connection.execute(IS_ENROLMENT_OVER, repeat)).rowcount else invitation

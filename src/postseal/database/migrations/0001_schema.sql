@@ -135,14 +135,13 @@ CREATE TABLE credentials (
     created_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     expires_at    timestamptz NOT NULL,
     revoked_at    timestamptz,
-    -- The credential with which a device requested this one.
-    renewed_from  uuid,
+    -- Shared by all credentials that a device got from one invitation, by repeats, renewals and recoveries.
+    chain         uuid NOT NULL DEFAULT gen_random_uuid(),
     CHECK ((role = 'device') = (device IS NOT NULL))
 );
 CREATE INDEX credentials_by_tenant ON credentials (tenant, created_at);
 CREATE INDEX credentials_by_device ON credentials (tenant, device, expires_at) WHERE device IS NOT NULL;
-CREATE INDEX credentials_renewed ON credentials (tenant, renewed_from) WHERE renewed_from IS NOT NULL;
-GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at, renewed_from),
+GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at, chain),
     INSERT, UPDATE (expires_at, revoked_at) ON credentials TO {prefix}_admin;
 GRANT SELECT ON credentials TO {prefix}_ingest;
 
