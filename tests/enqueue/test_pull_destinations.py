@@ -1,6 +1,6 @@
 """Enrolment creates a pull destination for the device in each of its projects."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 import pytest
 
@@ -23,10 +23,17 @@ async def admin(access: Access) -> AsyncIterator[Database]:
         yield database
 
 
-async def enrol_in(admin: Database, seed: bytes, *projects: str, adds_key: bool = False) -> None:
+async def enrol_in(
+    admin: Database,
+    seed: bytes,
+    *projects: str,
+    adds_key: bool = False,
+    on_invited: Callable[[], object] = lambda: None,
+) -> None:
     invitation = await invite_device(
         local_operator(admin), NewInvitation("device-01", list(projects), adds_key=adds_key)
     )
+    on_invited()
     public_key = ed25519.public_key(seed)
     keyid = ed25519.thumbprint(public_key)
     for _ in range(2):  # an answer was lost
@@ -58,6 +65,5 @@ async def test_enrolment_creates_one_destination_per_project(admin: Database, ac
 
 
 async def test_existing_destination_is_unchanged(admin: Database, access: Access):
-    new_destination(access, "device-01")
-    await enrol_in(admin, ed25519.generate(), "apollo")
+    await enrol_in(admin, ed25519.generate(), "apollo", on_invited=lambda: new_destination(access, "device-01"))
     assert pulled(access) == [("apollo", "device-01", "push", 1000, 0)]
