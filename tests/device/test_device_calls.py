@@ -2,6 +2,8 @@
 
 import select
 import socket
+import ssl
+import threading
 import time
 from collections.abc import Generator
 from contextlib import closing, contextmanager
@@ -121,19 +123,27 @@ def test_the_pause_after_a_throttled_request_can_be_aborted(monkeypatch: pytest.
     assert time.monotonic() - started_s < WAIT_LIMIT_S
 
 
-@pytest.mark.parametrize("scheme", ["http", "https"])
-def test_an_address_that_accepts_and_then_hangs_is_avoided(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
-):
-    """A request that was sent fails. A handshake that hangs does not, because nothing was sent yet."""
-    authority, resolve, connect = make_authority(tmp_path), socket.getaddrinfo, socket.create_connection
-    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
-    monkeypatch.setenv("no_proxy", "*")
-    hosts = list[str]()
+@pytest.fixture
+def two_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
+    """Resolve two.example to 127.0.0.2 and 127.0.0.1, and return a server's context for that name."""
+    authority, resolve = make_authority(tmp_path), socket.getaddrinfo
 
     def resolve_to_two(host: str, *arguments: Any, **options: Any) -> list[Any]:
         found = ["127.0.0.2", "127.0.0.1"] if host == "two.example" else [host]
         return [info for each in found for info in resolve(each, *arguments, **options)]
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    monkeypatch.setenv("no_proxy", "*")
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_to_two)
+    return authority.serving("DNS:two.example")
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_an_address_that_accepts_and_then_hangs_is_avoided(
+    two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, scheme: str
+):
+    """A request that was sent fails. A handshake that hangs does not, because nothing was sent yet."""
+    hosts, connect = list[str](), socket.create_connection
 
     def connect_with_timeouts(*arguments: Any) -> socket.socket:
         sock = connect(*arguments)
@@ -142,9 +152,8 @@ def test_an_address_that_accepts_and_then_hangs_is_avoided(
             monkeypatch.setattr(http, name, 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
         return sock
 
-    monkeypatch.setattr(socket, "getaddrinfo", resolve_to_two)
     monkeypatch.setattr(socket, "create_connection", connect_with_timeouts)
-    context = authority.serving("DNS:two.example") if scheme == "https" else None
+    context = two_addresses if scheme == "https" else None
     with (
         listening(responding(answer("200 OK", b"{}", "Connection: close")), context) as port,
         socket.create_server(("127.0.0.2", port)),
@@ -156,6 +165,22 @@ def test_an_address_that_accepts_and_then_hangs_is_avoided(
         for _ in range(2):
             assert client.get("/").read(dict[str, int]) == {}
     assert hosts == ["127.0.0.2", "127.0.0.1", "127.0.0.1"]
+
+
+def test_an_address_that_closes_during_the_handshake_is_skipped(two_addresses: ssl.SSLContext):
+    """A TCP load balancer without a backend does this."""
+
+    def hang_up(server: socket.socket) -> None:
+        with server.accept()[0] as connection:
+            connection.recv(65536)
+
+    with (
+        listening(responding(answer("200 OK", b"{}")), two_addresses) as port,
+        socket.create_server(("127.0.0.2", port)) as balancer,
+        closing(HttpClient(Session(f"https://two.example:{port}"))) as client,
+    ):
+        threading.Thread(target=hang_up, args=[balancer], daemon=True).start()
+        assert client.get("/").read(dict[str, int]) == {}
 
 
 @pytest.mark.parametrize("proxy", [True, False])

@@ -494,7 +494,8 @@ class HttpClient:
                 return self._start_tls(sock, host, context) if context else sock
             except OSError as error:
                 # The error of another address must not hide a TLS error, which has better advice.
-                if self._addresses[0] == last or self._aborted.is_set() or isinstance(error, ssl.SSLError):
+                is_tls_error = type(error) in (ssl.SSLError, ssl.SSLCertVerificationError)
+                if self._addresses[0] == last or self._aborted.is_set() or is_tls_error:
                     raise
             self._disconnect()
             self._addresses.rotate(-1)
