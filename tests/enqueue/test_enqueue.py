@@ -222,6 +222,15 @@ async def break_down() -> bytes:
     raise KeyError("hush")
 
 
+@pytest.mark.usefixtures("destination", "public_key")
+async def test_a_lasting_signing_failure_is_logged_once(database: Database, tmp_path: Path):
+    outbox = Outbox(database, PemFolder(tmp_path / "missing"), kinds=NO_KINDS, attempt_limit=8)
+    with capture_logs() as logs:
+        for _ in range(2):
+            await outbox.enqueue(TENANT, PROJECT, [delivery_request()], "owner-1")
+    assert [entry["event"] for entry in logs].count("not_signed") == 1
+
+
 @pytest.mark.parametrize("fail", [refuse, hang, forge, say_nothing, break_down])
 async def test_failed_signature_uses_no_sequence(
     database: Database,

@@ -40,7 +40,7 @@ from postseal.delivery.store import (
     new_id,
 )
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
-from postseal.limits import pause_if_busy, share_of
+from postseal.limits import Cache, pause_if_busy, share_of
 from postseal.registry import signing_keys
 from postseal.registry.kind_schemas import kinds_of
 from postseal.registry.kinds import TenantKinds
@@ -185,6 +185,10 @@ class Outbox:
     has_space: Callable[[], bool] = lambda: True
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     tenant_kinds: TenantKinds = dataclasses.field(default_factory=TenantKinds)
+    logged_failures: Cache[tuple[str, str], bool] = dataclasses.field(
+        default_factory=lambda: Cache(entries=10_000, ttl_s=60.0, clock=time.monotonic), init=False
+    )
+    """Each tenant's signing failure is logged once a minute, because a blocked intent is retried every 2 seconds."""
 
     async def find_kinds(self, connection: Connection, tenant: str, names: Iterable[object]) -> Kinds:
         """Return the deployment's kinds, and the tenant's kinds among `names`."""
@@ -577,7 +581,9 @@ class _Batch:
                     self.signed_bytes += len(payload)
                     return Envelope(payload, key.keyid, signature, message, hashlib.sha256(message).digest())
             self.signing_failure = code
-            _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
+            if not self.outbox.logged_failures.peek((self.tenant, why)):
+                self.outbox.logged_failures.put((self.tenant, why), value=True)
+                _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
         return NotEnqueued(delivery, self.signing_failure, _NO_KEY)
 
 
