@@ -459,6 +459,20 @@ def test_a_repair_waits_for_a_read_fault_to_end(home: Path, opened: Opened, code
     assert (len(pending(opened(home))) < 200) == is_lost
 
 
+@pytest.mark.parametrize(("clock", "is_lost"), [("time", False), ("monotonic", True)])
+def test_only_running_time_ends_the_wait_of_a_repair(home: Path, opened: Opened, clock: str, *, is_lost: bool):
+    """Regression: a step of the wall clock, or a night without power, gave up all events."""
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
+    code = f"""from postseal.device import repair
+repair.READ_RETRY_S = 0
+Device.inspect(home)
+time.{clock} = lambda read=time.{clock}: read() + 3_600
+Device.inspect(home)"""
+    run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(1, 25)))
+    assert (len(pending(opened(home))) < 200) == is_lost
+
+
 def test_a_repair_that_died_before_its_last_rename_is_reported(home: Path, opened: Opened):
     os.truncate(home / "device.db", 0)
     Device(home).close()

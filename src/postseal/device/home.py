@@ -129,6 +129,18 @@ def read_file(file: Path) -> tuple[bytes, int]:
     return b"".join(block.ljust(BLOCK, b"\0") for block in blocks)[:size], blocks.count(b"")
 
 
+def measure_wait_s(path: Path) -> float:
+    """Return the machine's running time since any process first called this for the unchanged path. Raises OSError.
+
+    The wall clock may step, so the path's modification time stores the monotonic clock. That needs no free block.
+    A change of the path or a restart of the machine can put this time into the future, and the wait then starts again.
+    """
+    now_s = time.monotonic()
+    if (since_s := path.stat().st_mtime) > now_s:
+        os.utime(path, (since_s := int(now_s), since_s))
+    return now_s - since_s
+
+
 class Home:
     """The private directory of one device. It may not exist yet."""
 

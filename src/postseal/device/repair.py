@@ -26,7 +26,16 @@ from typing import Any, Final
 
 import msgspec
 
-from postseal.device.home import BLOCK, DISK_ADVICE, MAX_BAD_BLOCKS, Condition, file_error, read_at, read_file
+from postseal.device.home import (
+    BLOCK,
+    DISK_ADVICE,
+    MAX_BAD_BLOCKS,
+    Condition,
+    file_error,
+    measure_wait_s,
+    read_at,
+    read_file,
+)
 from postseal.errors import HomeUnusable
 from postseal.private_files import make_private_folder, open_private, replace_private, sync_folder
 from postseal.wire.envelope import KEYID
@@ -200,9 +209,8 @@ def _move_aside(file: Path, damaged: Path) -> None:
 
 def _wait_until_readable(file: Path, damaged: Path) -> None:
     """Give a read fault time to end, because heartbeats replace unreadable events for good. Raises HomeUnusable."""
-    moved_s = damaged.parent.stat().st_mtime
     while count := sum(map(_count_unreadable, (damaged, Path(f"{damaged}-wal"), Path(f"{file}-copy")))):
-        waited_s = abs(time.time() - moved_s)
+        waited_s = measure_wait_s(damaged.parent)
         if waited_s >= (READ_RETRY_S if count <= MAX_BAD_BLOCKS else POSTPONE_S):
             return
         if waited_s >= READ_RETRY_S:
