@@ -953,10 +953,33 @@ def test_bad_blocks_hide_no_waiting_result(home: Path, device: Device, commands:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)
         device.receive(echo)
-    run_program(home, "Device(home).receive(print)", env=with_bad_blocks(home.parent, home / "results", blocks))
-    assert [condition.code for condition in device.status().conditions] == ["result_damaged"]
+    program = "try: Device(home).receive(print)\nexcept HomeUnusable: pass"
+    run_program(home, program, env=with_bad_blocks(home.parent, home / "results", blocks))
+    expected = ["result_damaged"] if len(blocks) == 1 else ["result_damaged", "home_unusable"]
+    assert [condition.code for condition in device.status().conditions] == expected
     device.sync()
     assert ((status := commands.status(command)).state, status.code) == ("succeeded", code)
+
+
+def test_no_command_runs_for_a_while_if_the_results_are_unreadable(
+    plane: Plane, home: Path, device: Device, commands: Commands
+):
+    """Regression: a command whose result waited in the file ran again at once."""
+    send(commands)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", full)
+        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        assert device.receive(echo).handled == 1
+    plane.make_due()
+    code = """
+for _ in range(2):
+    try:
+        print(Device(home).receive(lambda _: None).handled)
+    except HomeUnusable as error:
+        print(error.problem)
+    time.monotonic = lambda read=time.monotonic: read() + 601"""
+    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "results", range(64)))
+    assert output.splitlines() == [f"{home / 'results'} cannot be read, so a command could run twice", "1"]
 
 
 def test_unreadable_waiting_results_are_reported(home: Path, device: Device):

@@ -270,6 +270,9 @@ class Receiver:
                 if not self._results.is_writable():
                     raise  # A command that cannot be recorded could run again.
         if not self._has_room():
+            if self._results.is_unreadable():
+                problem = f"{self._home.results} cannot be read, so a command could run twice"
+                raise HomeUnusable(problem, "Check its owner, and this disk: see `dmesg`. To go on, delete the file.")
             problem = "too many results of commands wait outside the outbox"
             raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
 

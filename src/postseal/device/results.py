@@ -20,9 +20,10 @@ from typing import Final
 import msgspec
 
 from postseal.device.events import Event
-from postseal.device.home import MAX_BAD_BLOCKS, Home, read_file
+from postseal.device.home import MAX_BAD_BLOCKS, Home, measure_wait_s, read_file
 from postseal.device.identity import Identity
 from postseal.device.outbox import Outbox
+from postseal.device.repair import POSTPONE_S
 from postseal.device.store import retry_repaired
 from postseal.errors import DeviceError, EventInvalid
 from postseal.private_files import open_private, rewrite_in_place
@@ -124,11 +125,17 @@ class Results:
 
     def has_room(self, count: int) -> bool:
         """Whether the file is unused, or can take `count` more results of any size."""
-        if self._in_memory:
+        if self._in_memory or self.is_unreadable():
             return False
         content, _ = _read(self._home)
         used = len(content) - max(map(len, re.findall(rb"\n+", content)), default=0)
         return not _decode(content)[0] or used + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
+
+    def is_unreadable(self) -> bool:
+        """Whether a read fault may hide the results of handled commands, and has lasted less than POSTPONE_S."""
+        with suppress(OSError):
+            return not _read(self._home)[1] and measure_wait_s(self._home.results) < POSTPONE_S
+        return True
 
     def is_writable(self) -> bool:
         """Whether the file can be overwritten. On a full disk, a copy-on-write file system refuses that."""
