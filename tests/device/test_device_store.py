@@ -19,7 +19,7 @@ from plane import Opened, Plane, beat, program, require_once, run_program, send
 from disks import build_sync_shim, in_own_namespace, mounted, read_only, with_bad_blocks
 from postseal.device import Device, DeviceError, Event, HomeUnusable, NotEnrolled, OutboxFull, repair
 from postseal.device.home import DISK_ADVICE
-from postseal.device.store import Store, create
+from postseal.device.store import WAL_FAILED, Store, create
 
 DIES = "device = Device(home)\nfor number in range(1, 61): send(device, number)\nos._exit(0)"
 
@@ -405,26 +405,85 @@ def test_no_send_relies_on_a_wal_whose_fsync_failed(home: Path, device: Device, 
     assert (pending(device), device.status().conditions) == ([1, 2, 4], [])
 
 
-def test_a_wal_whose_fsync_failed_is_rewritten_while_a_reader_needs_it(
+def test_a_wal_in_doubt_is_rewritten_while_a_reader_needs_it(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("postseal.device.store.rewrite_in_place", (rewritten := list[Path]()).append)
-    fail_to_sync(home)
+    fail_to_sync(home, SYNC_EXITS="1")
     with closing(Store(home / "device.db")) as other, other.reading():
         send(device, 4, 5)
     assert (pending(device), rewritten) == ([2, 4, 5], [home / "device.db-wal"])
 
 
-def test_blocks_that_vanish_after_a_failed_fsync_do_not_reach_the_database(home: Path, device: Device):
-    """The system evicts the only good copy of the last frames."""
-    send(device, 1)
+def test_a_failed_fsync_moves_all_events_to_a_new_file(plane: Plane, home: Path, device: Device):
+    """Regression: the old file lacked the pages of a partial checkpoint on the disk, and a power cut lost them."""
+    sent = send(device, 1)
+    device.sync()
+    files, inode = set(home.iterdir()), (home / "device.db").stat().st_ino
+    with closing(Store(home / "device.db")) as other:
+        os.truncate(home / "writing", WAL_FAILED)
+        with other.reading():
+            sent |= send(device, 2)
+        assert other.query("SELECT state FROM events") == [("acknowledged",), ("pending",)]
+    assert (home / "device.db").stat().st_ino != inode
+    assert (set(home.iterdir()), device.status().conditions) == (files, [])
+    device.sync()
+    require_once(plane, device, "sensor", sent)
+
+
+def test_events_leave_a_disk_whose_fsync_keeps_failing(plane: Plane, home: Path, opened: Opened):
     fail_to_sync(home)
-    device._store.write("UPDATE events SET detail = 'not durable'", durable=False)
+    library, _ = build_sync_shim(home.parent)
+    code = "try: Device(home).sync()\nexcept HomeUnusable: pass"
+    run_program(home, code, env=os.environ | {"LD_PRELOAD": str(library)})
+    assert (plane.numbers("sensor"), list(home.glob("*.repaired*")), list(home.glob("damaged*"))) == ([2], [], [])
+    assert opened(home).sync().pending == 0
+
+
+@pytest.mark.parametrize("ending", ["close", "interrupt", "enrolment", "exit"])
+def test_files_stay_untouched_after_a_failed_fsync_until_a_copy_fits(home: Path, opened: Opened, ending: str):
+    """Regression: a checkpoint deleted the WAL, which had the only durable copy of some pages."""
+    send(device := opened(home), 1)
+    os.truncate(home / "writing", WAL_FAILED)
+    wal = (home / "device.db-wal").read_bytes()
+    with patch("postseal.device.system.disk_bytes", return_value=(1 << 30, 4096)):
+        with pytest.raises(OutboxFull, match="copy"):
+            send(device, 2)
+        if ending == "interrupt":
+            with pytest.raises(KeyboardInterrupt), device._store.reading():
+                raise KeyboardInterrupt
+        elif ending == "enrolment":
+            with pytest.raises(OutboxFull):
+                device._store.finish_enrolment()
+        device.close()
+    if ending == "exit":
+        run_program(
+            home, "import pathlib, postseal.device.store as store\nkept = store.Store(pathlib.Path(home, 'device.db'))"
+        )
+    assert (home / "device.db-wal").read_bytes() == wal
+    send(device := opened(home), 3)
+    assert pending(device) == [1, 3]
+
+
+@pytest.mark.parametrize("later_commits", [0, 3])
+def test_blocks_that_vanish_after_a_failed_fsync_cost_no_event(home: Path, device: Device, later_commits: int):
+    """The system evicts the only good copy of a frame. Regression: later frames hid the gap, and it stayed."""
+    send(device, 1)
+    device._store.require_writable()
+    end = (home / "device.db-wal").stat().st_size
+    for _ in range(later_commits):
+        device._store.require_writable()
     with (home / "device.db-wal").open("r+b") as wal:
-        wal.seek(-4096, os.SEEK_END)
+        wal.seek(end - 4096)
         wal.write(bytes(4096))
-    send(device, 4)
-    assert pending(device) == [1, 2, 4]
+    os.truncate(home / "writing", WAL_FAILED)
+    with closing(sqlite3.connect(home / "device.db")) as reader:
+        with suppress(sqlite3.DatabaseError):
+            reader.executescript("BEGIN; SELECT count(*) FROM events")
+        send(device, 2)
+    after_cut = shutil.copytree(home, home.with_name("after"), ignore=shutil.ignore_patterns("*-shm", "*-copy"))
+    with Device(after_cut) as restarted:
+        assert pending(restarted) == [1, 2]
 
 
 def test_the_wal_stays_small(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):

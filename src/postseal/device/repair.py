@@ -15,6 +15,7 @@ the higher generation wins.
 
 import errno
 import os
+import shutil
 import sqlite3
 import struct
 import time
@@ -193,6 +194,21 @@ def finish(file: Path) -> Condition:
     file.with_name("damaged").rename(final)
     sync_folder(file.parent)
     return _describe(final)
+
+
+def replace(file: Path, copy: Path) -> None:
+    """Replace the database and its WAL with a synced copy. A repair follows an interruption. Raises OSError."""
+    folder = file.with_name("damaged")
+    _move_aside(file, folder / file.name)
+    copy.replace(file)
+    sync_folder(file.parent)
+    shutil.rmtree(folder)
+
+
+def has_gap(wal: Path) -> bool:
+    """Whether a committed frame is damaged. Raises OSError."""
+    pages, page_count = _committed_pages(read_file(wal)[0], 0)
+    return bool(pages) and page_count is None
 
 
 def _move_aside(file: Path, damaged: Path) -> None:

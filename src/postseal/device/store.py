@@ -1,7 +1,8 @@
 """The device's SQLite database, shared by threads and processes. A damaged file is repaired automatically.
 
-After a failed fsync, Linux marks the unwritten blocks as clean. The WAL then looks intact but has a gap on the disk,
-and a power cut would lose every commit behind the gap. So a durable transaction first secures a WAL that is in doubt.
+After a failed fsync, Linux marks the unwritten blocks as clean. The files then look intact but have gaps on the disk.
+So nothing writes to them again: the next write transaction moves the database into a new file. If a process died during
+an fsync, the WAL is only in doubt, and the next durable transaction empties or rewrites it.
 The processes share the WAL's state as the size of the lock file, which needs no block on a full or failing disk.
 """
 
@@ -174,6 +175,10 @@ class Store:
         with suppress(Repaired), self.reading():
             pass
 
+    def __del__(self) -> None:
+        with suppress(AttributeError):  # The constructor may not have finished.
+            self._disconnect()
+
     def close(self) -> None:
         """Close the database permanently."""
         self._rescue_wal()
@@ -206,9 +211,8 @@ class Store:
         with (
             self._repair_on_damage(),
             self._write_lock(ignores_shutdown=ignores_shutdown),
-            self._connected() as connection,
+            self._connected() as current,
         ):
-            connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             with suppress(OSError):
                 if self._file.with_name("damaged").exists():  # A process died just before the end of its repair.
                     repair.finish(self._file)
@@ -216,9 +220,11 @@ class Store:
                 repair.delete_damaged(self._file)
             # A WAL that no longer fits into the database would block every write, including deletions.
             if spare_bytes < 2 * CHECKPOINT_BYTES or _size(self._wal) > CHECKPOINT_BYTES:
-                self._apply_wal(connection)
+                self._checkpoint(current, "PASSIVE")
             if durable and (_size(self._lock_file) != WAL_SAFE or not self._has_secured_wal):
-                self._secure_wal(connection)
+                self._secure_wal(current)
+            connection = self._move_to_new_file(current) if _size(self._lock_file) == WAL_FAILED else current
+            connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             try:
                 connection.execute("BEGIN IMMEDIATE")
                 _verify_checksum(connection)  # Otherwise the damage would also reach the snapshot.
@@ -280,9 +286,11 @@ class Store:
 
     def has_room_for_copy(self, extra_bytes: int = 0) -> bool:
         """Whether the spare space holds a copy of the database and `extra_bytes`. A repair or a rename may need it."""
-        with suppress(OSError):  # The next transaction repairs or reports a missing file.
-            extra_bytes += self._file.stat().st_size
-        return self.spare_bytes() >= extra_bytes
+        spare_bytes, file_bytes = self.spare_bytes() - extra_bytes, _size(self._file)
+        if spare_bytes >= file_bytes + 2 * _size(self._wal):
+            return True
+        [[pages]] = self.query("PRAGMA page_count")  # New pages in the WAL will enlarge both the file and its copy.
+        return spare_bytes >= file_bytes + 2 * max(0, pages * repair.PAGE - file_bytes)
 
     def shrink(self, kept_pages: int = 0, *, has_floor: bool = True) -> None:
         """Return the free pages beyond `kept_pages` to the file system. A full disk or a shutdown ends this early.
@@ -305,7 +313,7 @@ class Store:
                         database.execute("PRAGMA incremental_vacuum(1)")  # Python would stop after one page anyway.
                 excess -= VACUUM_PAGES
             with self._repair_on_damage(), self._write_lock(), self._connected() as connection:
-                self._apply_wal(connection)  # Only a checkpoint truncates the file.
+                self._checkpoint(connection, "PASSIVE")  # Only a checkpoint truncates the file.
 
     def require_writable(self) -> None:
         """Raise HomeUnusable or OutboxFull unless a write succeeds."""
@@ -315,9 +323,17 @@ class Store:
     def finish_enrolment(self) -> None:
         """Move the WAL into the database, so that neither of them keeps a page of the previous identity."""
         with self._repair_on_damage(), self._write_lock(), self._connected() as connection:
-            if connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
+            code = self._checkpoint(connection, "TRUNCATE")
+            if code == sqlite3.SQLITE_IOERR_FSYNC:
+                self._move_to_new_file(connection)
+            elif code == sqlite3.SQLITE_BUSY:
                 problem = f"the enrolment is not complete, because another process keeps reading {self._file}"
                 raise HomeUnusable(problem, "Stop it, and run this command again with the same code.")
+            elif code in READ_ERRORS:
+                raise Damaged
+            elif code != sqlite3.SQLITE_OK:
+                is_full = code == sqlite3.SQLITE_FULL
+                raise _disk_full(self._file) if is_full else _database_error(self._file, sqlite3.SQLITE_IOERR)
 
     def _commit_durably(self, connection: sqlite3.Connection) -> None:
         try:
@@ -348,41 +364,54 @@ class Store:
             os.truncate(self._wal, changed[0][0])
 
     def _secure_wal(self, connection: sqlite3.Connection) -> None:
-        """Empty the WAL, or rewrite it if that is not possible now. Either way, no gap remains on the disk."""
-        if _size(self._lock_file) == WAL_FAILED:
-            # The system may have evicted the unwritten blocks, and a checkpoint would copy garbage over good pages.
-            connection.execute("PRAGMA shrink_memory")
-            if not _is_intact(connection):
-                raise Damaged
+        """Empty a WAL that is in doubt, or rewrite it if that is not possible now."""
         connection.execute("PRAGMA busy_timeout = 0")  # A reader must not delay a send.
         code = self._checkpoint(connection, "TRUNCATE")
         connection.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_S * 1_000:.0f}")
         if code in READ_ERRORS:
             raise Damaged
+        if _size(self._lock_file) == WAL_FAILED:
+            return
         if code != sqlite3.SQLITE_OK:
-            self._set_wal_state(max(_size(self._lock_file), WAL_IN_DOUBT))
+            self._set_wal_state(WAL_IN_DOUBT)
             try:
                 rewrite_in_place(self._wal)
             except OSError as error:
                 if error.errno not in NO_SPACE:
                     self._set_wal_state(WAL_FAILED)
                 raise self._explain_lock(error) from None
-        if code == sqlite3.SQLITE_IOERR_FSYNC:
-            # The disk works again. An old fault is reported once per file, so a third failure means a bad sector.
-            is_lasting = all(self._checkpoint(connection, "PASSIVE") == code for _ in range(2))
-            if is_lasting and self.has_room_for_copy():
-                raise Damaged
         self._set_wal_state(WAL_SAFE)
         self._has_secured_wal = True
 
-    def _apply_wal(self, connection: sqlite3.Connection) -> None:
-        """Checkpoint as far as the readers allow. A WAL that may have a gap is secured first."""
-        if _size(self._lock_file) == WAL_FAILED:
-            self._secure_wal(connection)
-        self._checkpoint(connection, "PASSIVE")
+    def _move_to_new_file(self, connection: sqlite3.Connection) -> sqlite3.Connection:
+        """Replace the database and its WAL with an exact copy, and connect to it. A failure leaves both readable."""
+        [pages] = connection.execute("PRAGMA page_count").fetchone()
+        copy = Path(f"{self._file}.repaired")
+        repair.delete_unfinished(self._file)
+        if pages * repair.PAGE > self.spare_bytes(0):
+            repair.delete_damaged(self._file)
+        if pages * repair.PAGE > self.spare_bytes(0):
+            problem = f"a write to {self._file} failed, and the disk is too full to copy it to a new file"
+            raise OutboxFull(problem, DISK_ADVICE[errno.ENOSPC], code="disk_full")
+        try:
+            os.close(open_private(copy))
+            with closing(_connect(copy)) as target:
+                connection.backup(target)
+                if not _is_intact(target) or repair.has_gap(self._wal):  # The system has evicted unwritten blocks.
+                    raise Damaged
+            self._release_files()
+            repair.replace(self._file, copy)
+        finally:
+            repair.delete_unfinished(self._file)
+        self._set_wal_state(WAL_SAFE)
+        self._disconnect()
+        logging.getLogger("postseal.device").warning("%s was copied to a new file, because a write failed", self._file)
+        return self._connect()
 
     def _checkpoint(self, connection: sqlite3.Connection, mode: str) -> int:
-        """Copy the WAL into the database, and return SQLite's result code."""
+        """Copy the WAL into the database unless an fsync has failed, and return SQLite's result code."""
+        if _size(self._lock_file) == WAL_FAILED:
+            return sqlite3.SQLITE_IOERR_FSYNC
         try:
             [[is_busy, *_]] = self._execute_syncing(connection, f"PRAGMA wal_checkpoint({mode})")
         except sqlite3.OperationalError as error:
@@ -485,10 +514,9 @@ class Store:
         return self._connection is not None and _inode(self._wal_index) != self._wal_index_inode
 
     def _rescue_wal(self) -> None:
-        """Repair or secure the WAL if necessary, because closing the connection checkpoints and deletes it."""
+        """Repair the database if it has lost its WAL index, because closing the connection deletes the WAL."""
         with suppress(DeviceError):
-            has_failed = self._connection is not None and _size(self._lock_file) == WAL_FAILED
-            if (has_failed or self._has_lost_wal_index()) and not self._is_replaced():
+            if self._has_lost_wal_index() and not self._is_replaced():
                 with self.transaction():
                     pass
 
@@ -524,12 +552,23 @@ class Store:
             return connection
         if _size(self._wal):
             raise _database_error(self._file, sqlite3.SQLITE_CANTOPEN)
-        return _connect(self._file, "&immutable=1")
+        return _connect(self._file, mode="rw&immutable=1")
 
     def _disconnect(self) -> None:
         if self._connection is not None and self._pid == os.getpid():
             connection, self._connection = self._connection, None
-            connection.close()
+            with closing(connection), suppress(sqlite3.DatabaseError, UnicodeDecodeError, DeviceError):
+                if _size(self._lock_file) == WAL_FAILED:
+                    # The last connection checkpoints and deletes the WAL when it closes, unless it is read-only.
+                    with closing(_connect(self._file, mode="ro")) as last:
+                        last.execute("PRAGMA user_version").fetchall()
+                        connection.close()
+
+    def _release_files(self) -> None:
+        """Windows neither renames nor deletes an open file. The database must be closed, and its WAL must stay."""
+        if sys.platform == "win32":
+            with self._translate_repair_errors(), self._wal.open("rb") if self._wal.exists() else nullcontext():
+                self._disconnect()
 
     @interruptible
     def _repair_on_damage(self) -> Generator[None]:
@@ -554,10 +593,7 @@ class Store:
     def _repair(self) -> None:
         if not repair.can_repair(self._file):
             raise HomeUnusable(f"{self._file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
-        if sys.platform == "win32":
-            # Windows neither renames nor deletes an open file. The database must be closed, and its WAL must stay.
-            with self._translate_repair_errors(), self._wal.open("rb") if self._wal.exists() else nullcontext():
-                self._disconnect()
+        self._release_files()
         try:
             with self._translate_repair_errors():
                 result = repair.rebuild(self._file, create, keeps_acknowledged=True)
@@ -607,9 +643,9 @@ def create(file: Path) -> None:
         temporary.unlink(missing_ok=True)
 
 
-def _connect(file: Path, options: str = "") -> sqlite3.Connection:
+def _connect(file: Path, mode: str = "rw") -> sqlite3.Connection:
     # Without mode=rw, SQLite would create a missing database, and the streams would restart at 1.
-    uri = f"{file.absolute().as_uri()}?mode=rw{options}"
+    uri = f"{file.absolute().as_uri()}?mode={mode}"
     connection = sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
     connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
     connection.execute("PRAGMA cell_size_check = ON")  # Otherwise a write to a damaged page can destroy other rows.
