@@ -685,6 +685,35 @@ def test_a_forked_child_loses_nothing(plane: Plane, home: Path, opened: Opened, 
     assert plane.numbers("sensor") == [1, 2, 3]
 
 
+FORKS_BESIDE_AN_UNFINISHED_OR_DROPPED_DEVICE = """
+import gc
+from pathlib import Path
+from postseal.device import client
+
+def count_open():
+    return sum("device.db" in str(each.resolve()) for each in Path("/proc/self/fd").iterdir())
+
+def fork(*_):
+    if os.fork() == 0:
+        os._exit(count_open())
+    print(os.waitstatus_to_exitcode(os.wait()[1]))
+
+gc.disable()
+send(Device(home), 1)
+print(count_open())
+outbox = Device(home).outbox
+outbox.streams()
+fork()
+client._Workers = fork  # Another thread could fork at this point of the constructor.
+Device(home)
+"""
+
+
+def test_a_child_inherits_no_connection_of_a_device_that_is_dropped_or_still_opening(home: Path):
+    """The child's own connection would share SQLite's record of the parent's locks, and lose events."""
+    assert run_program(home, FORKS_BESIDE_AN_UNFINISHED_OR_DROPPED_DEVICE).split() == ["0", "0", "0"]
+
+
 FORKS_IN_C = """
 import ctypes
 device, (gone, alive) = Device(home), os.pipe()

@@ -12,10 +12,9 @@ from dataclasses import dataclass, fields
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
-from weakref import WeakSet
+from weakref import finalize
 
 from postseal import tracing
-from postseal.device import system
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.events import Event, Sent
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged, file_error
@@ -148,6 +147,7 @@ class Device:
         close_to_group(self._home.root)
         self._keys = keys = KeyStore(self._home)
         self._store = store = Store(self._home.database)
+        finalize(self, store.disconnect_if_idle)  # The application may drop the device without closing it.
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
         self.outbox = Outbox(store, keys, max_pending=max_pending)
         self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
@@ -158,8 +158,6 @@ class Device:
         except DeviceError:
             store.close()
             raise
-        with _devices_lock:
-            _devices.add(self)
 
     def __enter__(self) -> Self:
         return self
@@ -339,29 +337,6 @@ class Device:
         """After a restore or a clone, rotate the key and resume the streams. Raises Unreachable and NotEnrolled."""
         self.rotate_key()
         self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))
-
-    @staticmethod
-    def before_fork() -> None:
-        """Close the databases of all open devices. `os.fork` calls this automatically."""
-        _devices_lock.acquire()
-        for self in _devices:
-            self._store.before_fork()
-
-    @staticmethod
-    def after_fork(*, in_child: bool) -> None:
-        """Resume all open devices. `os.fork` calls this automatically."""
-        for self in _devices:
-            self._store.after_fork(in_child=in_child)
-        _devices_lock.release()
-
-
-_devices_lock: Final = threading.RLock()
-_devices: Final = WeakSet[Device]()
-system.register_at_fork(
-    before=Device.before_fork,
-    after_in_parent=partial(Device.after_fork, in_child=False),
-    after_in_child=partial(Device.after_fork, in_child=True),
-)
 
 
 def _wake(wakeup: threading.Lock) -> None:

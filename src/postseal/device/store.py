@@ -18,9 +18,10 @@ import time
 import zlib
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
+from weakref import WeakSet
 
 import msgspec
 
@@ -172,12 +173,14 @@ class Store:
         self._thread = threading.local()
         self._is_closed = False
         self._pid = os.getpid()  # The only process that may use or close the connection.
-        with suppress(Repaired), self.reading():
-            pass
-
-    def __del__(self) -> None:
-        with suppress(AttributeError):  # The constructor may not have finished.
-            self._disconnect()
+        with _stores_lock:
+            _stores.add(self)
+        try:
+            with suppress(Repaired), self.reading():
+                pass
+        except BaseException:
+            self.disconnect_if_idle()
+            raise
 
     def close(self) -> None:
         """Close the database permanently."""
@@ -186,21 +189,36 @@ class Store:
             self._is_closed = True
             self._disconnect()
 
-    def before_fork(self) -> None:
-        """Close the connection. A child that inherited it would write to a WAL that the parent deletes."""
-        self._rescue_wal()
-        self._lock.acquire()
-        if self._connection is not None and not self._connection.in_transaction:
-            self._disconnect()
+    def disconnect_if_idle(self) -> None:
+        """Close the connection until the next operation. This never waits, so a finaliser can call it."""
+        if not getattr(self._thread, "is_inside", False) and self._lock.acquire(blocking=False):
+            try:
+                self._disconnect()
+            finally:
+                self._lock.release()
 
-    def after_fork(self, *, in_child: bool) -> None:
+    @staticmethod
+    def before_fork() -> None:
+        """Close all connections. A child that inherited one would write to a WAL that the parent deletes."""
+        _stores_lock.acquire()
+        for self in _stores:
+            self._rescue_wal()
+        for self in _stores:
+            self._lock.acquire()
+            if self._connection is not None and not self._connection.in_transaction:
+                self._disconnect()
+
+    @staticmethod
+    def after_fork(*, in_child: bool) -> None:
         """Let threads continue. Each process opens its own connection."""
-        if in_child:
-            self._lock = threading.RLock()
-            if self._connection is None:  # Otherwise the forking thread was inside a transaction.
-                self._pid = os.getpid()
-        else:
-            self._lock.release()
+        for self in _stores:
+            if in_child:
+                self._lock = threading.RLock()
+                if self._connection is None:  # Otherwise the forking thread was inside a transaction.
+                    self._pid = os.getpid()
+            else:
+                self._lock.release()
+        _stores_lock.release()
 
     @interruptible
     def transaction(self, *, durable: bool = True, ignores_shutdown: bool = False) -> Generator[sqlite3.Connection]:
@@ -527,6 +545,7 @@ class Store:
         # SQLite would treat an empty file as a new database and delete its WAL.
         if self.inode is None or self._file.stat().st_size < repair.PAGE:
             raise Damaged
+        _connected_stores.add(self)
         self._connection = _connect(self._file)
         [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
         [version] = self._connection.execute("PRAGMA user_version").fetchone()
@@ -563,6 +582,8 @@ class Store:
                     with closing(_connect(self._file, mode="ro")) as last:
                         last.execute("PRAGMA user_version").fetchall()
                         connection.close()
+        if self._connection is None:
+            _connected_stores.discard(self)
 
     def _release_files(self) -> None:
         """Windows neither renames nor deletes an open file. The database must be closed, and its WAL must stay."""
@@ -616,6 +637,17 @@ class Store:
                 raise file_error(self._file, "repaired", error) from None
             problem = f"{self._file} is damaged, and the disk is too full to repair it"
             raise OutboxFull(problem, DISK_ADVICE[errno.ENOSPC], code="disk_full") from None
+
+
+_stores_lock: Final = threading.RLock()
+_stores: Final = WeakSet[Store]()
+# The garbage collector must not close a connection, because a fork in another thread would not wait for it.
+_connected_stores: Final = set[Store]()
+system.register_at_fork(
+    before=Store.before_fork,
+    after_in_parent=partial(Store.after_fork, in_child=False),
+    after_in_child=partial(Store.after_fork, in_child=True),
+)
 
 
 def create(file: Path) -> None:
