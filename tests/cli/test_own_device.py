@@ -169,6 +169,14 @@ def test_receive_and_status_report_an_older_key_set(device: Machine, decide: Dec
         assert re.search("key set is older.*postseal device init", output)
 
 
+def test_receive_fails_while_the_destination_is_disabled(device: Machine, operator: Cli, tenant: str, decide: Decide):
+    decide()
+    assert operator("destination", "disable", tenant, "apollo", "d1").code == 0
+    ran = device("receive")
+    assert ran.code == 1
+    assert "Ask an operator to enable the destination" in ran.err
+
+
 def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine, operator: Cli, tenant: str):
     device("send", "acme.reading", '{"celsius":21}')
     device("send", "heartbeat", HEARTBEAT)

@@ -741,10 +741,12 @@ def test_command_that_fails_verification_is_done_and_can_be_redriven(plane: Plan
     assert device.receive(echo).rejected == 1
     with pytest.raises(CommandFailed, match="is dead: invalid"):
         commands.result(command, wait_s=0)
+    assert [condition.code for condition in device.status().conditions] == ["delivery_invalid"]
     plane.query(flip)
     plane.operate(redrive_all, RedriveAll())
     plane.make_due()
     device.receive(echo)
+    assert not device.status().conditions
     assert commands.result(command) == {"number": 1}
 
 

@@ -223,11 +223,15 @@ def _receive(args: Namespace) -> None:
         while report.claimed:
             report = device.receive(handler)
             deferred += report.deferred
-    for condition in Home(args.home).conditions.current():
-        if condition.subject == "signing keys" or condition.code == "program_running":
-            say(str(condition))
+    subjects = ("signing keys", "destination", "commands of ", "program in ")
+    conditions = Home(args.home).conditions.current()  # A failed handler has already printed its error.
+    problems = [each for each in conditions if each.subject.startswith(subjects) and each.code != "handler_failed"]
+    for problem in problems:
+        say(str(problem))
     if deferred:
         fail(f"commands to be retried later: {deferred}")
+    if any(problem.pid == os.getpid() for problem in problems):
+        sys.exit(1)
 
 
 def _print_received(args: Namespace, event: Command) -> None:
