@@ -564,9 +564,7 @@ class Receiver:
                 self._report_failure(delivery, "delivery_untrusted", problem, advice)
             report.deferred += 1  # A later key set may include the key.
             return "untrusted"
-        advice = (
-            "Look for a proxy that changes responses. If the command is dead, ask an operator to redrive it."
-        )
+        advice = "Look for a proxy that changes responses. If the command is dead, ask an operator to redrive it."
         self._report_failure(delivery, "delivery_invalid", f"a command fails verification ({refused.reason})", advice)
         if delivery.attempt == 1:  # A proxy may have damaged the envelope.
             report.deferred += 1

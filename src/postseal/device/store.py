@@ -6,6 +6,7 @@ an fsync, the WAL is only in doubt, and the next durable transaction empties or 
 The processes share the WAL's state as the size of the lock file, which needs no block on a full or failing disk.
 """
 
+import atexit
 import errno
 import logging
 import math
@@ -648,6 +649,13 @@ system.register_at_fork(
     after_in_parent=partial(Store.after_fork, in_child=False),
     after_in_child=partial(Store.after_fork, in_child=True),
 )
+
+
+@atexit.register
+def _disconnect_all() -> None:
+    """The interpreter would close the connections without regard to a failed fsync."""
+    for store in list(_connected_stores):
+        store.disconnect_if_idle()
 
 
 def create(file: Path) -> None:
