@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from postseal.device import Device, Unreachable, store
+from postseal.device import Device, Unreachable, database, store
 
 BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
 
@@ -75,14 +75,14 @@ def die_after(steps: int) -> None:
 
         return do
 
-    connect = store._connect
+    connect = database.connect
 
     def watched(file: Path) -> Any:
         connection = connect(file)
         connection.set_trace_callback(step)
         return connection
 
-    store._connect = watched
+    store.connect = database.connect = watched
     http.client.HTTPConnection.request = after_step(http.client.HTTPConnection.request)
     http.client.HTTPConnection.getresponse = after_step(http.client.HTTPConnection.getresponse)
     http.client.HTTPResponse.read = after_step(http.client.HTTPResponse.read)

@@ -18,8 +18,9 @@ from plane import Opened, Plane, beat, program, require_once, run_program, send
 
 from disks import build_sync_shim, in_own_namespace, mounted, read_only, with_bad_blocks
 from postseal.device import Device, DeviceError, Event, HomeUnusable, NotEnrolled, OutboxFull, repair
+from postseal.device.database import create
 from postseal.device.home import DISK_ADVICE
-from postseal.device.store import WAL_FAILED, Store, create
+from postseal.device.store import WAL_FAILED, Store
 
 DIES = "device = Device(home)\nfor number in range(1, 61): send(device, number)\nos._exit(0)"
 
@@ -487,7 +488,8 @@ def test_blocks_that_vanish_after_a_failed_fsync_cost_no_event(home: Path, devic
 
 
 def test_the_wal_stays_small(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("postseal.device.store.CHECKPOINT_BYTES", 100_000)
+    for module in ("database", "store"):
+        monkeypatch.setattr(f"postseal.device.{module}.CHECKPOINT_BYTES", 100_000)
     send(device, *range(1, 31))
     assert (home / "device.db-wal").stat().st_size < 200_000
 

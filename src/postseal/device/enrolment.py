@@ -12,6 +12,7 @@ from uuid import uuid4
 
 import msgspec
 
+from postseal.device.database import create
 from postseal.device.events import readdress
 from postseal.device.home import Home, read_file, translate_disk_errors
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
@@ -28,7 +29,7 @@ from postseal.device.outbox import Outbox
 from postseal.device.receive import Settlements
 from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.results import Results, write_waiting
-from postseal.device.store import Store, create, retry_repaired
+from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import Syncer
 from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable

@@ -18,8 +18,8 @@ from uuid import UUID
 import msgspec
 
 from postseal.correlation import new_correlation_id
+from postseal.device.database import Damaged
 from postseal.device.identity import NO_DEVICE, KeyStore
-from postseal.device.store import Damaged
 from postseal.errors import (
     PATTERNS,
     EventConflict,

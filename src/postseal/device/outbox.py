@@ -15,11 +15,12 @@ from typing import Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 
+from postseal.device.database import Damaged
 from postseal.device.events import Event, EventWriter, PendingEvent, Sent, read_member
 from postseal.device.home import interruptible
 from postseal.device.identity import KeyStore
 from postseal.device.repair import PAGE
-from postseal.device.store import RESERVE_BYTES, Damaged, Store, retry_repaired
+from postseal.device.store import RESERVE_BYTES, Store, retry_repaired
 from postseal.errors import DeviceError, EventConflict, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction
 from postseal.wire.envelope import KEYID, MAX_PAYLOAD_BYTES, wrap

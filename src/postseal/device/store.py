@@ -16,7 +16,6 @@ import sqlite3
 import sys
 import threading
 import time
-import zlib
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from functools import partial, wraps
@@ -24,124 +23,41 @@ from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
-import msgspec
-
 from postseal.device import repair, system
+from postseal.device.database import (
+    APPLICATION_ID,
+    BUSY_TIMEOUT_S,
+    CHECKPOINT_BYTES,
+    MESSAGES,
+    READ_ERRORS,
+    VERSION,
+    Damaged,
+    Inode,
+    connect,
+    contradicts,
+    create,
+    database_error,
+    disk_full,
+    has_our_schema,
+    is_damage,
+    is_intact,
+    result_code,
+    translate_errors,
+    update_checksum,
+    verify_checksum,
+)
 from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error, interruptible, translate_disk_errors
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
-from postseal.private_files import open_private, rewrite_in_place, sync_folder
+from postseal.private_files import open_private, rewrite_in_place
 
-APPLICATION_ID: Final = 0x70737430  # "pst0"
-VERSION: Final = 6  # Change it only together with SCHEMA: another version with this schema counts as damage.
-BUSY_TIMEOUT_S: Final = 30.0
 STOPPING_TIMEOUT_S: Final = 3.0  # Applies instead during a shutdown, to all waits together.
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
-CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
 FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, because other programs may fill the disk.
 VACUUM_PAGES: Final = 16  # Per transaction. Moving a page changes up to three others, and all must fit the reserve.
 WAL_SAFE, WAL_IN_DOUBT, WAL_FAILED = range(3)
-READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
 WAL_INDEX_ERRORS: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY}
-MESSAGES: Final = {
-    sqlite3.SQLITE_NOTADB: ("is damaged", DISK_ADVICE[errno.EIO]),
-    sqlite3.SQLITE_CORRUPT: ("is damaged", DISK_ADVICE[errno.EIO]),
-    sqlite3.SQLITE_READONLY: ("cannot be written", DISK_ADVICE[errno.EROFS]),
-    sqlite3.SQLITE_CANTOPEN: ("cannot be opened: its disk may be full or read-only", DISK_ADVICE[errno.EROFS]),
-    sqlite3.SQLITE_IOERR: ("cannot be read or written", "Free some space, or check this disk for faults: see `dmesg`."),
-    sqlite3.SQLITE_BUSY: (f"has been locked by another process for {BUSY_TIMEOUT_S:g} s", "If it hangs, stop it."),
-    sqlite3.SQLITE_PROTOCOL: ("is locked by another process", "If it hangs, stop it."),
-}
-
-# Devices in the field run SQLite versions without STRICT and RETURNING.
-SCHEMA: Final = """
-CREATE TABLE device (
-    one integer PRIMARY KEY CHECK (one = 1),
-    generation integer NOT NULL,  -- Increases when the home becomes another device.
-    url text NOT NULL,
-    tenant text NOT NULL,
-    device text NOT NULL,
-    keyid text NOT NULL,
-    keyid_before text,  -- Rotated keys, newest first, separated by spaces.
-    rotating text,
-    credential text NOT NULL,
-    credential_before text,
-    credential_next text,
-    credential_expires_ms integer NOT NULL,
-    credential_renews_ms integer NOT NULL,
-    trusted text NOT NULL,
-    keyset_version integer NOT NULL,
-    contact_ms integer,
-    skew_ms integer,
-    checksum integer NOT NULL DEFAULT 0  -- See `_read_checksums`. It is 0 until the first write after a repair.
-);
-
-CREATE TABLE streams (
-    project text PRIMARY KEY,
-    next integer NOT NULL DEFAULT 1,
-    pending integer NOT NULL DEFAULT 0,
-    rejected integer NOT NULL DEFAULT 0,
-    contiguous integer NOT NULL DEFAULT 0,
-    highest integer NOT NULL DEFAULT 0,
-    overtaken_below integer NOT NULL DEFAULT 0,  -- An earlier installation may have used lower sequences.
-    blocked text,
-    open integer NOT NULL DEFAULT 1  -- Whether the current enrolment includes the project.
-);
-
-CREATE TABLE events (
-    id integer PRIMARY KEY,
-    project text NOT NULL,
-    sequence integer NOT NULL,
-    idempotency_key text NOT NULL,
-    payload blob NOT NULL,
-    keyid text NOT NULL,
-    signature blob NOT NULL,
-    state text NOT NULL DEFAULT 'pending' CHECK (state IN ('pending', 'acknowledged', 'rejected')),
-    is_filler integer NOT NULL DEFAULT 0,  -- A heartbeat that only closes a gap.
-    reason text,
-    detail text,
-    ended_ms integer
-);
-CREATE UNIQUE INDEX events_in_order ON events (project, sequence) WHERE state <> 'rejected';
-CREATE UNIQUE INDEX events_by_key ON events (project, idempotency_key);
-CREATE INDEX events_pending ON events (project, sequence) WHERE state = 'pending';
-CREATE INDEX events_rejected ON events (id) WHERE state = 'rejected';
-CREATE INDEX events_acknowledged ON events (project, sequence) WHERE state = 'acknowledged';
-
--- Every send checks these counters.
-CREATE TRIGGER events_insert AFTER INSERT ON events BEGIN
-    UPDATE streams SET pending = pending + 1 WHERE project = new.project;
-END;
-CREATE TRIGGER events_update AFTER UPDATE OF state ON events WHEN old.state <> new.state BEGIN
-    UPDATE streams SET pending = pending + (new.state = 'pending') - (old.state = 'pending'),
-        rejected = rejected + (new.state = 'rejected') - (old.state = 'rejected')
-    WHERE project = new.project;
-END;
-CREATE TRIGGER events_delete AFTER DELETE ON events WHEN old.state <> 'acknowledged' BEGIN
-    UPDATE streams SET pending = pending - (old.state = 'pending'), rejected = rejected - (old.state = 'rejected')
-    WHERE project = old.project;
-END;
-
-CREATE TABLE received (
-    id integer PRIMARY KEY,
-    project text NOT NULL,
-    sequence integer NOT NULL,
-    event_identity blob NOT NULL,
-    fingerprint blob NOT NULL UNIQUE,
-    is_rejected integer NOT NULL DEFAULT 0
-);
-"""
-
 P = ParamSpec("P")
 T = TypeVar("T")
-Inode = tuple[int, int] | None  # Device and inode number, or None for a missing file.
-
-
-class Damaged(Exception):
-    """Raised inside a transaction to make the store repair the database."""
-
-    def __init__(self, inode: Inode = None) -> None:
-        super().__init__()
-        self.inode = inode
 
 
 def retry_repaired(function: Callable[P, T]) -> Callable[P, T]:
@@ -246,12 +162,9 @@ class Store:
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             try:
                 connection.execute("BEGIN IMMEDIATE")
-                _verify_checksum(connection)  # Otherwise the damage would also reach the snapshot.
+                verify_checksum(connection)  # Otherwise the damage would also reach the snapshot.
                 yield connection
-                snapshot = repair.take_snapshot(connection)
-                stored, actual = _read_checksums(connection, snapshot)
-                if stored != actual:
-                    connection.execute("UPDATE device SET checksum = ?", [actual])
+                snapshot = update_checksum(connection)
                 if durable:
                     self._commit_durably(connection)
                     with suppress(OSError):  # The commit has already succeeded.
@@ -267,7 +180,7 @@ class Store:
         with self._repair_on_damage(), self._connected() as connection:
             try:
                 connection.execute("BEGIN")
-                _verify_checksum(connection)
+                verify_checksum(connection)
                 yield connection
             finally:
                 connection.rollback()
@@ -283,7 +196,7 @@ class Store:
             [after] = database.execute("PRAGMA page_count").fetchone()
             # Each new page is written twice: to the WAL and to the database.
             if after > before and 2 * (after - before) * repair.PAGE > self.spare_bytes(reserve_bytes):
-                raise _disk_full(self._file)
+                raise disk_full(self._file)
 
     def query(self, statement: str, *values: object) -> list[Any]:
         """Return the rows of one SELECT."""
@@ -352,17 +265,17 @@ class Store:
                 raise Damaged
             elif code != sqlite3.SQLITE_OK:
                 is_full = code == sqlite3.SQLITE_FULL
-                raise _disk_full(self._file) if is_full else _database_error(self._file, sqlite3.SQLITE_IOERR)
+                raise disk_full(self._file) if is_full else database_error(self._file, sqlite3.SQLITE_IOERR)
 
     def _commit_durably(self, connection: sqlite3.Connection) -> None:
         try:
             self._execute_syncing(connection, "COMMIT")
         except sqlite3.OperationalError as error:
-            if _code(error) & 0xFF != sqlite3.SQLITE_IOERR or _code(error) in READ_ERRORS:
+            if result_code(error) & 0xFF != sqlite3.SQLITE_IOERR or result_code(error) in READ_ERRORS:
                 raise
             with suppress(sqlite3.DatabaseError, OSError):
                 self._erase_failed_commit(connection)
-            if _code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
+            if result_code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
                 raise
             problem = f"{self._file} cannot be written, and it is unknown whether the last change is stored"
             raise HomeUnusable(problem, MESSAGES[sqlite3.SQLITE_IOERR][1], code="outcome_unknown") from None
@@ -414,9 +327,9 @@ class Store:
             raise OutboxFull(problem, DISK_ADVICE[errno.ENOSPC], code="disk_full")
         try:
             os.close(open_private(copy))
-            with closing(_connect(copy)) as target:
+            with closing(connect(copy)) as target:
                 connection.backup(target)
-                if not _is_intact(target) or repair.has_gap(self._wal):  # The system has evicted unwritten blocks.
+                if not is_intact(target) or repair.has_gap(self._wal):  # The system has evicted unwritten blocks.
                     raise Damaged
             self._release_files()
             repair.replace(self._file, copy)
@@ -434,7 +347,7 @@ class Store:
         try:
             [[is_busy, *_]] = self._execute_syncing(connection, f"PRAGMA wal_checkpoint({mode})")
         except sqlite3.OperationalError as error:
-            return _code(error)
+            return result_code(error)
         return sqlite3.SQLITE_BUSY if is_busy else sqlite3.SQLITE_OK
 
     def _execute_syncing(self, connection: sqlite3.Connection, statement: str) -> list[Any]:
@@ -443,7 +356,7 @@ class Store:
         try:
             rows = connection.execute(statement).fetchall()
         except sqlite3.OperationalError as error:
-            if _code(error) & 0xFF != sqlite3.SQLITE_IOERR:
+            if result_code(error) & 0xFF != sqlite3.SQLITE_IOERR:
                 self._set_wal_state(state)
             self._note_write_error(error)
             raise
@@ -451,9 +364,9 @@ class Store:
         return rows
 
     def _note_write_error(self, error: Exception) -> None:
-        if _code(error) in (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_FSYNC):
+        if result_code(error) in (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_FSYNC):
             self._has_secured_wal = False
-        if _code(error) == sqlite3.SQLITE_IOERR_FSYNC:
+        if result_code(error) == sqlite3.SQLITE_IOERR_FSYNC:
             self._set_wal_state(WAL_FAILED)
 
     def _set_wal_state(self, state: int) -> None:
@@ -475,12 +388,12 @@ class Store:
         if isinstance(error, TimeoutError):
             holder = f"process {pid}" if (pid := self._file_lock.holder_pid) else "another process"
             return HomeUnusable(f"{self._file} is locked by {holder}", "If it hangs, stop it.")
-        return _disk_full(self._file) if error.errno in NO_SPACE else file_error(self._file, "written", error)
+        return disk_full(self._file) if error.errno in NO_SPACE else file_error(self._file, "written", error)
 
     @interruptible
     def _connected(self) -> Generator[sqlite3.Connection]:
         connection = None
-        with self._lock, translate_disk_errors(self._file), _translate_errors(self._file):
+        with self._lock, translate_disk_errors(self._file), translate_errors(self._file):
             self._require_usable()
             if self._connection is not None and self._is_replaced():
                 self._disconnect()  # Writes to the old files would be lost.
@@ -491,9 +404,9 @@ class Store:
                 yield connection
             except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
                 self._note_write_error(error)
-                if isinstance(error, Damaged) or _is_damage(error, self._connection):
+                if isinstance(error, Damaged) or is_damage(error, self._connection):
                     raise Damaged(self.inode) from None
-                if _code(error) == sqlite3.SQLITE_READONLY and os.access(self._file, os.W_OK):
+                if result_code(error) == sqlite3.SQLITE_READONLY and os.access(self._file, os.W_OK):
                     if repair.has_unknown_write_version(self._file):
                         raise Damaged(self.inode) from None
                     self._disconnect()  # Reading the header has released SQLite's lock.
@@ -511,10 +424,10 @@ class Store:
         try:
             return self._connect()
         except sqlite3.OperationalError as error:
-            if _is_damage(error, self._connection):
+            if is_damage(error, self._connection):
                 raise
             self._disconnect()
-            if _code(error) & 0xFF not in WAL_INDEX_ERRORS:
+            if result_code(error) & 0xFF not in WAL_INDEX_ERRORS:
                 raise
             return self._connect_without_wal_index()
 
@@ -547,11 +460,11 @@ class Store:
         if self.inode is None or self._file.stat().st_size < repair.PAGE:
             raise Damaged
         _connected_stores.add(self)
-        self._connection = _connect(self._file)
+        self._connection = connect(self._file)
         [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
         [version] = self._connection.execute("PRAGMA user_version").fetchone()
         has_our_header = (application_id, version) == (APPLICATION_ID, VERSION)
-        if has_our_header != _has_our_schema(self._connection):
+        if has_our_header != has_our_schema(self._connection):
             raise Damaged
         if not has_our_header:
             self._disconnect()
@@ -559,7 +472,7 @@ class Store:
                 raise HomeUnusable(f"{self._file} is not a device database", "Move it away.")
             problem = f"{self._file} belongs to another release of postseal (version {version}, not {VERSION})"
             raise HomeUnusable(problem, "Use that release, or another home.")
-        if snapshot is not None and _contradicts(self._connection, snapshot):
+        if snapshot is not None and contradicts(self._connection, snapshot):
             raise Damaged
         self._wal_inode, self._wal_index_inode = _inode(self._wal), _inode(self._wal_index)
         return self._connection
@@ -567,12 +480,12 @@ class Store:
     def _connect_without_wal_index(self) -> sqlite3.Connection:
         """Connect on a full or read-only disk, for one transaction: this either blocks or ignores other processes."""
         if os.access(self._file, os.W_OK):
-            connection = _connect(self._file)
+            connection = connect(self._file)
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # Keeps the WAL index in memory.
             return connection
         if _size(self._wal):
-            raise _database_error(self._file, sqlite3.SQLITE_CANTOPEN)
-        return _connect(self._file, mode="rw&immutable=1")
+            raise database_error(self._file, sqlite3.SQLITE_CANTOPEN)
+        return connect(self._file, mode="rw&immutable=1")
 
     def _disconnect(self) -> None:
         if self._connection is not None and self._pid == os.getpid():
@@ -580,7 +493,7 @@ class Store:
             with closing(connection), suppress(sqlite3.DatabaseError, UnicodeDecodeError, DeviceError):
                 if _size(self._lock_file) == WAL_FAILED:
                     # The last connection checkpoints and deletes the WAL when it closes, unless it is read-only.
-                    with closing(_connect(self._file, mode="ro")) as last:
+                    with closing(connect(self._file, mode="ro")) as last:
                         last.execute("PRAGMA user_version").fetchall()
                         connection.close()
         if self._connection is None:
@@ -602,7 +515,7 @@ class Store:
             self._thread.is_inside = True
             yield
         except Damaged as damaged:
-            with self._write_lock(), self._lock, translate_disk_errors(self._file), _translate_errors(self._file):
+            with self._write_lock(), self._lock, translate_disk_errors(self._file), translate_errors(self._file):
                 try:
                     if _inode(self._file) == damaged.inode:  # Otherwise another thread or process has repaired it.
                         self._repair()
@@ -629,7 +542,7 @@ class Store:
     @contextmanager
     def _translate_repair_errors(self) -> Generator[None]:
         try:
-            with _translate_errors(self._file):
+            with translate_errors(self._file):
                 yield
         except (OSError, OutboxFull) as error:
             with suppress(OSError):
@@ -658,43 +571,6 @@ def _disconnect_all() -> None:
         store.disconnect_if_idle()
 
 
-def create(file: Path) -> None:
-    """Create an empty private database atomically. The caller excludes other processes. Raises HomeUnusable."""
-    for suffix in repair.SIDECARS:
-        if Path(f"{file}{suffix}").exists():
-            raise HomeUnusable(f"{file}{suffix} belongs to a missing database", "Restore it, or move this file away.")
-    temporary = Path(f"{file}.new")
-    for suffix in ("", *repair.SIDECARS):
-        Path(f"{temporary}{suffix}").unlink(missing_ok=True)
-    try:
-        os.close(open_private(temporary, os.O_EXCL))
-        with _translate_errors(file), closing(_connect(temporary)) as connection:
-            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # This works only before the first write.
-            connection.execute("PRAGMA journal_mode = WAL")
-            connection.executescript(f"BEGIN; {SCHEMA} COMMIT")
-            connection.execute(f"PRAGMA user_version = {VERSION}")
-            connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-            connection.execute("PRAGMA wal_checkpoint").fetchall()  # Closing would hide a failure.
-        os.link(temporary, file)  # A rename would overwrite an existing database.
-        sync_folder(file.parent)
-    except OSError as error:
-        raise file_error(file, "created", error) from None
-    finally:
-        temporary.unlink(missing_ok=True)
-
-
-def _connect(file: Path, mode: str = "rw") -> sqlite3.Connection:
-    # Without mode=rw, SQLite would create a missing database, and the streams would restart at 1.
-    uri = f"{file.absolute().as_uri()}?mode={mode}"
-    connection = sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
-    connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
-    connection.execute("PRAGMA cell_size_check = ON")  # Otherwise a write to a damaged page can destroy other rows.
-    connection.execute("PRAGMA secure_delete = ON")  # Otherwise a repair can bring back deleted rows.
-    connection.execute(f"PRAGMA journal_size_limit = {CHECKPOINT_BYTES}")  # Otherwise the WAL never shrinks.
-    connection.execute("PRAGMA wal_autocheckpoint = 0")  # SQLite would hide a failed fsync.
-    return connection
-
-
 def _inode(file: Path) -> Inode:
     try:
         stat = file.stat()
@@ -712,89 +588,3 @@ def _size(file: Path) -> int:
         return 0
     except OSError as error:
         raise file_error(file, "read", error) from None
-
-
-def _contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
-    """Whether the database is older than the snapshot, or far ahead. SQLite silently ignores a damaged WAL."""
-    [generation] = database.execute("SELECT total(generation) FROM device").fetchone()
-    if generation != (saved := sum(row.get("generation", 0) for row in snapshot["device"])):
-        return generation < saved
-    next_sequences = dict(database.execute("SELECT project, CAST(ifnull(next, 0) AS integer) FROM streams").fetchall())
-    return any(
-        row["next"] > next_sequences.get(row["project"], 0) or not repair.is_next_plausible(database, row)
-        for row in snapshot["streams"]
-    )
-
-
-def _read_checksums(database: sqlite3.Connection, snapshot: repair.Snapshot) -> tuple[int, int]:
-    """Return the stored and the actual checksum of the identity and the projects.
-
-    SQLite cannot detect a damaged value. Counters contribute only their type, so that a send writes no extra page.
-    """
-    *identity, stored = next((row.values() for row in snapshot["device"]), [0])
-    streams = (row.values() for row in snapshot["streams"])
-    projects = [(name, blocked, is_open, [type(n) is int for n in rest]) for name, *rest, blocked, is_open in streams]
-    index = database.execute("SELECT project, rowid FROM streams ORDER BY project").fetchall()
-    return stored, zlib.crc32(msgspec.msgpack.encode([identity, projects, index]))
-
-
-def _verify_checksum(database: sqlite3.Connection) -> None:
-    snapshot = repair.take_snapshot(database)
-    stored, actual = _read_checksums(database, snapshot)
-    # SQLite completes a truncated record with defaults, so its checksum is also 0.
-    if stored not in (0, actual) or any(row["keyset_version"] is None for row in snapshot["device"]):
-        raise Damaged
-
-
-@contextmanager
-def _translate_errors(file: Path) -> Generator[None]:
-    try:
-        yield
-    except sqlite3.DatabaseError as error:
-        primary = _code(error) & 0xFF
-        if primary == sqlite3.SQLITE_FULL or _code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
-            raise _disk_full(file) from None
-        if primary not in MESSAGES:
-            raise  # A bug in postseal.
-        raise _database_error(file, primary) from None
-
-
-def _disk_full(file: Path) -> OutboxFull:
-    return OutboxFull(f"the disk under {file} is full", DISK_ADVICE[errno.ENOSPC], code="disk_full")
-
-
-def _database_error(file: Path, code: int) -> HomeUnusable:
-    if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
-        is_read_only = system.is_read_only(file.parent)
-        if not is_read_only and not os.access(file, os.R_OK | os.W_OK):
-            return file_error(file, "used", PermissionError(errno.EACCES, os.strerror(errno.EACCES)))
-    problem, advice = MESSAGES[code]
-    return HomeUnusable(f"{file} {problem}", advice)
-
-
-def _has_our_schema(database: sqlite3.Connection) -> bool:
-    rows = database.execute("SELECT sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*'").fetchall()
-    return len(rows) == SCHEMA.count("CREATE ") and all(f"{statement};" in SCHEMA for [statement] in rows)
-
-
-def _is_intact(database: sqlite3.Connection) -> bool:
-    """Check the schema and the indexes. This reads the whole file."""
-    try:
-        [result] = database.execute("PRAGMA integrity_check(1)").fetchone()
-        return result == "ok" and _has_our_schema(database)
-    except (sqlite3.DatabaseError, UnicodeDecodeError):
-        return False
-
-
-def _is_damage(error: Exception, database: sqlite3.Connection | None) -> bool:
-    # The cause of these errors is either damage or a bug. SQLite's message can quote a schema that is not UTF-8.
-    if isinstance(error, UnicodeError) or _code(error) & 0xFF in (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT):
-        return database is not None and not _is_intact(database)
-    if str(error).startswith("Could not decode to UTF-8"):  # Python's own error has no code, and quotes the value.
-        return True
-    return _code(error) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or _code(error) in READ_ERRORS
-
-
-def _code(error: Exception) -> int:
-    """SQLite's extended result code, or 0. The low byte is the primary code."""
-    return getattr(error, "sqlite_errorcode", 0)

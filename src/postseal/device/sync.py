@@ -31,12 +31,13 @@ from typing import Final
 import msgspec
 
 from postseal.device.batches import Batcher, Pause, Verdict, post_batch
+from postseal.device.database import Inode
 from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, Home, condition_log
 from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Unsigned, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
 from postseal.device.outbox import Outbox, Stream
-from postseal.device.store import Inode, Store, retry_repaired
+from postseal.device.store import Store, retry_repaired
 from postseal.errors import (
     DeviceError,
     HomeUnusable,

@@ -1,0 +1,264 @@
+"""The file of the device's database: its schema, the checks for damage, and the meaning of SQLite's errors."""
+
+import errno
+import os
+import sqlite3
+import zlib
+from collections.abc import Generator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from postseal.device import repair, system
+from postseal.device.home import DISK_ADVICE, file_error
+from postseal.errors import HomeUnusable, OutboxFull
+from postseal.private_files import open_private, sync_folder
+
+APPLICATION_ID: Final = 0x70737430  # "pst0"
+VERSION: Final = 6  # Change it only together with SCHEMA: another version with this schema counts as damage.
+BUSY_TIMEOUT_S: Final = 30.0
+CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
+READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
+MESSAGES: Final = {
+    sqlite3.SQLITE_NOTADB: ("is damaged", DISK_ADVICE[errno.EIO]),
+    sqlite3.SQLITE_CORRUPT: ("is damaged", DISK_ADVICE[errno.EIO]),
+    sqlite3.SQLITE_READONLY: ("cannot be written", DISK_ADVICE[errno.EROFS]),
+    sqlite3.SQLITE_CANTOPEN: ("cannot be opened: its disk may be full or read-only", DISK_ADVICE[errno.EROFS]),
+    sqlite3.SQLITE_IOERR: ("cannot be read or written", "Free some space, or check this disk for faults: see `dmesg`."),
+    sqlite3.SQLITE_BUSY: (f"has been locked by another process for {BUSY_TIMEOUT_S:g} s", "If it hangs, stop it."),
+    sqlite3.SQLITE_PROTOCOL: ("is locked by another process", "If it hangs, stop it."),
+}
+
+# Devices in the field run SQLite versions without STRICT and RETURNING.
+SCHEMA: Final = """
+CREATE TABLE device (
+    one integer PRIMARY KEY CHECK (one = 1),
+    generation integer NOT NULL,  -- Increases when the home becomes another device.
+    url text NOT NULL,
+    tenant text NOT NULL,
+    device text NOT NULL,
+    keyid text NOT NULL,
+    keyid_before text,  -- Rotated keys, newest first, separated by spaces.
+    rotating text,
+    credential text NOT NULL,
+    credential_before text,
+    credential_next text,
+    credential_expires_ms integer NOT NULL,
+    credential_renews_ms integer NOT NULL,
+    trusted text NOT NULL,
+    keyset_version integer NOT NULL,
+    contact_ms integer,
+    skew_ms integer,
+    checksum integer NOT NULL DEFAULT 0  -- See `_read_checksums`. It is 0 until the first write after a repair.
+);
+
+CREATE TABLE streams (
+    project text PRIMARY KEY,
+    next integer NOT NULL DEFAULT 1,
+    pending integer NOT NULL DEFAULT 0,
+    rejected integer NOT NULL DEFAULT 0,
+    contiguous integer NOT NULL DEFAULT 0,
+    highest integer NOT NULL DEFAULT 0,
+    overtaken_below integer NOT NULL DEFAULT 0,  -- An earlier installation may have used lower sequences.
+    blocked text,
+    open integer NOT NULL DEFAULT 1  -- Whether the current enrolment includes the project.
+);
+
+CREATE TABLE events (
+    id integer PRIMARY KEY,
+    project text NOT NULL,
+    sequence integer NOT NULL,
+    idempotency_key text NOT NULL,
+    payload blob NOT NULL,
+    keyid text NOT NULL,
+    signature blob NOT NULL,
+    state text NOT NULL DEFAULT 'pending' CHECK (state IN ('pending', 'acknowledged', 'rejected')),
+    is_filler integer NOT NULL DEFAULT 0,  -- A heartbeat that only closes a gap.
+    reason text,
+    detail text,
+    ended_ms integer
+);
+CREATE UNIQUE INDEX events_in_order ON events (project, sequence) WHERE state <> 'rejected';
+CREATE UNIQUE INDEX events_by_key ON events (project, idempotency_key);
+CREATE INDEX events_pending ON events (project, sequence) WHERE state = 'pending';
+CREATE INDEX events_rejected ON events (id) WHERE state = 'rejected';
+CREATE INDEX events_acknowledged ON events (project, sequence) WHERE state = 'acknowledged';
+
+-- Every send checks these counters.
+CREATE TRIGGER events_insert AFTER INSERT ON events BEGIN
+    UPDATE streams SET pending = pending + 1 WHERE project = new.project;
+END;
+CREATE TRIGGER events_update AFTER UPDATE OF state ON events WHEN old.state <> new.state BEGIN
+    UPDATE streams SET pending = pending + (new.state = 'pending') - (old.state = 'pending'),
+        rejected = rejected + (new.state = 'rejected') - (old.state = 'rejected')
+    WHERE project = new.project;
+END;
+CREATE TRIGGER events_delete AFTER DELETE ON events WHEN old.state <> 'acknowledged' BEGIN
+    UPDATE streams SET pending = pending - (old.state = 'pending'), rejected = rejected - (old.state = 'rejected')
+    WHERE project = old.project;
+END;
+
+CREATE TABLE received (
+    id integer PRIMARY KEY,
+    project text NOT NULL,
+    sequence integer NOT NULL,
+    event_identity blob NOT NULL,
+    fingerprint blob NOT NULL UNIQUE,
+    is_rejected integer NOT NULL DEFAULT 0
+);
+"""
+
+Inode = tuple[int, int] | None  # Device and inode number, or None for a missing file.
+
+
+class Damaged(Exception):
+    """Raised inside a transaction to make the store repair the database."""
+
+    def __init__(self, inode: Inode = None) -> None:
+        super().__init__()
+        self.inode = inode
+
+
+def create(file: Path) -> None:
+    """Create an empty private database atomically. The caller excludes other processes. Raises HomeUnusable."""
+    for suffix in repair.SIDECARS:
+        if Path(f"{file}{suffix}").exists():
+            raise HomeUnusable(f"{file}{suffix} belongs to a missing database", "Restore it, or move this file away.")
+    temporary = Path(f"{file}.new")
+    for suffix in ("", *repair.SIDECARS):
+        Path(f"{temporary}{suffix}").unlink(missing_ok=True)
+    try:
+        os.close(open_private(temporary, os.O_EXCL))
+        with translate_errors(file), closing(connect(temporary)) as connection:
+            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # This works only before the first write.
+            connection.execute("PRAGMA journal_mode = WAL")
+            connection.executescript(f"BEGIN; {SCHEMA} COMMIT")
+            connection.execute(f"PRAGMA user_version = {VERSION}")
+            connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
+            connection.execute("PRAGMA wal_checkpoint").fetchall()  # Closing would hide a failure.
+        os.link(temporary, file)  # A rename would overwrite an existing database.
+        sync_folder(file.parent)
+    except OSError as error:
+        raise file_error(file, "created", error) from None
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def connect(file: Path, mode: str = "rw") -> sqlite3.Connection:
+    """Open an existing database in autocommit mode."""
+    # Without mode=rw, SQLite would create a missing database, and the streams would restart at 1.
+    uri = f"{file.absolute().as_uri()}?mode={mode}"
+    connection = sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+    connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
+    connection.execute("PRAGMA cell_size_check = ON")  # Otherwise a write to a damaged page can destroy other rows.
+    connection.execute("PRAGMA secure_delete = ON")  # Otherwise a repair can bring back deleted rows.
+    connection.execute(f"PRAGMA journal_size_limit = {CHECKPOINT_BYTES}")  # Otherwise the WAL never shrinks.
+    connection.execute("PRAGMA wal_autocheckpoint = 0")  # SQLite would hide a failed fsync.
+    return connection
+
+
+def contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
+    """Whether the database is older than the snapshot, or far ahead. SQLite silently ignores a damaged WAL."""
+    [generation] = database.execute("SELECT total(generation) FROM device").fetchone()
+    if generation != (saved := sum(row.get("generation", 0) for row in snapshot["device"])):
+        return generation < saved
+    next_sequences = dict(database.execute("SELECT project, CAST(ifnull(next, 0) AS integer) FROM streams").fetchall())
+    return any(
+        row["next"] > next_sequences.get(row["project"], 0) or not repair.is_next_plausible(database, row)
+        for row in snapshot["streams"]
+    )
+
+
+def _read_checksums(database: sqlite3.Connection, snapshot: repair.Snapshot) -> tuple[int, int]:
+    """Return the stored and the actual checksum of the identity and the projects.
+
+    SQLite cannot detect a damaged value. Counters contribute only their type, so that a send writes no extra page.
+    """
+    *identity, stored = next((row.values() for row in snapshot["device"]), [0])
+    streams = (row.values() for row in snapshot["streams"])
+    projects = [(name, blocked, is_open, [type(n) is int for n in rest]) for name, *rest, blocked, is_open in streams]
+    index = database.execute("SELECT project, rowid FROM streams ORDER BY project").fetchall()
+    return stored, zlib.crc32(msgspec.msgpack.encode([identity, projects, index]))
+
+
+def update_checksum(database: sqlite3.Connection) -> repair.Snapshot:
+    """Store the checksum at the end of a write transaction, and return the snapshot that it covers."""
+    snapshot = repair.take_snapshot(database)
+    stored, actual = _read_checksums(database, snapshot)
+    if stored != actual:
+        database.execute("UPDATE device SET checksum = ?", [actual])
+    return snapshot
+
+
+def verify_checksum(database: sqlite3.Connection) -> None:
+    """Raise Damaged if the identity or a project has changed without a transaction."""
+    snapshot = repair.take_snapshot(database)
+    stored, actual = _read_checksums(database, snapshot)
+    # SQLite completes a truncated record with defaults, so its checksum is also 0.
+    if stored not in (0, actual) or any(row["keyset_version"] is None for row in snapshot["device"]):
+        raise Damaged
+
+
+@contextmanager
+def translate_errors(file: Path) -> Generator[None]:
+    """Raise OutboxFull or HomeUnusable for an error of SQLite that the disk or another process has caused."""
+    try:
+        yield
+    except sqlite3.DatabaseError as error:
+        primary = result_code(error) & 0xFF
+        if primary == sqlite3.SQLITE_FULL or result_code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
+            raise disk_full(file) from None
+        if primary not in MESSAGES:
+            raise  # A bug in postseal.
+        raise database_error(file, primary) from None
+
+
+def disk_full(file: Path) -> OutboxFull:
+    """Return the error for a full disk."""
+    return OutboxFull(f"the disk under {file} is full", DISK_ADVICE[errno.ENOSPC], code="disk_full")
+
+
+def database_error(file: Path, code: int) -> HomeUnusable:
+    """Return the error for one of the result codes in MESSAGES."""
+    if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
+        is_read_only = system.is_read_only(file.parent)
+        if not is_read_only and not os.access(file, os.R_OK | os.W_OK):
+            return file_error(file, "used", PermissionError(errno.EACCES, os.strerror(errno.EACCES)))
+    problem, advice = MESSAGES[code]
+    return HomeUnusable(f"{file} {problem}", advice)
+
+
+def has_our_schema(database: sqlite3.Connection) -> bool:
+    """Whether the database has exactly the tables, indexes and triggers of SCHEMA."""
+    rows = database.execute("SELECT sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*'").fetchall()
+    return len(rows) == SCHEMA.count("CREATE ") and all(f"{statement};" in SCHEMA for [statement] in rows)
+
+
+def is_intact(database: sqlite3.Connection) -> bool:
+    """Check the schema and the indexes. This reads the whole file."""
+    try:
+        [result] = database.execute("PRAGMA integrity_check(1)").fetchone()
+        return result == "ok" and has_our_schema(database)
+    except (sqlite3.DatabaseError, UnicodeDecodeError):
+        return False
+
+
+def is_damage(error: Exception, database: sqlite3.Connection | None) -> bool:
+    """Whether the error calls for a repair. This may read the whole file."""
+    code = result_code(error)
+    # The cause of these errors is either damage or a bug. SQLite's message can quote a schema that is not UTF-8.
+    if isinstance(error, UnicodeError) or code & 0xFF in (
+        sqlite3.SQLITE_ERROR,
+        sqlite3.SQLITE_CONSTRAINT,
+    ):
+        return database is not None and not is_intact(database)
+    if str(error).startswith("Could not decode to UTF-8"):  # Python's own error has no code, and quotes the value.
+        return True
+    return code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or code in READ_ERRORS
+
+
+def result_code(error: Exception) -> int:
+    """SQLite's extended result code, or 0. The low byte is the primary code."""
+    return getattr(error, "sqlite_errorcode", 0)
