@@ -49,12 +49,13 @@ def fault(site: Site) -> str:
     return site.ask(get("/readyz")).document.get("detail", "")
 
 
-def test_write_locked_table_fails_readiness(site: Site) -> None:
-    """CREATE INDEX takes this lock. The locks that requests take do not count."""
+@pytest.mark.parametrize("table", ["queue", "platform_audit_events"])
+def test_write_locked_table_fails_readiness(site: Site, table: str) -> None:
+    """CREATE INDEX takes this lock. The locks that requests take do not count. The second table has column grants."""
     with as_owner(site.access) as owner, owner.transaction():
-        owner.execute("LOCK queue, intents IN ROW EXCLUSIVE MODE")
+        owner.execute(f"LOCK {table}, intents IN ROW EXCLUSIVE MODE".encode())
         assert not fault(site)
-        owner.execute("LOCK queue IN SHARE MODE")
+        owner.execute(f"LOCK {table} IN SHARE MODE".encode())
         assert "locked" in fault(site)
     assert not fault(site)
 

@@ -352,11 +352,14 @@ BEGIN
         EXCEPTION WHEN raise_exception THEN NULL;
         END;
     END LOOP;
-    -- LOCK refuses indexes and sequences. Wait for their holders as long as a request would.
+    -- LOCK refuses indexes, sequences and grants on columns. Wait for their holders as long as a request would.
     FOR attempt IN 1..20 LOOP
         PERFORM FROM pg_locks l JOIN pg_class c ON c.oid = l.relation JOIN pg_database d ON d.oid = l.database
-        WHERE d.datname = current_database() AND c.relnamespace = 'postseal'::regnamespace AND c.relkind IN ('i', 'S')
-          AND l.granted AND l.mode IN ('ShareRowExclusiveLock', 'AccessExclusiveLock');
+        WHERE d.datname = current_database() AND c.relnamespace = 'postseal'::regnamespace AND l.locktype = 'relation'
+          AND CASE WHEN c.relkind IN ('i', 'S')
+                   THEN l.granted AND l.mode IN ('ShareRowExclusiveLock', 'AccessExclusiveLock')
+                   ELSE l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock')
+                        AND has_any_column_privilege(c.oid, 'INSERT, UPDATE') END;
         IF NOT FOUND THEN RETURN; END IF;
         PERFORM pg_sleep(0.1);
     END LOOP;
