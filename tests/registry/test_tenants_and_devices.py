@@ -23,7 +23,7 @@ from postseal.registry.credentials import (
     list_credentials,
     revoke_credential,
 )
-from postseal.registry.devices import DeviceName, NewInvitation, invite_device, retire_device
+from postseal.registry.devices import DeviceName, NewInvitation, invite_device, retire_device, withdraw_all_invitations
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.operation import Operator, Request
@@ -80,6 +80,20 @@ async def test_retired_device_is_listed_and_its_id_cannot_be_reused(operator: Op
     assert streams == listed
     assert [row.state for row in (await list_credentials(operator, CredentialQuery())).items] == ["valid", "valid"]
     assert trail(access, "acme") == [("os:ada", "device.retire", {"device": "d1"})]
+
+
+async def test_all_codes_are_withdrawn_in_steps(
+    operator: Operator, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A single statement timed out, and so withdrew nothing, if a thief had created enough codes."""
+    monkeypatch.setattr("postseal.registry.devices.ROWS_PER_STEP", 2)
+    enrol(access)
+    for number in range(3):
+        await invite_device(operator, NewInvitation("new", projects=["apollo"]))
+        await create_fleet_code(operator, NewFleetCode(f"fleet-{number}", ["apollo"], 1, expires_in_s=60))
+    assert [(await withdraw_all_invitations(operator, Request())).withdrawn for _ in range(2)] == [6, 0]
+    steps = [detail["codes"] for _, action, detail in trail(access, "acme") if action == "device.withdraw"]
+    assert steps == [2, 1, 2, 1]
 
 
 async def test_credential_works_until_it_is_revoked(operator: Operator, access: Access) -> None:

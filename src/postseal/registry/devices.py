@@ -10,13 +10,15 @@ import secrets
 from dataclasses import dataclass
 from typing import Annotated, LiteralString
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from postseal.database.pool import Connection
+from postseal.database.transaction import SET_PLANS
 from postseal.errors import AdminError, Reason
 from postseal.registry import feed
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
+    ROWS_PER_STEP,
     DeviceId,
     Document,
     Id,
@@ -254,8 +256,7 @@ class DeviceName(Request):
 
 WITHDRAW: LiteralString = """
 UPDATE invitations SET expires_at = clock_timestamp()
-WHERE tenant = %(tenant)s AND (%(device)s::text IS NULL OR device = %(device)s)
-  AND keyid IS NULL AND clock_timestamp() < expires_at
+WHERE tenant = %(tenant)s AND device = %(device)s AND keyid IS NULL AND clock_timestamp() < expires_at
   AND (%(allowed_projects)s::text[] IS NULL OR reach <@ %(allowed_projects)s::text[])
 """
 
@@ -284,19 +285,63 @@ class Withdrawn(Result):
     withdrawn: int
 
 
+class _Step(Struct):
+    """The last row of a page of codes, and the number of codes that were withdrawn in the page."""
+
+    name: str = ""
+    code_hash: bytes = b""
+    codes: int = 0
+
+
+# A page includes the codes that have ended already, to bound each scan.
+WITHDRAW_FLEET_CODES: LiteralString = """
+WITH page AS (
+    SELECT fleet, code_hash FROM fleet_codes WHERE tenant = %(tenant)s AND fleet > %(name)s
+    ORDER BY fleet LIMIT %(limit)s
+), withdrawn AS (
+    UPDATE fleet_codes SET revoked_at = clock_timestamp()
+    WHERE code_hash = ANY (ARRAY(SELECT code_hash FROM page)) AND revoked_at IS NULL
+    RETURNING 1
+)
+SELECT fleet AS name, (SELECT count(*) FROM withdrawn) AS codes FROM page ORDER BY fleet DESC LIMIT 1
+"""
+WITHDRAW_INVITATIONS: LiteralString = """
+WITH page AS (
+    SELECT device, code_hash FROM invitations
+    WHERE tenant = %(tenant)s AND (device, code_hash) > (%(name)s, %(code_hash)s)
+    ORDER BY device, code_hash LIMIT %(limit)s
+), withdrawn AS (
+    UPDATE invitations SET expires_at = clock_timestamp()
+    WHERE code_hash = ANY (ARRAY(SELECT code_hash FROM page)) AND keyid IS NULL AND clock_timestamp() < expires_at
+    RETURNING 1
+)
+SELECT device AS name, code_hash, (SELECT count(*) FROM withdrawn) AS codes
+FROM page ORDER BY device DESC, code_hash DESC LIMIT 1
+"""
+
+
 @operation(
     "POST",
+    atomic=False,
     command="device withdraw TENANT --all",
     confirm="Withdraw all unused codes and fleet codes of tenant {tenant}?",
     show="{withdrawn} withdrawn",
 )
 async def withdraw_all_invitations(operator: Operator, _: Request) -> Withdrawn:
-    """Revoke the unused one-time codes of all devices, and all fleet codes."""
-    count = await operator.execute(WITHDRAW, device=None)
-    count += await operator.execute(
-        "UPDATE fleet_codes SET revoked_at = clock_timestamp() WHERE tenant = %(tenant)s AND revoked_at IS NULL"
-    )
-    await operator.audit("device.withdraw", device=None, codes=count)
+    """Revoke all fleet codes and unused one-time codes. After a failure, some may already be revoked."""
+
+    async def withdraw_page(operator: Operator, query: LiteralString, last: _Step) -> _Step | None:
+        await operator.execute(f"SELECT {SET_PLANS}")
+        steps = await operator.fetch(_Step, query, name=last.name, code_hash=last.code_hash, limit=ROWS_PER_STEP)
+        if steps and steps[0].codes:
+            await operator.audit("device.withdraw", device=None, codes=steps[0].codes)
+        return steps[0] if steps else None
+
+    count = 0
+    for query in (WITHDRAW_FLEET_CODES, WITHDRAW_INVITATIONS):
+        step = _Step()
+        while step := await operator.transact(withdraw_page, query, step):
+            count += step.codes
     return Withdrawn(count)
 
 

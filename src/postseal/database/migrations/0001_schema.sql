@@ -106,7 +106,7 @@ CREATE TABLE invitations (
     proof_hash    bytea,
     credential_id uuid
 );
-CREATE INDEX invitations_by_device ON invitations (tenant, device);
+CREATE INDEX invitations_by_device ON invitations (tenant, device, code_hash);
 GRANT SELECT, INSERT, UPDATE (expires_at, keyid, proof_hash, credential_id) ON invitations TO {prefix}_admin;
 
 -- Codes that enrol many devices. An enrolment locks this row and adds a spent invitation.
