@@ -204,8 +204,12 @@ class Console:
     async def _sign_out(self, request: Request) -> Response:
         try:
             cookie = _cookie(request)
-            await self._find_session(request, cookie)
-            await self._read_form(request, cookie, MAX_SIGN_IN_BYTES)
+            grant = await self._find_session(request, cookie)
+            try:
+                await self._read_form(request, cookie, MAX_SIGN_IN_BYTES)
+            except Refused:  # Only a failure can be repeated, so a session over its limit may still sign out.
+                self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS)
+                raise
             await self._sessions.end(cookie)
         except (Refused, Unavailable) as error:
             return await self._refuse(request, error)
