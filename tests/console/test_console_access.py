@@ -1,5 +1,6 @@
 """Who gets into the console, and what a session can see and change."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -16,7 +17,7 @@ from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, TENANT_SHARES, UNKNOWN_TENANT
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.operation import Request
-from until import until
+from until import until, waits_for_lock
 
 RETIRE = "operations/devices.retire_device?device=pump"
 
@@ -96,6 +97,18 @@ def test_a_session_ends_with_its_credential(site: ConsoleSite, tenant: Tenant):
     assert token.reveal().encode() not in stored
     tenant.run("credentials.revoke_credential", credential=str(token.credential_id))
     assert visitor.get("/").headers["Location"] == "/sign-in#/"
+
+
+def test_a_change_waits_for_a_revocation_in_progress(site: ConsoleSite, tenant: Tenant):
+    token = issue(site.access, tenant.name, None, ["apollo"], "operator")
+    visitor = site.sign_in(token.reveal())
+    with as_owner(site.access) as owner, ThreadPoolExecutor() as threads:
+        with owner.transaction():
+            owner.execute("UPDATE credentials SET revoked_at = now() WHERE credential_id = %s", [token.credential_id])
+            retiring = threads.submit(visitor.post, tenant.base + RETIRE)
+            until(lambda: retiring.done() or waits_for_lock(site.access))
+        assert retiring.result().status == 401
+    assert "device.retire" not in tenant.changes()
 
 
 def test_only_operators_sign_in(site: ConsoleSite, sample: Tenant):
@@ -280,6 +293,8 @@ def test_pages_count_against_the_limit_of_calls(
     visitor = site.sign_in(site.link(sample.name if has_tenant else None))
     monkeypatch.setattr(site.service.authenticator, "calls", RateLimiter(Rate(1, 1), lambda: 0))
     assert visitor.get(sample.base + "now").status == 429
+    assert visitor.post("/sign-out", csrf="").status == 429
+    assert visitor.post("/sign-out").status == 303
 
 
 def test_a_session_is_charged_for_database_time(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):

@@ -47,6 +47,15 @@ async def test_authorisation_is_the_default(database: Database, access: Access, 
         of_all.for_tenant("other")
 
 
+@pytest.mark.parametrize("credential_id", ["partner-1", "00000000-0000-4000-8000-000000000000"])
+async def test_a_custom_verifiers_credential_needs_no_row(
+    operator: Operator, access: Access, credential_id: str
+) -> None:
+    enrol(access)
+    operator.credential_id = credential_id
+    await operator.transact(Operator.audit, "test")
+
+
 async def test_a_write_without_an_audit_event_is_rolled_back(database: Database, access: Access) -> None:
     """Forgetting the event cannot go unnoticed."""
 

@@ -1,6 +1,7 @@
 """`/v1/admin/…`: operations are audited and limited to the operator's tenant and projects."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from uuid import uuid4
 
@@ -13,6 +14,7 @@ from fleet import Device, as_owner, enrol, issue
 from postseal.http.routing import LARGE_BODY_BYTES, MAX_BODY_BYTES
 from postseal.wire import ed25519
 from postseal.wire.identity import sign_proof
+from until import until, waits_for_lock
 
 ADMIN = "/v1/admin"
 
@@ -234,6 +236,25 @@ def test_operator_revocation_takes_effect_immediately(site: Site, operator: str,
     assert read(site, other.reveal(), "/projects").status == 200
     assert act(site, operator, f"/credentials/{other.credential_id}/revoke").status == 204
     assert refusal(act(site, other.reveal(), "/credentials", GOOD)) == (401, "unauthenticated")
+
+
+def test_a_change_in_progress_neither_delays_nor_survives_a_revocation(site: Site, operator: str, tenant: str) -> None:
+    thief = issue(site.access, tenant, None, ["apollo"], "operator")
+    code = {"fleet": "late", "projects": ["apollo"], "maxDevices": 1, "expiresInS": 60}
+    with as_owner(site.access) as owner, ThreadPoolExecutor() as threads:
+        with owner.transaction():
+            owner.execute("LOCK fleet_codes IN SHARE MODE")
+            creating = threads.submit(act, site, thief.reveal(), "/fleet-codes", code)
+            until(lambda: waits_for_lock(site.access))
+            assert act(site, operator, f"/credentials/{thief.credential_id}/revoke").status == 204
+        assert refusal(creating.result()) == (401, "unauthenticated")
+    assert read(site, operator, "/fleet-codes").document["items"] == []
+
+
+def test_an_operator_can_revoke_their_own_credential(site: Site, device: Device, tenant: str) -> None:
+    own = issue(site.access, tenant, None, ["apollo"], "operator")
+    assert act(site, own.reveal(), f"/credentials/{own.credential_id}/revoke").status == 204
+    assert read(site, own.reveal(), "/projects").status == 401
 
 
 def test_operator_registers_and_rotates_device_keys(site: Site, operator: str, device: Device, tenant: str) -> None:

@@ -82,6 +82,7 @@ class Visit:
         tenant = self.grant.tenant or (None if self.tenant == NONE else self.tenant)
         operator = self.service.operator(self.grant.account, tenant, self.grant.projects)
         operator.on_transaction = partial(self.service.authenticator.charge_time, self.grant.caller)
+        operator.credential_id = self.grant.credential_id
         return operator
 
     async def authorise(self) -> None:

@@ -33,7 +33,7 @@ from postseal.wire.identity import parse_credential, parse_signature
 
 CACHE_SIZE = 20_000
 CACHE_TTL_S = 5.0
-"""The maximum delay of a revocation. Operators' credentials are never cached."""
+"""How long a revoked credential can begin new requests. Operators' credentials are never cached."""
 ONCE_VALID_SIZE = 100_000
 ONCE_VALID_TTL_S = 86_400.0
 """How long a credential that was valid is exempt from the peer limit."""

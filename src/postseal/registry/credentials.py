@@ -247,6 +247,8 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
             f"tenant {operator.tenant!r} has no such credential, or it is revoked already: "
             "see `postseal credential list`",
         )
+    if request.credential == operator.credential_id:  # REVOKE has locked it, and no other revocation came first.
+        operator.credential_id = ""
     await operator.audit("credential.revoke", credentialId=request.credential)
 
 

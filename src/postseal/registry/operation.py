@@ -179,6 +179,15 @@ INSERT_PLATFORM_EVENT: LiteralString = """
 INSERT INTO platform_audit_events (account, action, detail, correlation_id) VALUES (%s, %s, %s::jsonb, %s)
 """
 
+# A transaction that has written locks its credential last, so it commits either before a revocation or not at all.
+# The lock is exclusive, because new share locks overtake a waiting UPDATE and could delay a revocation forever.
+# The credentials of a custom verifier have no row.
+LOCK_CREDENTIAL: LiteralString = """
+SELECT revoked_at IS NULL AND clock_timestamp() < expires_at FROM credentials
+WHERE credential_id = %s AND tenant = %s AND pg_current_xact_id_if_assigned() IS NOT NULL
+FOR NO KEY UPDATE
+"""
+
 
 async def record_event(
     connection: Connection,
@@ -236,6 +245,8 @@ class Operator:
         """The service's logins for the other database roles. A command has none."""
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None
         """Receives the duration of each transaction's work, even if it failed."""
+        self.credential_id = ""
+        """The operator credential that must still be valid when a change commits."""
         self.operation_name = ""
         """The running operation. Readiness counts failures by this name, because operations share steps."""
         self.audited: list[str] = []
@@ -274,7 +285,10 @@ class Operator:
     async def transact(
         self, step: Callable[Concatenate["Operator", P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Run `step(operator, ...)` in the current transaction, or else in a new one. Raises Unavailable."""
+        """Run `step(operator, ...)` in the current transaction, or else in a new one.
+
+        Raises Unavailable, and Refused `unauthenticated` if the credential has ended before a change could commit.
+        """
         if self._connection is not None:
             return await step(self, *args, **kwargs)
 
@@ -284,12 +298,23 @@ class Operator:
             operator.audited = []
             began_s = time.monotonic()
             try:
-                return await step(operator, *args, **kwargs)
+                result = await step(operator, *args, **kwargs)
+                await operator._lock_credential()  # noqa: SLF001 - a copy of self
+                return result
             finally:
                 self.on_transaction(time.monotonic() - began_s)
 
         kind = f"{self.operation_name}:{step.__name__}"
         return await self.database.transact(work, tenant=self.tenant_filter, kind=kind)
+
+    async def _lock_credential(self) -> None:
+        try:
+            credential_id = UUID(self.credential_id)
+        except ValueError:  # A local operator, a console link or a custom verifier.
+            return
+        cursor = await self.connection.execute(LOCK_CREDENTIAL, (credential_id, self.tenant_filter))
+        if await cursor.fetchone() == (False,):
+            raise Refused(Reason.UNAUTHENTICATED, "the credential has just expired or was revoked: use a valid one")
 
     async def execute(self, query: LiteralString, request: Request | None = None, /, **values: Any) -> int:
         """Run a statement and return its row count.
