@@ -148,8 +148,9 @@ def test_invitations_are_withdrawn_after_an_operator_credential_leaks(deployment
         enrol(deployment, tenant=tenant)
         words = ["device", "invite", tenant, f"new-{tenant}", "--project", "apollo"]
         assert CliRunner().invoke(program(words), words).exit_code == 0
-    _, listed, withdrawn, *_ = Operator({"TENANT": "acme"}).run("operator")
+    listed = CliRunner().invoke(program(words := ["device", "invitations", "acme"]), words).stdout
     assert [line.split()[0] for line in listed.splitlines()] == ["device", "new-acme"]
+    _, withdrawn, *_ = Operator({"TENANT": "acme"}).run("operator")
     assert withdrawn == "1 withdrawn\n"
     with as_owner(deployment) as owner:
         assert owner.execute("SELECT tenant FROM invitations WHERE expires_at > now()").fetchall() == [("other",)]
