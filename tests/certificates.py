@@ -20,7 +20,7 @@ class Authority:
     def serving(self, name: str) -> ssl.SSLContext:
         """Set up TLS for a server with the alternative name `name` (DNS:… or IP:…)."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        stem = self.folder / name.replace(":", "-")
+        stem = self.folder / name.replace(":", "-")[:100]
         request = ["req", "-new", "-subj", "/CN=test", "-keyout", f"{stem}.key", "-out", f"{stem}.csr", *NEW_KEY]
         openssl(*request)
         extensions = Path(f"{stem}.ext")

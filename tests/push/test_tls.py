@@ -26,7 +26,7 @@ from postseal.delivery.push import connections
 from postseal.delivery.push.http import classify_error
 from postseal.errors import StartupError
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
-from until import LoopClock
+from until import LoopClock, until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -88,6 +88,63 @@ async def test_server_without_tls():
         assert "does not use TLS" in str((await push(url)).advice)
         assert await push(url) == AttemptResult(Code.CONNECT_FAILED)
         assert await push(url, connect_timeout_s=0.2) == AttemptResult(Code.CONNECT_TIMEOUT)
+
+
+LOOPS = [("asyncio", {"use_uvloop": True}), "asyncio"]
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
+@pytest.mark.parametrize("by_proxy", [False, True])
+@pytest.mark.parametrize(("size", "records"), [(16_384, 9), (1, 1_000)])
+async def test_flood_of_hello_requests_fails_the_handshake(size: int, records: int, by_proxy: bool):
+    """OpenSSL skips any number of these messages, which are all zeros. A flood of them froze the event loop."""
+    flood = (b"\x16\x03\x03" + size.to_bytes(2) + bytes(size)) * records
+    async with receiving(flood, parse=False) as receiver, receiving(tunnel(receiver.port)) as proxy:
+        result = await push(f"https://a.example:{receiver.port}/", proxy=proxy.url if by_proxy else None)
+    assert (result.code, result.ours) == (Code.TLS_FAILED, False)
+    assert "too many TLS records" in str(result.advice)
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
+@pytest.mark.parametrize(("tickets", "code"), [(10, None), (200, Code.ANSWER_INVALID)])
+async def test_session_tickets_are_limited(authority: Authority, tickets: int, code: Code | None):
+    tls = authority.serving("DNS:a.example")
+    tls.num_tickets = tickets
+    async with receiving(NO_CONTENT, tls=tls) as receiver:
+        assert await push(f"https://a.example:{receiver.port}/", ca_file=authority.file) == AttemptResult(code)
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
+@pytest.mark.parametrize("by_proxy", [False, True])
+async def test_tls_limits_allow_large_certificates_and_reuse(authority: Authority, by_proxy: bool):
+    async def bytewise(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for byte in response(200, body=bytes(100)):
+            writer.write(bytes([byte]))
+
+    names = "".join(f",DNS:{number:060}.example" for number in range(1_000))  # 70 kB
+    async with (
+        receiving(bytewise, tls=authority.serving(f"DNS:a.example{names}")) as receiver,
+        receiving(tunnel(receiver.port), tls=authority.serving("IP:127.0.0.1")) as proxy,
+        local_sender(ca_file=authority.file, proxy=f"https://127.0.0.1:{proxy.port}" if by_proxy else None) as sender,
+    ):
+        for _ in range(20):
+            assert await sender.send(to(f"https://a.example:{receiver.port}/")) == DELIVERED
+            await until_async(lambda: not sender._pool._draining)
+    assert receiver.connections == 1
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
+async def test_status_counts_although_the_body_has_too_many_records(authority: Authority):
+    async def script(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for data in [response(200, length=2_000), *[b"x"] * 2_000]:
+            writer.write(data)
+
+    async with (
+        receiving(script, tls=authority.serving("DNS:a.example")) as receiver,
+        local_sender(ca_file=authority.file) as sender,
+    ):
+        assert await sender.send(to(f"https://a.example:{receiver.port}/")) == DELIVERED
+        assert not sender._pool._idle
 
 
 def test_expired_certificate_is_explained():

@@ -28,11 +28,10 @@ from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
-from postseal.delivery.push import addresses, connections
+from postseal.delivery.push import addresses, connections, tls
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
 from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, ResponseTooLarge
 from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
-from postseal.errors import StartupError
 from postseal.limits import Cache, wait_in_line
 from postseal.logs import cause_of
 from postseal.process import OUT_OF_RESOURCES
@@ -137,7 +136,7 @@ class HttpSender:
     ) -> None:
         self._allow_http, self._proxy_resolves = allow_http, proxy_resolves
         self._timeout_s, self._now = timeout_s, now
-        self._pool = Pool(_tls_context(ca_file), proxy, connections, connect_timeout_s)
+        self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
         self._has_warned = Cache[str, bool](entries=1_000, ttl_s=3600, clock=time.monotonic)
         self._failures = Cache[Origin, int](entries=10_000, ttl_s=600, clock=time.monotonic)
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
@@ -263,17 +262,6 @@ def _parse_url(url: str, allow_http: bool) -> tuple[Origin, str, str]:
     return origin, origin.authority(), "/" + path.removeprefix("/")
 
 
-def _tls_context(ca_file: Path | None) -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    try:
-        if ca_file is not None:
-            context.load_verify_locations(ca_file)
-    except OSError as error:
-        cause = "it contains no certificates" if isinstance(error, ssl.SSLError) else error.strerror
-        raise StartupError(f"cannot use the ca_file {ca_file}: {cause}") from None
-    return context
-
-
 def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> AttemptResult:
     """Turn a response head into the result of an attempt. `now_s` is the local Unix time."""
     code = _CODE_BY_STATUS.get(status) or _CODE_BY_CLASS.get(status // 100, Code.ANSWER_INVALID)
@@ -365,6 +353,8 @@ def _explain_tls_error(error: ssl.SSLError) -> str | None:
             return "The certificate is for another host. Check the host name in the URL."
         case ssl.SSLCertVerificationError():
             return f"The certificate is not valid ({error.verify_message}). Replace it."
+        case tls.TooManyRecords():
+            return "The receiver sends too many TLS records. Check its TLS settings and the size of its certificates."
         case ssl.SSLError(reason="WRONG_VERSION_NUMBER" | "RECORD_LAYER_FAILURE" | "PACKET_LENGTH_TOO_LONG"):
             return "The port does not use TLS. Check the scheme and the port of the URL."
         case _:
