@@ -8,12 +8,14 @@ import socket
 import ssl
 import time
 from email.utils import formatdate
+from ipaddress import ip_network
 from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
 from receivers import (
     DELIVERED,
+    LOOPBACK,
     NO_CONTENT,
     PAIR,
     REQUEST,
@@ -36,6 +38,7 @@ from postseal.delivery.push.connections import _ResponseReader
 from postseal.delivery.push.http import MAX_RETRY_AFTER_S, PushRequest, classify_error
 from postseal.delivery.push.secrets import Verifier, for_receiver
 from postseal.rules.delivery import AttemptResult, Code
+from until import LoopClock
 
 pytestmark = pytest.mark.anyio
 
@@ -258,6 +261,33 @@ async def test_closed_port():
         assert await push(f"http://127.0.0.1:{unused.getsockname()[1]}/") == AttemptResult(Code.CONNECT_FAILED)
 
 
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_silent_addresses_take_one_socket_and_are_tried_last(
+    dns: dict[str, list[str]], monkeypatch: pytest.MonkeyPatch
+):
+    """Parallel connections to many silent addresses used up the file descriptors of the process."""
+    loop, clock = asyncio.get_running_loop(), LoopClock(monkeypatch)
+    connect = loop.sock_connect
+    silent: list[socket.socket] = []
+    open_counts: list[int] = []
+
+    async def drop(sock: socket.socket, address: tuple[str, int]) -> None:
+        if address[0] == "127.0.0.1":
+            return await connect(sock, address)
+        silent.append(sock)
+        open_counts.append(sum(each.fileno() >= 0 for each in silent))
+        clock.advance(2)
+        return await loop.create_future()
+
+    monkeypatch.setattr(loop, "sock_connect", drop)
+    dns["a.example"] = [*(f"fd00::{n}" for n in range(1, 9)), "127.0.0.3", "127.0.0.2", "127.0.0.1"]
+    allowed = [ip_network("fd00::/8"), *LOOPBACK]
+    async with receiving(response(200, "Connection: close")) as receiver, local_sender(allowed=allowed) as sender:
+        for _ in range(3):
+            assert await sender.send(to(f"http://a.example:{receiver.port}/")) == DELIVERED
+    assert open_counts == [1] * 5
+
+
 def test_missing_route_is_our_fault():
     result = classify_error(OSError(errno.ENETUNREACH, ""), "acme", connected=False, sent=False)
     assert (result.code, result.ours) == (Code.CONNECT_FAILED, True)
@@ -268,7 +298,7 @@ def test_missing_route_is_our_fault():
 async def test_local_failure_is_logged_without_its_message(
     error: Exception, ours: bool, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("aiohappyeyeballs.start_connection", Mock(side_effect=error))
+    monkeypatch.setattr("postseal.delivery.push.connections._connect_socket", Mock(side_effect=error))
     monkeypatch.setattr(http, "_log", log := Mock())
     assert await push("http://127.0.0.1:9/?hush") == AttemptResult(Code.SENDER_FAILED, ours=ours)
     assert log.error.call_args.args == ("push_failed",)
@@ -278,7 +308,9 @@ async def test_local_failure_is_logged_without_its_message(
 async def test_local_failure_after_sending_costs_the_attempt(monkeypatch: pytest.MonkeyPatch):
     async with receiving(NO_CONTENT, close_after()) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url)) == DELIVERED
-        monkeypatch.setattr("aiohappyeyeballs.start_connection", Mock(side_effect=OSError(errno.EMFILE, "")))
+        monkeypatch.setattr(
+            "postseal.delivery.push.connections._connect_socket", Mock(side_effect=OSError(errno.EMFILE, ""))
+        )
         assert await sender.send(to(receiver.url)) == AttemptResult(Code.SENDER_FAILED)
 
 

@@ -10,16 +10,18 @@ import re
 import socket
 import ssl
 import time
+from collections import deque
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
+from itertools import zip_longest
 from typing import Any, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
 
-import aiohappyeyeballs
 import httptools
 
 from postseal.errors import StartupError
+from postseal.limits import Cache
 
 MAX_HEAD_BYTES = 32_768
 MAX_BODY_BYTES = 65_536
@@ -29,7 +31,9 @@ MAX_DRAINING = 64
 DRAIN_TIMEOUT_S = 1.0
 IDLE_TIMEOUT_S = 15.0
 MAX_AGE_S = 60.0  # Busy connections are replaced too, so that DNS changes take effect.
-HAPPY_EYEBALLS_DELAY_S = 0.25  # RFC 8305
+ADDRESS_TIMEOUT_S = 0.3
+ADDRESS_TIMEOUT_GROWTH = 1.25
+"""Each timeout gives the next address more time, so that a distant receiver is reached too."""
 PROXY_CHECK_TIMEOUT_S = 2.0
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
@@ -241,6 +245,7 @@ class Pool:
         # Oldest first, each with the timer that closes it.
         self._idle: dict[Origin, dict[Connection, asyncio.TimerHandle]] = {}
         self._draining: dict[Connection, asyncio.TimerHandle] = {}
+        self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=600, clock=time.monotonic)
 
     def take_idle(self, origin: Origin) -> Connection | None:
         """Take the most recently used idle connection. The receiver may be about to close it."""
@@ -252,14 +257,9 @@ class Pool:
 
     async def connect(self, origin: Origin, addresses: Sequence[str]) -> Connection:
         """Connect to the first of the vetted IP addresses that accepts. Raises OSError."""
-        infos = [
-            (socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, origin.port))
-            for address in addresses
-        ]
         with self._opening(origin) as connection:
             async with asyncio.timeout(self._timeout_s):
-                sock = await aiohappyeyeballs.start_connection(infos, happy_eyeballs_delay=HAPPY_EYEBALLS_DELAY_S)  # pyright: ignore[reportUnknownMemberType]
-                await self._attach(connection, origin, sock=sock)
+                await self._attach(connection, origin, sock=await self._open_socket(addresses, origin.port))
         return connection
 
     async def connect_by_proxy(self, origin: Origin, proxy: Origin) -> Connection:
@@ -331,6 +331,31 @@ class Pool:
             connection.close()
             raise
 
+    async def _open_socket(self, addresses: Sequence[str], port: int) -> socket.socket:
+        """Try the addresses in turn, with recently silent ones last, until one accepts or all have refused.
+
+        Parallel attempts (RFC 8305) would let a name with many silent addresses use up the file descriptors.
+        """
+        peers = [(address, port) for address in _alternate_families(addresses)]
+        queue = deque(sorted(peers, key=lambda peer: self._timeouts.peek(peer) or 0))
+        timeout_s, errors = ADDRESS_TIMEOUT_S, set[int | None]()
+        while queue:
+            peer = queue.popleft()
+            try:
+                async with asyncio.timeout(timeout_s if queue else None):
+                    sock = await _connect_socket(peer)
+            except TimeoutError:
+                self._timeouts.put(peer, (self._timeouts.peek(peer) or 0) + 1)
+                queue.append(peer)
+                timeout_s *= ADDRESS_TIMEOUT_GROWTH
+            except OSError as error:
+                errors.add(error.errno)
+            else:
+                self._timeouts.discard(peer)
+                return sock
+        # A local fault, such as a missing route, explains the failure only if it affects every address.
+        raise OSError(errors.pop() if len(errors) == 1 else None, "No address accepts the connection.")
+
     async def _attach(self, connection: Connection, peer: Origin, **options: Any) -> None:
         if peer.tls:
             options |= {"ssl": self._tls, "server_hostname": peer.host.rstrip(".")}
@@ -353,6 +378,25 @@ class Pool:
         if tunnel is None:
             raise ConnectionResetError
         connection.transport = tunnel
+
+
+def _alternate_families(addresses: Sequence[str]) -> list[str]:
+    """Alternate IPv4 and IPv6 addresses, so that a broken family costs only one timeout."""
+    families: dict[bool, list[str]] = {}
+    for address in addresses:
+        families.setdefault(":" in address, []).append(address)
+    return [address for pair in zip_longest(*families.values()) for address in pair if address]
+
+
+async def _connect_socket(peer: tuple[str, int]) -> socket.socket:
+    sock = socket.socket(socket.AF_INET6 if ":" in peer[0] else socket.AF_INET)
+    try:
+        sock.setblocking(False)  # noqa: FBT003 - it takes no keyword
+        await asyncio.get_running_loop().sock_connect(sock, peer)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
 def check_proxy_response(response: Response, target: str, *, is_connect: bool) -> None:
