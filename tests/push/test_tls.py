@@ -200,6 +200,26 @@ async def test_name_that_only_the_proxy_resolves():
     assert "set egress_proxy_resolves" in str(result.advice)
 
 
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_slow_lookup_of_the_proxy_is_no_connect_timeout(authority: Authority, monkeypatch: pytest.MonkeyPatch):
+    async def slow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        clock.advance(31)
+        await connect(reader, writer)
+
+    clock = LoopClock(monkeypatch)
+    async with receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver, receiving(slow) as proxy:
+        connect: Any = tunnel(receiver.port)
+        result = await push("https://a.example/", proxy=proxy.url, proxy_resolves=True, ca_file=authority.file)
+    assert result == DELIVERED
+
+
+@pytest.mark.parametrize(("resolves", "code"), [(True, Code.DNS_FAILED), (False, Code.CONNECT_FAILED)])
+async def test_squid_without_a_destination_for_a_name_costs_no_attempt(resolves: bool, code: Code):
+    async with receiving(response(500, "X-Squid-Error: ERR_CANNOT_FORWARD 0")) as proxy:
+        result = await push("https://a.example/", proxy=proxy.url, proxy_resolves=resolves)
+    assert (result.code, result.ours) == (code, resolves)
+
+
 async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any]):
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
     async with receiving(NO_CONTENT) as proxy, local_sender(proxy=proxy.url) as sender:

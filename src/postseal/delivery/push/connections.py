@@ -271,7 +271,8 @@ class Pool:
             except OSError:
                 raise ProxyFailed("Cannot connect to the proxy. Check the setting egress_proxy.") from None
             if origin.tls:
-                async with asyncio.timeout(self._timeout_s):
+                # The proxy's DNS lookup can take longer than connecting. The caller's timeout limits it.
+                async with asyncio.timeout(self._timeout_s if origin.address else None):
                     await self._open_tunnel(connection)
         return connection
 
@@ -369,7 +370,7 @@ class Pool:
         except OSError:
             raise ProxyFailed(PROXY_SILENT) from None
         if response.status != HTTPStatus.OK:
-            check_proxy_response(response, target, is_connect=True)
+            check_proxy_response(response, connection.origin, target)
         if connection.transport.is_closing():
             raise ConnectionRefusedError
         tunnel = await asyncio.get_running_loop().start_tls(
@@ -399,12 +400,13 @@ async def _connect_socket(peer: tuple[str, int]) -> socket.socket:
     return sock
 
 
-def check_proxy_response(response: Response, target: str, *, is_connect: bool) -> None:
+def check_proxy_response(response: Response, origin: Origin, target: str) -> None:
     """Raise ProxyFailed or ReceiverSilent for a proxy's error response, unless it may be the receiver's.
 
     An http:// receiver can forge these responses. It gains no more than with status 429: refunds end after three days.
     """
     status, headers = response
+    is_connect = origin.tls
     marker = re.search(r";\s*error=(\w*)", headers.get("proxy-status", ""))
     error = headers.get("x-squid-error", marker[1] if marker else "")
     if not (is_connect or error or status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
@@ -413,7 +415,8 @@ def check_proxy_response(response: Response, target: str, *, is_connect: bool) -
         raise ProxyFailed(f"The proxy refuses to connect to {target} (status {status}). {fix}")
     if not is_connect and (status < HTTPStatus.INTERNAL_SERVER_ERROR or "retry-after" in headers):
         return
-    if _DNS_ERROR.match(error):
+    # Some versions of Squid report a failed lookup as having no destination to forward to.
+    if _DNS_ERROR.match(error) or (origin.address is None and error.startswith("ERR_CANNOT_FORWARD")):
         raise ProxyCannotResolve(f"The proxy cannot resolve {target}. Check the URL and the proxy's name servers.")
     if _OWN_ERROR.match(error) or (status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers):
         raise ProxyFailed(f"The proxy is failing or overloaded (status {status}). Check the proxy's log.")

@@ -228,7 +228,7 @@ class HttpSender:
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
         response = await connection.request(head.encode() + request.body)
         if is_relayed:
-            connections.check_proxy_response(response, host, is_connect=False)
+            connections.check_proxy_response(response, connection.origin, host)
         result = classify_response(response.status, response.headers, self._now())
         if result.code is Code.STATUS_5XX:  # Many proxies do not mark their own responses.
             self._count_failure(attempt.origin)
