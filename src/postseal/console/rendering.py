@@ -37,7 +37,7 @@ HEADERS: Final[tuple[Header, ...]] = (
 )
 MEDIA_TYPES: Final = {"console.css": "text/css", "console.js": "text/javascript", "logo.svg": "image/svg+xml"}
 MAX_HIGHLIGHTED_BYTES: Final = 8192
-"""Highlighting takes Python calls for each token, during which the process serves nobody else."""
+"""Highlighting takes Python calls for each token, which block the event loop."""
 WORDS: Final = {"id": "ID", "keyid": "key ID", "url": "URL", "ms": "", "s": "(seconds)"}
 
 

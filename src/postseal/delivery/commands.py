@@ -100,7 +100,7 @@ class _ResultEvent(Struct):
 
 
 # Replacing a command makes it expire. It counts as replaced if its successor came before its own expiry.
-# An event with more than `max_bytes` is no result, whatever its key says, so it stays in the database.
+# An event with more than `max_bytes` cannot be a result, so the query does not return it.
 READ: LiteralString = """
 SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {state} AS state,
        coalesce(s.code, q.code) AS code, v.signed_at AS created_at, v.expires_at, c.answered_at,

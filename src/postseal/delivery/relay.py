@@ -84,7 +84,7 @@ class WaitingIntent(Struct, frozen=True, gc=False):
     code: str | None
 
     def refuse(self, code: EnqueueCode, detail: str) -> "RefusedIntent":
-        """Describe a refusal. Tries count anew for each code, so a long wait does not use up an invalid intent's."""
+        """Describe a refusal. A new code restarts the count of tries, so a long wait cannot use them up."""
         return RefusedIntent(self.delivery, code, detail, self.tries if code == self.code else 0)
 
     def __repr__(self) -> str:
