@@ -288,6 +288,28 @@ async def test_silent_addresses_take_one_socket_and_are_tried_last(
     assert open_counts == [1] * 5
 
 
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_a_distant_receiver_with_two_addresses_needs_one_connect(
+    dns: dict[str, list[str]], monkeypatch: pytest.MonkeyPatch
+):
+    """A short timeout abandoned healthy connects again and again, until the attempt timed out."""
+    loop = asyncio.get_running_loop()
+    connect, tried, start_s = loop.sock_connect, list[str](), loop.time()
+
+    async def delay(sock: socket.socket, address: tuple[str, int]) -> None:
+        tried.append(address[0])
+        for _ in range(2):  # An overdue timeout fires here.
+            await asyncio.sleep(0)
+        await connect(sock, ("127.0.0.1", address[1]))
+
+    monkeypatch.setattr(loop, "sock_connect", delay)
+    monkeypatch.setattr(loop, "time", lambda: start_s + 0.9 * len(tried))  # The round trip.
+    dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
+    async with receiving(response(200, "Connection: close")) as receiver, local_sender() as sender:
+        assert await sender.send(to(f"http://a.example:{receiver.port}/")) == DELIVERED
+    assert len(tried) == 1
+
+
 def test_missing_route_is_our_fault():
     result = classify_error(OSError(errno.ENETUNREACH, ""), "acme", connected=False, sent=False)
     assert (result.code, result.ours) == (Code.CONNECT_FAILED, True)

@@ -31,9 +31,11 @@ MAX_DRAINING = 64
 DRAIN_TIMEOUT_S = 1.0
 IDLE_TIMEOUT_S = 15.0
 MAX_AGE_S = 60.0  # Busy connections are replaced too, so that DNS changes take effect.
-ADDRESS_TIMEOUT_S = 0.3
+ADDRESS_TIMEOUT_S = 1.0
 ADDRESS_TIMEOUT_GROWTH = 1.25
 """Each timeout gives the next address more time, so that a distant receiver is reached too."""
+SILENT_FOR_S = 30.0
+"""A silent address comes last for this long. Later retries try it again, because the others may fail in other ways."""
 PROXY_CHECK_TIMEOUT_S = 2.0
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
@@ -245,7 +247,7 @@ class Pool:
         # Oldest first, each with the timer that closes it.
         self._idle: dict[Origin, dict[Connection, asyncio.TimerHandle]] = {}
         self._draining: dict[Connection, asyncio.TimerHandle] = {}
-        self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=600, clock=time.monotonic)
+        self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=SILENT_FOR_S, clock=time.monotonic)
 
     def take_idle(self, origin: Origin) -> Connection | None:
         """Take the most recently used idle connection. The receiver may be about to close it."""
