@@ -342,6 +342,8 @@ async def withdraw_all_invitations(operator: Operator, _: Request) -> Withdrawn:
         step = _Step()
         while step := await operator.transact(withdraw_page, query, step):
             count += step.codes
+    if not count:
+        await operator.transact(Operator.audit, "device.withdraw", device=None, codes=0)
     return Withdrawn(count)
 
 
