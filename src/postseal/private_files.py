@@ -109,9 +109,13 @@ def replace_private(file: Path, content: bytes) -> None:
     sync_folder(file.parent)
 
 
-def rewrite_in_place(file: Path) -> None:
-    """Write a file's content again and sync it. After a failed fsync, a mere second fsync would write nothing."""
-    with file.open("r+b") as opened:
+def rewrite_in_place(file: Path | int) -> None:
+    """Write a file's content again and sync it. A descriptor stays open.
+
+    After a failed fsync, a mere second fsync would write nothing.
+    """
+    with open(file, "r+b", closefd=isinstance(file, Path)) as opened:
+        opened.seek(0)
         while content := opened.read(1 << 20):
             opened.seek(-len(content), os.SEEK_CUR)
             opened.write(content)

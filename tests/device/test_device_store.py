@@ -447,8 +447,11 @@ def test_files_stay_untouched_after_a_failed_fsync_until_a_copy_fits(home: Path,
     send(device := opened(home), 1)
     os.truncate(home / "writing", WAL_FAILED)
     wal = (home / "device.db-wal").read_bytes()
-    with patch("postseal.device.system.disk_bytes", return_value=(1 << 30, 4096)):
-        with pytest.raises(OutboxFull, match="copy"):
+    with (
+        patch("postseal.device.system.disk_bytes", return_value=(1 << 30, 4096)),
+        patch("postseal.device.store.rewrite_in_place", side_effect=OSError(errno.ENOSPC, "")),  # Copy on write.
+    ):
+        with pytest.raises(OutboxFull):
             send(device, 2)
         if ending == "interrupt":
             with pytest.raises(KeyboardInterrupt), device._store.reading():
@@ -464,6 +467,22 @@ def test_files_stay_untouched_after_a_failed_fsync_until_a_copy_fits(home: Path,
     assert (home / "device.db-wal").read_bytes() == wal
     send(device := opened(home), 3)
     assert pending(device) == [1, 3]
+
+
+def test_an_outbox_without_room_for_a_copy_drains_after_a_failed_fsync(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Both files are written again instead. SQLite keeps its lock, or another process would delete the WAL."""
+    send(device, 1, 2)
+    os.truncate(home / "writing", WAL_FAILED)
+    monkeypatch.setattr("postseal.device.system.disk_bytes", lambda _: (1 << 30, 4096))
+    with patch("postseal.private_files._sync", wraps=os.fsync) as sync:
+        device._store.require_writable()
+    assert sync.call_count == 2
+    run_program(home, "Device(home).close()")
+    assert (home / "device.db-wal").exists()
+    assert device.sync().pending == 0
+    assert plane.numbers("sensor") == [1, 2]
 
 
 @pytest.mark.parametrize("later_commits", [0, 3])
@@ -702,6 +721,7 @@ def fork(*_):
 
 gc.disable()
 send(Device(home), 1)
+Device(home).outbox.streams()
 print(count_open())
 outbox = Device(home).outbox
 outbox.streams()

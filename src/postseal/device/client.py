@@ -147,9 +147,9 @@ class Device:
         close_to_group(self._home.root)
         self._keys = keys = KeyStore(self._home)
         self._store = store = Store(self._home.database)
-        finalize(self, store.disconnect_if_idle)  # The application may drop the device without closing it.
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
         self.outbox = Outbox(store, keys, max_pending=max_pending)
+        finalize(self.outbox, store.disconnect_if_idle)  # The application may drop the device without closing it.
         self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
         nats = nats or os.environ.get("POSTSEAL_DEVICE_NATS")
         self._create_workers = partial(_Workers, self._home, store, keys, self.outbox, self._results, nats)

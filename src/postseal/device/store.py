@@ -1,8 +1,8 @@
 """The device's SQLite database, shared by threads and processes. A damaged file is repaired automatically.
 
 After a failed fsync, Linux marks the unwritten blocks as clean. The files then look intact but have gaps on the disk.
-So nothing writes to them again: the next write transaction moves the database into a new file. If a process died during
-an fsync, the WAL is only in doubt, and the next durable transaction empties or rewrites it.
+So the next write transaction first moves the database into a new file, or rewrites both files on a full disk. If a
+process died during an fsync, the WAL is only in doubt, and the next durable transaction empties or rewrites it.
 The processes share the WAL's state as the size of the lock file, which needs no block on a full or failing disk.
 """
 
@@ -309,7 +309,7 @@ class Store:
             try:
                 rewrite_in_place(self._wal)
             except OSError as error:
-                if error.errno not in NO_SPACE:
+                if error.errno == errno.EIO:
                     self._set_wal_state(WAL_FAILED)
                 raise self._explain_lock(error) from None
         self._set_wal_state(WAL_SAFE)
@@ -323,8 +323,8 @@ class Store:
         if pages * repair.PAGE > self.spare_bytes(0):
             repair.delete_damaged(self._file)
         if pages * repair.PAGE > self.spare_bytes(0):
-            problem = f"a write to {self._file} failed, and the disk is too full to copy it to a new file"
-            raise OutboxFull(problem, DISK_ADVICE[errno.ENOSPC], code="disk_full")
+            self._rewrite_files(connection)
+            return connection
         try:
             os.close(open_private(copy))
             with closing(connect(copy)) as target:
@@ -339,6 +339,20 @@ class Store:
         self._disconnect()
         logging.getLogger("postseal.device").warning("%s was copied to a new file, because a write failed", self._file)
         return self._connect()
+
+    def _rewrite_files(self, connection: sqlite3.Connection) -> None:
+        """Write both files again in place. Otherwise a large outbox could never record acknowledgements and shrink."""
+        connection.execute("PRAGMA shrink_memory")
+        if not is_intact(connection) or repair.has_gap(self._wal):
+            raise Damaged
+        try:
+            if self.inode not in _kept_descriptors:
+                _kept_descriptors[self.inode] = open_private(self._file)
+            rewrite_in_place(_kept_descriptors[self.inode])
+            rewrite_in_place(self._wal)
+        except OSError as error:
+            raise self._explain_lock(error) from None
+        self._set_wal_state(WAL_SAFE)
 
     def _checkpoint(self, connection: sqlite3.Connection, mode: str) -> int:
         """Copy the WAL into the database unless an fsync has failed, and return SQLite's result code."""
@@ -557,6 +571,8 @@ _stores_lock: Final = threading.RLock()
 _stores: Final = WeakSet[Store]()
 # The garbage collector must not close a connection, because a fork in another thread would not wait for it.
 _connected_stores: Final = set[Store]()
+# Closing any descriptor of a database would release the locks that SQLite holds on it in this process.
+_kept_descriptors: Final[dict[Inode, int]] = {}
 system.register_at_fork(
     before=Store.before_fork,
     after_in_parent=partial(Store.after_fork, in_child=False),
