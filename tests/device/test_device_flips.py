@@ -125,6 +125,16 @@ def test_a_damaged_rejected_event_stays_listed_and_stops_no_report(
     require_working(plane, opened(home), 1)
 
 
+def test_a_flip_in_the_index_of_rejected_events_hides_none(plane: Plane, home: Path, opened: Opened):
+    with Device(home) as device:
+        device.send("acme.unknown", {})
+        device.sync()
+        [[page]] = device._store.query("SELECT rootpage FROM sqlite_master WHERE name = 'events_rejected'")
+    flip(home, page * PAGE - 2, 0)  # The id 1 becomes 0.
+    require_working(plane, device := opened(home), 1)
+    assert len(device.outbox.entries("rejected")) == 1
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("case", range(60))
 def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int, case: int):

@@ -212,7 +212,9 @@ class Outbox:
     def unknown_kinds(self) -> set[str]:
         """Return the kinds that rejected events are waiting for."""
         select = "SELECT DISTINCT detail FROM events WHERE state = 'rejected' AND reason = 'kind_unknown'"
-        compare = "SELECT total(rejected) = (SELECT count(*) FROM events WHERE state = 'rejected') FROM streams"
+        # Like a listing, the count misses an index entry whose id is damaged.
+        compare = """
+            SELECT total(rejected) = (SELECT count(*) FROM events WHERE state = 'rejected' AND id > 0) FROM streams"""
         with self._store.reading() as database:
             if not database.execute(compare).fetchone()[0]:
                 raise Damaged  # A counter that is too high would keep the outbox full.
