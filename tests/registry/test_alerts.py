@@ -1,9 +1,11 @@
 """Alert rules, hysteresis, concurrent evaluation and the webhook. Tests move stored times instead of waiting."""
 
+import asyncio
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
@@ -236,6 +238,26 @@ async def test_concurrent_evaluators_announce_and_push_once(watched: Watched, ac
     # A crash after enqueueing leaves the cursor behind.
     assert await watched.evaluate("UPDATE alert_feeds SET pushed = 0") == ["firing"] * 3
     assert sorted(row.event["data"]["alert"] for row in webhook.rows()) == ["device_cloned", "disk_low", "disk_low"]
+
+
+async def test_a_slow_tenant_delays_neither_the_next_tenant_nor_the_next_round(
+    watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    enrol(access, "sensor", tenant="globex")
+    evaluated, transact = list[str | None](), Operator.transact
+
+    async def stall_acme(operator: Operator, step: Any, *args: Any, **values: Any) -> Any:
+        if alerts.RULES[0] in args:
+            evaluated.append(operator.tenant)
+            if operator.tenant == "acme":
+                await asyncio.Event().wait()
+        return await transact(operator, step, *args, **values)
+
+    monkeypatch.setattr(Operator, "transact", stall_acme)
+    monkeypatch.setattr(alerts, "HEAD_START_S", 0.01)
+    async with watched.evaluator().running():
+        await until_async(lambda: evaluated.count("globex") >= 2)
+    assert evaluated.count("acme") == 1
 
 
 async def test_a_failing_webhook_causes_no_loop_and_misses_nothing(watched: Watched, access: Access):

@@ -11,8 +11,8 @@ The webhook is an ordinary push destination. Feed entries are enqueued with idem
 
 import asyncio
 import time
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
 from copy import copy
 from enum import StrEnum
 from typing import Annotated, Final, Literal, LiteralString
@@ -51,7 +51,10 @@ RESOLVE_AFTER_S: Final = 300
 MAX_CHANGES: Final = 5_000
 """Per rule and evaluation. A larger incident takes several evaluations."""
 REST_FACTOR: Final = 4
-"""After each tenant a process rests this many times as long as it worked."""
+"""After each turn a tenant's evaluation rests this many times as long as it worked."""
+CONCURRENT_TURNS: Final = 2
+HEAD_START_S: Final = 1.0
+"""How long a process waits for a tenant's evaluation before it also starts the next tenant's."""
 ACCOUNT: Final = "service:alerts"
 
 _log = structlog.get_logger("postseal.alerts")
@@ -357,24 +360,46 @@ class Evaluator:
     def __init__(self, operator: Operator, outbox: Outbox, is_disk_low: Callable[[], bool]) -> None:
         self._operator, self._outbox, self._is_disk_low = copy(operator), outbox, is_disk_low
         self._operator.operation_name = f"{OPTIONAL} alerts"
+        self._turns = asyncio.Semaphore(CONCURRENT_TURNS)
+        self._evaluations: dict[str, asyncio.Task[None]] = {}  # by tenant
 
-    def running(self) -> AbstractAsyncContextManager[None]:
-        """Evaluate once a minute during the block."""
-        return repeating("alerts", self.once, every_s=EVALUATE_EVERY_S)
+    @asynccontextmanager
+    async def running(self) -> AsyncGenerator[None]:
+        """Evaluate once a minute during the block. A round does not wait for the evaluations of the previous one."""
+        try:
+            async with repeating("alerts", self._start_evaluations, every_s=EVALUATE_EVERY_S):
+                yield
+        finally:
+            cancelled = [task for task in self._evaluations.values() if task.cancel()]
+            await asyncio.gather(*cancelled, return_exceptions=True)
 
     async def once(self) -> None:
         """Evaluate the tenants that no process has evaluated recently. Raises Unavailable."""
+        await self._start_evaluations()
+        await asyncio.gather(*self._evaluations.values())
+
+    async def _start_evaluations(self) -> None:
         await self._operator.transact(Operator.execute, CREATE_FEEDS)
         tenant = ""
-        while tenant := await self._operator.transact(_claim_tenant, tenant):
-            started_s = time.monotonic()
+        while True:
+            async with self._turns:  # A process that is behind leaves the remaining tenants to other processes.
+                tenant = await self._operator.transact(_claim_tenant, tenant)
+            if not tenant:
+                return
+            if tenant not in self._evaluations:
+                task = self._evaluations[tenant] = asyncio.create_task(self._run(tenant))
+                await asyncio.wait([task], timeout=HEAD_START_S)
+
+    async def _run(self, tenant: str) -> None:
+        try:
             await metered(self._evaluate(tenant), lambda: tenant)
-            await asyncio.sleep((time.monotonic() - started_s) * REST_FACTOR)
+        finally:
+            del self._evaluations[tenant]
 
     async def _evaluate(self, tenant: str) -> None:
         operator = self._operator.for_tenant(tenant)
         for rule in RULES:
-            with logging_errors("alerts_not_evaluated", tenant=tenant, kind=rule.kind):
+            async with self._turn(tenant=tenant, kind=rule.kind):
                 for change in await operator.transact(self._apply, rule):
                     await pause_if_busy(tenant)  # A whole fleet can change at once.
                     log = _log.bind(tenant=tenant, project=change.project, kind=rule.kind, subject=change.subject)
@@ -382,10 +407,19 @@ class Evaluator:
                         log.warning("alert_firing", detail=change.detail)
                     else:
                         log.info("alert_resolved")
-        with logging_errors("alerts_not_evaluated", tenant=tenant):
+        async with self._turn(tenant=tenant):
             await self._push(operator)
             await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES)
             await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
+
+    @asynccontextmanager
+    async def _turn(self, **fields: str) -> AsyncGenerator[None]:
+        """Wait for a turn, log the block's errors with `fields`, and then rest while other tenants take theirs."""
+        async with self._turns:
+            started_s = time.monotonic()
+            with logging_errors("alerts_not_evaluated", **fields):
+                yield
+        await asyncio.sleep((time.monotonic() - started_s) * REST_FACTOR)
 
     async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
         await operator.execute(LOCK_FEED)
