@@ -186,6 +186,26 @@ async def test_bulk_revocation_takes_one_step_for_each_chain(
     assert await identity_of(access, newest.credential) is None
 
 
+async def test_a_device_keeps_only_its_newest_expired_credentials(
+    applicant: Applicant, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Revoked credentials stay, as do those of other devices, and the newest can still be recovered."""
+    monkeypatch.setattr("postseal.registry.credentials.MAX_EXPIRED", 2)
+    neighbour = Applicant(applicant.operator, access, "d2")
+    await neighbour.send(await invited(neighbour))
+    await applicant.send(await invited(applicant))
+    tokens = [generate_credential() for _ in range(5)]
+    for token in tokens:
+        execute(access, "UPDATE credentials SET expires_at = now() WHERE expires_at > now()")
+        new = {"new_id": token.credential_id, "secret_hash": token.secret_hash, "lifetime_s": LIFETIME_S}
+        await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
+        if token is tokens[0]:
+            execute(access, "UPDATE credentials SET revoked_at = created_at WHERE device = 'd1' AND expires_at < now()")
+    with as_owner(access) as owner:
+        kept = scalar(owner, "SELECT array_agg(credential_id ORDER BY created_at) FROM credentials")
+    assert kept[2:] == [token.credential_id for token in tokens[2:]]
+
+
 async def test_bulk_revocation_covers_a_credential_that_is_recovered_meanwhile(
     applicant: Applicant, access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:

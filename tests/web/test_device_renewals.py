@@ -299,7 +299,7 @@ def test_revoked_credential_or_retired_device_cannot_renew(site: Site, device: D
 
 
 def test_renewals_are_rate_limited_per_device(site: Site, device: Device) -> None:
-    """Every key and credential adds a permanent row."""
+    """Every key and credential adds a row and an audit event."""
     body = next_of(generate_credential())
     answers = (ask(site, device, CREDENTIAL, body) for _ in range(2 * RATE.burst))
     granted, limited = next((count, answer) for count, answer in enumerate(answers) if answer.status != 200)

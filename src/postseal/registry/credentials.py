@@ -6,7 +6,7 @@ Operators create the credentials of consumers, senders and operators. Devices ge
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
-from typing import Annotated, Literal, LiteralString
+from typing import Annotated, Final, Literal, LiteralString
 from uuid import UUID
 
 from msgspec import Meta, Struct
@@ -34,6 +34,9 @@ from postseal.registry.operation import (
 )
 from postseal.wire.identity import generate_credential
 
+MAX_EXPIRED: Final = 200
+"""Expired credentials that a device keeps. Their ids stay taken, and they count towards `enrolment.MAX_REPEATS`."""
+
 INSERT: LiteralString = """
 INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at, chain)
 VALUES (%(credential_id)s, %(secret_hash)s, %(tenant)s, %(account)s, %(device)s, %(role)s, %(projects)s,
@@ -42,20 +45,31 @@ VALUES (%(credential_id)s, %(secret_hash)s, %(tenant)s, %(account)s, %(device)s,
 ON CONFLICT DO NOTHING
 RETURNING expires_at
 """
+# A revoked credential stays, so that its id is never valid again. Only an operator can add such rows.
+DELETE_OLDEST: LiteralString = """
+DELETE FROM credentials
+WHERE tenant = %(tenant)s AND device = %(device)s AND revoked_at IS NULL AND expires_at < (
+    SELECT expires_at FROM credentials
+    WHERE tenant = %(tenant)s AND device = %(device)s AND expires_at <= statement_timestamp()
+    ORDER BY expires_at DESC OFFSET %(kept)s - 1 LIMIT 1
+)
+"""
 
 
 async def insert(
     connection: Connection, identity: VerifiedIdentity, secret_hash: bytes, lifetime_s: int, renewed_from: UUID | None
 ) -> datetime:
-    """Store the credential of `identity` and return its expiry.
+    """Store the credential of `identity` and return its expiry. A device loses its oldest expired credentials.
 
-    Raises Refused `conflict` if the id is taken. This can happen because a renewing device chooses the id.
+    Lock the device first. Raises Refused `conflict` if the id is taken, because a renewing device chooses the id.
     """
     parameters = asdict(identity) | {"projects": sorted(identity.projects), "secret_hash": secret_hash}
     parameters |= {"lifetime_s": lifetime_s, "renewed_from": renewed_from}
     row = await (await connection.execute(INSERT, parameters)).fetchone()
     if row is None:
         raise Refused(Reason.CONFLICT, "the id of the credential is taken: make another credential")
+    if identity.device:
+        await connection.execute(DELETE_OLDEST, parameters | {"kept": MAX_EXPIRED})
     return row[0]
 
 

@@ -142,7 +142,7 @@ CREATE TABLE credentials (
 CREATE INDEX credentials_by_tenant ON credentials (tenant, created_at);
 CREATE INDEX credentials_by_device ON credentials (tenant, device, expires_at) WHERE device IS NOT NULL;
 GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at, chain),
-    INSERT, UPDATE (expires_at, revoked_at) ON credentials TO {prefix}_admin;
+    INSERT, UPDATE (expires_at, revoked_at), DELETE ON credentials TO {prefix}_admin;
 GRANT SELECT ON credentials TO {prefix}_ingest;
 
 -- The activity of a device in each of its projects. No index contains a column that changes.
