@@ -1,16 +1,18 @@
 """Operations on tenants, projects, devices and credentials: effects, refusals and audit events."""
 
+import asyncio
 import re
+from copy import copy
 from uuid import UUID
 
 import pytest
 from effects import counts, execute, scalar, trail
 
-from fleet import as_owner, enrol, local_operator
+from fleet import as_owner, enrol, issue, local_operator
 from postseal.console.sessions import NewLink, create_link
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.errors import AdminError, Reason
+from postseal.errors import AdminError, Reason, Refused
 from postseal.fleet.health import DeviceQuery, list_devices
 from postseal.registry import keys
 from postseal.registry.audit import EventQuery, list_events
@@ -29,6 +31,7 @@ from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.operation import Operator, Request
 from postseal.registry.streams import NewFloor, StreamName, StreamQuery, list_streams, raise_floor, show_stream
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant, list_projects
+from until import until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -202,3 +205,20 @@ async def test_resources_of_another_tenant_are_not_found(operator: Operator, acc
     assert (await keys.list_keys(other, KeysQuery())).items == []
     assert (await list_credentials(other, CredentialQuery())).items == []
     assert (await list_streams(other, StreamQuery())).items == []
+
+
+async def test_operators_who_revoke_each_other_do_not_deadlock(operator: Operator, access: Access) -> None:
+    enrol(access)
+    ids = [str(issue(access, "acme", None, ["apollo"], "operator").credential_id) for _ in range(2)]
+    ada, bob = copy(operator), copy(operator)
+    ada.credential_id, bob.credential_id = ids
+    waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    with as_owner(access) as observer, as_owner(access) as owner, owner.transaction():
+        owner.execute("LOCK audit_events")  # Neither revocation can finish until both have begun.
+        revocations = revoke_credential(ada, CredentialName(ids[1])), revoke_credential(bob, CredentialName(ids[0]))
+        both = asyncio.gather(*revocations, return_exceptions=True)
+        await until_async(lambda: scalar(observer, waiting) == 2)
+    [refused] = filter(None, await both)
+    assert isinstance(refused, Refused)
+    assert refused.reason is Reason.UNAUTHENTICATED
+    assert [each.state for each in (await list_credentials(operator, CredentialQuery())).items].count("revoked") == 1

@@ -222,6 +222,11 @@ WHERE (tenant, device) = (SELECT tenant, device FROM credentials
                           WHERE credential_id = %(credential)s AND tenant = %(tenant)s)
 FOR NO KEY UPDATE
 """
+# The operator's own credential is otherwise locked last, so two operators who revoke each other would deadlock.
+LOCK_IN_ORDER: LiteralString = """
+SELECT FROM credentials WHERE tenant = %(tenant)s AND credential_id IN (%(credential)s, %(own)s)
+ORDER BY credential_id FOR NO KEY UPDATE
+"""
 # After a renewal, a device has two valid credentials for a while and could carry on with the other one. So revoking a
 # valid credential revokes all valid credentials of its chain, whose number `enrolment.MAX_VALID` limits. The expired
 # ones need no change, because any revocation also prevents their recovery.
@@ -254,7 +259,8 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
         (operator.tenant, request.credential),
     )
     operator.require_all([project for (project,) in await cursor.fetchall()])
-    await operator.execute(LOCK_DEVICE, request)
+    if not await operator.execute(LOCK_DEVICE, request):
+        await operator.execute(LOCK_IN_ORDER, request, own=operator.credential_uuid)
     if not await operator.execute(REVOKE, request, always_with_chain=always_with_chain):
         raise AdminError(
             Reason.NOT_FOUND,

@@ -268,6 +268,14 @@ class Operator:
         return self.tenant_filter
 
     @property
+    def credential_uuid(self) -> UUID | None:
+        """`credential_id` as a key of `credentials`."""
+        try:
+            return UUID(self.credential_id)
+        except ValueError:  # A local operator, a console link or a custom verifier.
+            return None
+
+    @property
     def connection(self) -> Connection:
         """The connection of the current transaction."""
         if self._connection is None:
@@ -308,11 +316,9 @@ class Operator:
         return await self.database.transact(work, tenant=self.tenant_filter, kind=kind)
 
     async def _lock_credential(self) -> None:
-        try:
-            credential_id = UUID(self.credential_id)
-        except ValueError:  # A local operator, a console link or a custom verifier.
+        if self.credential_uuid is None:
             return
-        cursor = await self.connection.execute(LOCK_CREDENTIAL, (credential_id, self.tenant_filter))
+        cursor = await self.connection.execute(LOCK_CREDENTIAL, (self.credential_uuid, self.tenant_filter))
         if await cursor.fetchone() == (False,):
             raise Refused(Reason.UNAUTHENTICATED, "the credential has just expired or was revoked: use a valid one")
 
