@@ -36,7 +36,7 @@ from postseal.service.status import read_backlog
 from postseal.service.worker import composed_worker, running_worker
 from postseal.settings import Settings
 from turns import record_turns
-from until import until_async
+from until import LoopClock, until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -149,14 +149,40 @@ async def test_waiting_for_the_tenants_turn_counts_against_no_webhook(
         await project.run(webhooks.rotate_webhook_secret)
         turns = record_turns(monkeypatch)
         monkeypatch.setattr(pusher, "time", SimpleNamespace(time=time.time, monotonic=lambda: 60 * len(turns)))
-        with monkeypatch.context() as patch:
-            patch.setattr(project.pusher, "_lease_s", 100)  # Any wait leaves less than `send_timeout_s`.
-            assert await project.pusher.once() == 0
-        assert turns == [project.device.tenant] * 3  # before the encoding and each signature
         assert await project.pusher.once() == 1
+        assert turns == [project.device.tenant] * 3  # before the encoding and each signature
     assert (positions(receiver), project.pusher.totals) == ([[1, 2, 3]], {"delivered": 1})
     with as_owner(project.access) as owner:
         assert owner.execute("SELECT slowness FROM webhooks").fetchall() == [(0,)]
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("does_signing_end", [True, False])
+async def test_signing_that_uses_up_the_lease_is_a_failure_and_shrinks_the_batch(
+    project: Project, monkeypatch: pytest.MonkeyPatch, does_signing_end: bool
+):
+    """The pusher released the lease and started again, and the webhook showed as healthy."""
+    clock, sign = LoopClock(monkeypatch), Pusher._sign
+
+    async def sign_slowly(self: Pusher, lease: pusher.WebhookLease, items: list[Any]) -> Any:
+        request = await sign(self, lease, items)
+        if len(items) > 1:
+            clock.advance(101)  # Less than `send_timeout_s` of the lease is left.
+            if not does_signing_end:
+                await asyncio.Event().wait()
+        return request
+
+    monkeypatch.setattr(Pusher, "_sign", sign_slowly)
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        for failures in (1, 2):
+            await project.pusher.once()
+            status = await project.status()
+            assert (status.failures, status.last_code) == (failures, "sender_failed")
+            assert status.failing_since_ms
+            project.pass_time(10)
+        await project.pusher.once()
+    assert (positions(receiver), (await project.status()).failing_since_ms) == ([[1]], None)
 
 
 async def test_cloudevents_of_one_device(project: Project):

@@ -46,7 +46,7 @@ DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
 TIMEOUT_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT)
-UNANSWERED_CODES: Final = (Code.SEND_TIMEOUT, Code.ANSWER_INVALID)
+UNANSWERED_CODES: Final = (Code.SEND_TIMEOUT, Code.ANSWER_INVALID, Code.SENDER_FAILED)
 
 T = TypeVar("T")
 
@@ -151,7 +151,7 @@ class Pusher:
             self._reports.flush()
 
     async def _push(self, webhook: DueWebhook) -> bool:
-        """Attempt one batch. Returns False if the webhook is no longer due, or if too little of its lease is left."""
+        """Attempt one batch. Returns False if the webhook is no longer due."""
         await pause_in_background(webhook.tenant)
         return await metered(self._attempt(webhook), lambda: webhook.tenant)
 
@@ -169,18 +169,19 @@ class Pusher:
             return False
         feed, selection = FeedKey(tenant, lease.project), Selection(lease.device, lease.kind)
         reader = FeedReader(self._database, feed, selection, with_envelopes=lease.envelopes)
+        send_by_s = lease_ends_s - self._settings.send_timeout_s  # The receiver gets its full time within the lease.
+        items: list[FeedItem] = []
         try:
-            async with asyncio.timeout_at(lease_ends_s):
+            async with asyncio.timeout_at(send_by_s):
                 page = await reader.read(lease.position, limit=lease.batch_items)
-            # A `trimmed` item stands for the positions before its own, so it can end after the batch.
-            items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
+                # A `trimmed` item stands for the positions before its own, so it can end after the batch.
+                items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
+                request = await self._sign(lease, items) if items else None
             reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
             result = AttemptResult(Code.SECRET_UNUSABLE if items else None)
-            if items and (request := await self._sign(lease, items)):
-                if lease_ends_s - asyncio.get_running_loop().time() < self._settings.send_timeout_s:
-                    # Our own waits were long. The receiver gets its full time under a new lease.
-                    await self._database.transact(release_lease, tenant=tenant)
-                    return False
+            if request:
+                if asyncio.get_running_loop().time() > send_by_s:  # The timeout cannot interrupt the last signature.
+                    raise TimeoutError  # noqa: TRY301
                 began_s = time.monotonic()
                 async with asyncio.timeout_at(lease_ends_s):
                     result = await self._send(lease, request, [reader.traceparents.get(i.position) for i in items])
@@ -193,7 +194,7 @@ class Pusher:
             raise
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
-            items, reached, result = [], lease.position, AttemptResult(Code.SENDER_FAILED)
+            reached, result = lease.position, AttemptResult(Code.SENDER_FAILED)
         record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
         is_failing = await self._end_lease(record, tenant, lease_ends_s)
         path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
@@ -394,8 +395,10 @@ async def settle(
         return None
     delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
     delay_s = max(delay_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
-    # A full batch may always time out or lose its connection. The first retry keeps its size, and so its `webhook-id`.
-    is_too_large = lease.failures > 0 and (result.code in UNANSWERED_CODES or result.status in TIMEOUT_STATUSES)
+    # A full batch may always take too long to sign or to send, or lose its connection. The first retry keeps its size,
+    # and so its `webhook-id`.
+    is_unanswered = result.code in UNANSWERED_CODES or result.status in TIMEOUT_STATUSES
+    is_too_large = is_unanswered and lease.failures > 0 and items > 0
     values |= {"delay_s": delay_s, "is_too_large": is_too_large, "is_throttled": result.throttled}
     row = await (await connection.execute(BACK_OFF, values)).fetchone()
     return row[0] if row else None
