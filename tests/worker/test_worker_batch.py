@@ -378,6 +378,23 @@ async def test_a_wrong_deployment_key_costs_no_attempt(access: Access, database:
     )  # the only attempt allowed
 
 
+async def test_a_delivery_that_cannot_be_signed_waits_alone_and_costs_no_attempt(access: Access, database: Database):
+    """The error failed the batch, which released all its deliveries without a code or a delay."""
+    damaged = make_destination(access, "damaged", queued=2, limit=1)
+    sql(access, "UPDATE payloads SET keyid = 'canary-é'")
+    others = make_destination(access, queued=3), make_destination(access, tenant="globex", queued=3)
+    one = batch_worker(database, at_once())
+    with capture_logs() as logs:
+        while await one.run_once():
+            pass
+    assert (one.totals, one.in_flight) == (Counts(claimed=8, delivered=6, released=2), 0)
+    assert (stages(access, *others), stages(access, damaged).total()) == ({"delivered": 6}, 2)
+    row = row_of(access, 1)
+    assert (row["attempt"], row["attempt_limit"], row["code"], row["waits"]) == (1, 2, Code.SENDER_FAILED, True)
+    assert [entry["event"] for entry in logs] == ["sender_failed"] * 2 + ["destinations_failing"]
+    assert "canary" not in str(logs)
+
+
 async def test_network_faults_cost_attempts_after_three_days(access: Access, database: Database):
     make_destination(access, queued=1, limit=1)
     unreachable = answering(AttemptResult(Code.DNS_FAILED, ours=True))

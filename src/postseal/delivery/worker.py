@@ -116,7 +116,8 @@ class _Push:
     lease: Lease
     leased_until_s: float
     """The earliest time at which the lease can expire, on the worker's clock."""
-    request: PushRequest | None = None
+    request: PushRequest | Code | None = None
+    """The signed request, or the fault on our side that prevents it."""
     attempted: AttemptResult | None = None
     """None releases the delivery without charging an attempt."""
     pause_s: float = 0.0
@@ -392,7 +393,7 @@ class Worker:
             with paused(batch.timeout):
                 await self._sign(batch, targets)
         except Unavailable:
-            targets = {}  # The batch releases its deliveries, and retries that until the database is back.
+            pass  # The batch releases its deliveries, and retries that until the database is back.
         except BaseException:
             self._release_permits(batch.tenant, permits)
             raise
@@ -405,32 +406,28 @@ class Worker:
                 batch.all_sent.set()
 
         for push in batch.unsettled:
-            task = batch.sending[push] = asyncio.create_task(self._push(batch, push, targets.get(push.lease.stream)))
+            task = batch.sending[push] = asyncio.create_task(self._push(batch, push))
             task.add_done_callback(partial(on_done, push))
 
     async def _sign(self, batch: _Batch, targets: Mapping[int, Target]) -> None:
         """Build the requests in the tenant's turns. No attempt has begun, so the waits count against no receiver."""
         until_s = self._clock() + min(MAX_SIGNING_S, self._config.lease_s / RENEWALS_PER_LEASE)
         for push in batch.unsettled:
-            lease = push.lease
-            if target := targets.get(lease.stream):
-                destination = lease.tenant, lease.project, lease.destination, lease.url or ""
-                body = wrap(lease.payload, lease.keyid, lease.signature)
-                request = PushRequest(lease.delivery, *destination, body, target.secrets, lease.attempt)
-                push.request = await request.sign(time.time())
+            if target := targets.get(push.lease.stream):
+                push.request = target.fault or await _build_request(push.lease, target)
                 if self._is_stopping or self._clock() >= until_s:
                     return
 
-    async def _push(self, batch: _Batch, push: _Push, target: Target | None) -> None:
+    async def _push(self, batch: _Batch, push: _Push) -> None:
         """Make one attempt under the destination's flow control. Returning early releases the delivery."""
         lease, request = push.lease, push.request
         push.request = None  # The batch may last much longer than this push, and must not keep its body.
-        if target is None or request is None or self._is_stopping or self._clock() >= push.leased_until_s:
+        if request is None or self._is_stopping or self._clock() >= push.leased_until_s:
             return
         flow = self._concurrency.get_flow(lease.tenant, lease.stream)
         began_s = self._clock()
-        if target.fault is not None:
-            push.attempted = AttemptResult(target.fault, ours=True)
+        if isinstance(request, Code):
+            push.attempted = AttemptResult(request, ours=True)
         else:
             if wait_s := flow.begin(began_s):
                 await asyncio.sleep(wait_s)
@@ -589,6 +586,17 @@ class Worker:
                         if count := (await self._database.transact(expire, tenant=tenant)).changed:
                             settled += count
                             self._reports.add("expired", tenant, count=count)
+
+
+async def _build_request(lease: Lease, target: Target) -> PushRequest | Code:
+    """Return the signed request, or the code of the failure."""
+    destination = lease.tenant, lease.project, lease.destination, lease.url or ""
+    try:
+        body = wrap(lease.payload, lease.keyid, lease.signature)
+        return await PushRequest(lease.delivery, *destination, body, target.secrets, lease.attempt).sign(time.time())
+    except Exception as error:  # noqa: BLE001 - a damaged delivery or secret must not affect the rest of the batch
+        _log.error("sender_failed", tenant=lease.tenant, delivery=str(lease.delivery), **cause_of(error))
+        return Code.SENDER_FAILED
 
 
 def _split_permits(due: Due, permits: int, chance: Callable[[], float]) -> ClaimLimit:
