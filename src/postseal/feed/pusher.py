@@ -181,7 +181,7 @@ class Pusher:
             result = AttemptResult(Code.SECRET_UNUSABLE if items else None)
             if request:
                 if asyncio.get_running_loop().time() > send_by_s:  # The timeout cannot interrupt the last signature.
-                    raise TimeoutError  # noqa: TRY301
+                    raise TimeoutError
                 began_s = time.monotonic()
                 async with asyncio.timeout_at(lease_ends_s):
                     result = await self._send(lease, request, [reader.traceparents.get(i.position) for i in items])
