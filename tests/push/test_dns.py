@@ -119,6 +119,18 @@ async def test_second_address_is_tried(dns: dict[str, Any]):
         assert await push(f"http://two.example:{receiver.port}/") == DELIVERED
 
 
+@pytest.mark.parametrize(
+    ("count", "status", "attempts"), [(1, 500, 1), (2, 404, 2), (9, 500, 4), (2, 429, 1), (2, 200, 1)]
+)
+async def test_a_destination_test_makes_few_attempts_on_new_connections(
+    dns: dict[str, Any], count: int, status: int, attempts: int
+):
+    dns["a.example"] = [f"127.0.0.{n + 1}" for n in range(count)]
+    async with receiving(response(status)) as receiver, local_sender() as sender:
+        await sender.send(to(f"http://a.example:{receiver.port}/", is_test=True))
+    assert (len(receiver.requests), receiver.connections) == (attempts, attempts)
+
+
 async def test_failed_lookup_costs_no_attempt(dns: dict[str, Any]):
     for result in ([], socket.gaierror(), OSError(), UnicodeError(), TimeoutError()):
         dns["a.example"] = result

@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
+from urllib.parse import urlsplit
 from uuid import uuid4
 
 import pytest
@@ -391,6 +392,21 @@ def test_destination_test_sends_one_signed_request_and_changes_nothing(publisher
     item = listed(publisher, operator)["bills"]
     assert (item["highest"], item["disabledReason"], item["lastCode"]) == (0, "operator", None)
     assert [action for _, _, action, _ in audit_log(publisher)].count("destination.test") == 5
+
+
+def test_destination_test_moves_on_to_other_addresses_like_a_delivery(
+    publisher: Publisher, operator: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The test failed at the first address, although a delivery's retry reached the second."""
+    monkeypatch.setattr("postseal.delivery.push.addresses._getaddrinfo", lambda _: ["127.0.0.2", "127.0.0.1"])
+    with receiving() as receiver, ThreadPoolExecutor(1) as pool:
+        with socket.create_server(("127.0.0.2", urlsplit(receiver.url).port)) as broken:
+            broken.settimeout(TIMEOUT_S)
+            create(publisher, operator, url=receiver.url.replace("127.0.0.1", "two.example"))
+            answer = pool.submit(publisher.order, f"{DESTINATIONS}/bills/test", credential=operator)
+            broken.accept()[0].close()
+            assert answer.result().document == {"delivered": True, "code": None}
+        assert len(receiver.requests) == 1
 
 
 def test_destination_tests_share_one_sender(publisher: Publisher, operator: str) -> None:

@@ -629,7 +629,7 @@ def _test_view(result: Document) -> View:
     failure=_test_failure,
 )
 async def send_test(operator: Operator, request: DestinationName) -> TestResult:
-    """Send a signed test request. It is not a delivery and is not retried."""
+    """Send a signed test request. It is not a delivery. After a failure, other addresses of the host are tried."""
     # A test holds two sockets until the receiver responds. Without a limit, a tenant could use up all descriptors.
     if _running_tests.count(operator.tenant) >= MAX_TESTS_PER_TENANT or len(_running_tests) >= MAX_TESTS:
         raise Unavailable("too many destination tests are running")
@@ -670,7 +670,7 @@ async def _probe(operator: Operator, name: DestinationName) -> TestResult:
         return TestResult(delivered=False, code=Code.SECRET_UNUSABLE, disabled=target.disabled)
     async with nullcontext(operator.sender) if operator.sender else configured_sender(operator.settings, 1) as sender:
         result = await sender.send(
-            PushRequest(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1)
+            PushRequest(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1, is_test=True)
         )
     status = result.status if operator.is_local else None
     advice = _advise(result, target.url, is_local=operator.is_local)

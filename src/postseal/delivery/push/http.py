@@ -43,6 +43,8 @@ MAX_RETRY_AFTER_S = 604_800.0
 MAX_CLOCK_SKEW_S = 60.0
 MAX_SIGNATURE_AGE_S = 60.0
 MAX_PROXY_ADDRESSES = 16  # per attempt
+MAX_TEST_ATTEMPTS = 4
+MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
 _NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
@@ -77,6 +79,8 @@ class PushRequest(Struct, frozen=True):
     media_type: str = ENVELOPE_MEDIA_TYPE
     signature: Mapping[str, str] = {}
     """The webhook headers, once the request is signed."""
+    is_test: bool = False
+    """A test has no retries, so the sender itself moves on to the host's other addresses."""
 
     async def sign(self, now_s: float) -> Self:
         """Return the request with a recent `signature`. Signing can wait for the tenant's turn.
@@ -111,6 +115,7 @@ class _Attempt(Struct):
     path: str
     is_connected: bool = False
     is_sent: bool = False
+    address_count: int = 0
 
 
 class HttpSender:
@@ -159,6 +164,24 @@ class HttpSender:
         except ValueError as error:
             return _blocked(Code.ADDRESS_REFUSED, str(error))
         attempt = _Attempt(await request.sign(self._now()), origin, host, path)
+        return await (self._test(attempt) if request.is_test else self._attempt(attempt))
+
+    async def _test(self, attempt: _Attempt) -> AttemptResult:
+        """After a failure, start at each further address in turn, as the retries of a delivery do."""
+        until_s, origin = asyncio.get_running_loop().time() + MAX_TEST_S, attempt.origin
+        result = await self._attempt(attempt)
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(until_s):
+                while not (result.delivered or result.throttled):
+                    if attempt.request.attempt >= min(attempt.address_count, MAX_TEST_ATTEMPTS):
+                        break
+                    request = replace(attempt.request, attempt=attempt.request.attempt + 1)
+                    attempt = _Attempt(request, origin, attempt.host, attempt.path)
+                    result = await self._attempt(attempt)
+        return result
+
+    async def _attempt(self, attempt: _Attempt) -> AttemptResult:
+        request = attempt.request
         try:
             async with asyncio.timeout(self._timeout_s) as limit:
                 *others, last = await self._list_origins(attempt, limit)
@@ -196,12 +219,15 @@ class HttpSender:
         """Return the vetted addresses, rotated so that each attempt starts with a different one."""
         with paused(limit):
             vetted = await self._resolver.resolve(attempt.request.tenant, attempt.origin.host)
+        attempt.address_count = len(vetted)
         first = (attempt.request.attempt - 1) % len(vetted)
         return vetted[first:] + vetted[:first]
 
     async def _exchange(self, attempt: _Attempt, limit: asyncio.Timeout) -> AttemptResult:
         origin, proxy = attempt.origin, self._pool.proxy
-        if connection := self._pool.take_idle(origin):
+        # An idle connection can lead to any address of the host, but a test must try them in turn.
+        needs_new = attempt.request.is_test and not proxy and len(await self._resolve(attempt, limit)) > 1
+        if not needs_new and (connection := self._pool.take_idle(origin)):
             with suppress(NoResponse):  # Closing an idle connection is not a failure. Retry once on a new one.
                 return await self._post(connection, attempt)
         attempt.is_connected = False
