@@ -269,7 +269,7 @@ def test_list_continues_past_the_scan_limit_to_fill_a_page(
     for _ in range(5):
         enqueued(outbound, "--data", data())
     destination.end(5, "cancelled")
-    monkeypatch.setattr("postseal.delivery.deliveries.MAX_SCANNED", 2)
+    monkeypatch.setattr("postseal.delivery.listing.MAX_SCANNED", 2)
     for limit in (1, 2):
         found = outbound("delivery", "list", "acme", "apollo", "--state", "cancelled", "--limit", limit, "--json")
         assert [each["sequence"] for each in found.document["items"]] == [5]

@@ -11,7 +11,7 @@ from test_plans_outbound import rows_read
 from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection
-from postseal.delivery.deliveries import (
+from postseal.delivery.listing import (
     PAGE,
     PAGE_BY_KEY,
     PAGE_OF_LEASED,
@@ -108,7 +108,7 @@ def test_filter_by_idempotency_key_across_destinations(access: Access):
 def test_paging_returns_each_delivery_once_despite_empty_destinations(
     access: Access, rows: int, max_scanned: int, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.delivery.deliveries.MAX_SCANNED", max_scanned)
+    monkeypatch.setattr("postseal.delivery.listing.MAX_SCANNED", max_scanned)
     for name, count in (("a", 0), ("b", 3), ("b.c", 0), ("b.d", 0), ("b.e", 0), ("c", 1), ("d", 0)):
         destination = new_recipient(access, name)
         if count:

@@ -32,7 +32,8 @@ from postseal.delivery.deliveries import (
     find_delivery,
     send_delivery_now,
 )
-from postseal.delivery.relay import IntentQuery, drop_intents, list_intents, take_intents
+from postseal.delivery.intents import IntentQuery, list_intents
+from postseal.delivery.relay import drop_intents, take_intents
 from postseal.errors import AdminError
 from postseal.registry.operation import decode_rows, from_milliseconds, milliseconds
 from postseal.rules.delivery import Code, State, Verdict

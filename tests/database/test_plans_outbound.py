@@ -26,15 +26,9 @@ from postseal.delivery.dead_letters import (
     REDRIVE_ONE,
     REDRIVE_SOME,
 )
-from postseal.delivery.deliveries import (
-    LOCK_QUEUED,
-    PAGE_BY_KEY,
-    PAGE_OF_BROADCAST,
-    PAGE_OF_LEASED,
-    PAGE_OF_QUEUE,
-    SHOW,
-)
-from postseal.delivery.deliveries import PAGE as FOUND
+from postseal.delivery.deliveries import LOCK_QUEUED, SHOW
+from postseal.delivery.listing import PAGE as FOUND
+from postseal.delivery.listing import PAGE_BY_KEY, PAGE_OF_BROADCAST, PAGE_OF_LEASED, PAGE_OF_QUEUE
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
 from postseal.delivery.pending import CANCEL_LISTED, EXPIRE_LISTED, SEND_NOW
 from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_CLAIMED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE

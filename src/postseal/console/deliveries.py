@@ -16,7 +16,7 @@ from postseal.console.visit import PAGE_ROWS, Page, Visit
 from postseal.database.pool import Connection
 from postseal.delivery.commands import OneCommand, show_command
 from postseal.delivery.deliveries import DeliveryDetails, TenantDelivery, show_delivery
-from postseal.delivery.relay import list_intents
+from postseal.delivery.intents import list_intents
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError
 from postseal.http.responses import Response

@@ -13,9 +13,10 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from postseal.database.transaction import Connection
-from postseal.delivery import deliveries
-from postseal.delivery.deliveries import Cursor, DeliveriesQuery, IdempotencyKey, PageLimit, StateName
+from postseal.delivery import deliveries, listing
+from postseal.delivery.deliveries import IdempotencyKey, StateName
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued
+from postseal.delivery.listing import Cursor, DeliveriesQuery, PageLimit
 from postseal.delivery.pending import execute_indexed
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
@@ -276,7 +277,7 @@ class CommandsQuery(Request):
     device: DeviceFilter = None
     idempotency_key: Annotated[IdempotencyKey | None, doc("Only this idempotency key.", metavar="KEY")] = None
     after: Annotated[Cursor | None, doc("The `next` of the previous page, such as agent-1:17.", metavar="NEXT")] = None
-    limit: PageLimit = deliveries.MAX_PAGE_ROWS
+    limit: PageLimit = listing.MAX_PAGE_ROWS
     broadcast: Annotated[Uuid | None, doc("Only the commands of this broadcast.")] = None
 
     def __post_init__(self) -> None:
@@ -304,7 +305,7 @@ async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList
     connection, tenant, project = operator.connection, operator.tenant, query.project
     filters = DeliveriesQuery(query.device, idempotency_key=query.idempotency_key, after=query.after, limit=query.limit)
     # A broadcast has only commands, even if a push destination has since taken a device's name.
-    page = await deliveries.find_page(
+    page = await listing.find_page(
         connection, tenant, project, filters, pull_only=not query.broadcast, broadcast=query.broadcast
     )
     commands = [item.delivery for item in page.items]

@@ -13,7 +13,8 @@ from msgspec import Meta
 
 from postseal.database import arrays
 from postseal.database.transaction import Connection
-from postseal.delivery.deliveries import MAX_PAGE_ROWS, NAMED, OneDelivery, PageLimit, find_delivery, narrow
+from postseal.delivery.deliveries import NAMED, OneDelivery, find_delivery, narrow
+from postseal.delivery.listing import MAX_PAGE_ROWS, PageLimit
 from postseal.delivery.pending import (
     IN_SCOPE,
     LISTED_KEYS,

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal, LiteralString
 from msgspec import Meta, Struct
 
 from postseal.database.pool import Connection
-from postseal.delivery import broadcast_queue, dead_letters, pending, relay
+from postseal.delivery import broadcast_queue, dead_letters, pending
 from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.destination_secrets import (
     DestinationSecret,
@@ -21,6 +21,7 @@ from postseal.delivery.destination_secrets import (
     secret_ids,
     secrets_view,
 )
+from postseal.delivery.intents import cancel_intents
 from postseal.delivery.pending import IN_SCOPE, Scope, resume
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import PushRequest
@@ -496,7 +497,7 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     connection, tenant = operator.connection, operator.tenant
     # The relay locks intents before their destination. The same order here prevents a deadlock.
     scope = Scope(tenant, [name.project], name.destination)
-    intents = await relay.cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
+    intents = await cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
     row = await _find(operator, name, lock=True)
     cancelled = await broadcast_queue.cancel_for_destination(connection, tenant, row.stream)
     cancelled += (await pending.cancel(connection, tenant, row.stream, through=row.highest)).changed

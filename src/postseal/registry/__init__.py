@@ -18,10 +18,11 @@ OPERATION_MODULES = {
     "postseal.console.sessions": ("console",),
     "postseal.registry.audit": ("audit",),
     "postseal.delivery.deliveries": ("delivery",),
+    "postseal.delivery.listing": ("delivery",),
     "postseal.delivery.broadcasts": ("broadcast",),
     "postseal.delivery.commands": ("command",),
     "postseal.feed.webhooks": ("webhook",),
-    "postseal.delivery.relay": ("intent",),
+    "postseal.delivery.intents": ("intent",),
     "postseal.delivery.pending": ("delivery",),
     "postseal.delivery.dead_letters": ("dead-letter",),
 }
