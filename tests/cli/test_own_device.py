@@ -471,3 +471,14 @@ def test_program_answers_with_a_number_and_without_a_temporary_folder(tmp_path: 
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
     handler = own_device._program_handler("sh -c 'echo 42 > $RESULT_FILE'", own_device.Home(tmp_path))
     assert handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {})) == {"output": "42"}
+
+
+def test_a_daemon_that_keeps_the_programs_input_and_output_does_not_delay_the_result(tmp_path: Path):
+    """The command is larger than a pipe's buffer, and nothing reads it."""
+    program = "sh -c 'exec 3<&0; sleep 60 <&3 & echo $! > $RESULT_FILE'"
+    handler = own_device._program_handler(program, own_device.Home(tmp_path))
+    result: Any = handler(own_device.Command("", "apollo", 1, "", "", "", 0, "acme.large", {"text": "x" * 250_000}))
+    try:
+        assert Path(f"/proc/{result['output']}/fd/0").exists()
+    finally:
+        os.kill(int(result["output"]), signal.SIGKILL)

@@ -22,7 +22,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NoReturn
+from typing import IO, Any, NoReturn
 
 from postseal import tracing
 from postseal.cli import ON_DEVICE
@@ -31,7 +31,7 @@ from postseal.device import Command, Device, Event, Reject, Sent, Status, system
 from postseal.device.commands import Handler
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home, condition_log
-from postseal.device.http import RETRIES
+from postseal.device.http import RETRIES, start_timer
 from postseal.device.identity import read_identity
 from postseal.device.receive import MAX_WAIT_S
 from postseal.device.repair import can_repair
@@ -282,18 +282,23 @@ def _program_handler(line: str, home: Home) -> Handler:
 
 def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path) -> int:
     """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
-    with (
-        system.child_options(lock_file) as options,
-        subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options) as child,
-    ):
-        try:
-            _programs.add(child.pid)
-            child.communicate(stdin)
-        finally:
-            _programs.discard(child.pid)
-            if child.returncode is None:
-                system.kill_child(child.pid)
-    return child.wait()
+    with system.child_options(lock_file) as options:
+        child = subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options)
+    try:
+        _programs.add(child.pid)
+        # A daemon of the program may keep the pipe open without reading it. A file would need room on the disk.
+        start_timer(0, _write_and_close, child.stdin, stdin)
+        return child.wait()
+    finally:
+        _programs.discard(child.pid)
+        if child.returncode is None:
+            system.kill_child(child.pid)
+            child.wait()
+
+
+def _write_and_close(pipe: IO[str], text: str) -> None:
+    with suppress(OSError), pipe:  # The program need not read its input.
+        pipe.write(text)
 
 
 def _exit_now(number: int, _frame: object) -> NoReturn:
