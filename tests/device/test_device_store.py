@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from random import Random
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -18,7 +19,7 @@ from plane import Opened, Plane, beat, program, require_once, run_program, send
 
 from disks import build_sync_shim, in_own_namespace, mounted, read_only, with_bad_blocks
 from postseal.device import Device, DeviceError, Event, HomeUnusable, NotEnrolled, OutboxFull, repair
-from postseal.device.database import create
+from postseal.device.database import connect, create
 from postseal.device.home import DISK_ADVICE
 from postseal.device.store import WAL_FAILED, Store
 
@@ -430,6 +431,34 @@ def test_a_failed_fsync_moves_all_events_to_a_new_file(plane: Plane, home: Path,
     assert (set(home.iterdir()), device.status().conditions) == (files, [])
     device.sync()
     require_once(plane, device, "sensor", sent)
+
+
+@pytest.mark.parametrize("has_wal", [False, True])
+def test_a_device_opens_while_another_process_replaces_the_database(home: Path, opened: Opened, *, has_wal: bool):
+    """The file was missing for a moment, which was reported as "Permission denied"."""
+    with Device(home) as device:
+        send(device, 1)
+    file, copy = home / "device.db", home / "copy"
+
+    def move_aside_and_connect(*arguments: Any, **options: Any) -> sqlite3.Connection:
+        if not copy.exists():
+            shutil.copy(file, copy)
+            file.rename(home / "old")
+            if has_wal:
+                Path(f"{file}-wal").write_bytes(bytes(32))
+        return connect(*arguments, **options)
+
+    def finish_and_lock(_descriptor: int) -> bool:
+        if not file.exists():
+            shutil.copy(copy, file)
+        return True
+
+    with (
+        patch("postseal.device.store.connect", move_aside_and_connect),
+        patch("postseal.device.system.try_lock", finish_and_lock),
+    ):
+        device = opened(home)
+    assert (pending(device), device.status().conditions) == ([1], [])
 
 
 def test_events_leave_a_disk_whose_fsync_keeps_failing(plane: Plane, home: Path, opened: Opened):

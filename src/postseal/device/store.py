@@ -441,6 +441,8 @@ class Store:
             if is_damage(error, self._connection):
                 raise
             self._disconnect()
+            if _inode(self._file) != self.inode:
+                raise Damaged from None  # Another process is replacing the file. The repair waits for its lock.
             if result_code(error) & 0xFF not in WAL_INDEX_ERRORS:
                 raise
             return self._connect_without_wal_index()
@@ -471,7 +473,7 @@ class Store:
         snapshot = repair.read_snapshot(self._file)
         self.inode = _inode(self._file)
         # SQLite would treat an empty file as a new database and delete its WAL.
-        if self.inode is None or self._file.stat().st_size < repair.PAGE:
+        if self.inode is None or _size(self._file) < repair.PAGE:
             raise Damaged
         _connected_stores.add(self)
         self._connection = connect(self._file)
