@@ -4,6 +4,8 @@ A device clock may be a year off, or change while the device runs.
 """
 
 import time
+from contextlib import closing
+from email.utils import formatdate
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -126,6 +128,31 @@ def test_one_wrong_date_header_has_no_lasting_effect(device: Device, monkeypatch
     sync_in(None)
     assert abs(device.status().identity.credential_renews_ms - due_ms) < 600_000
     assert len(device.outbox.entries("acknowledged")) == 4
+
+
+@pytest.mark.parametrize("shift_s", [10, 3_600, -3_600])
+def test_one_wrong_date_header_does_not_change_the_age_of_later_responses(
+    monkeypatch: pytest.MonkeyPatch, shift_s: int
+):
+    """After a `Date` that ran ahead, each long poll seemed to be old, and the device released its commands."""
+    now_s = 0
+    polls = [(30, 0, 0), (30, 0, shift_s), (30, 0, 0), (30, 0, 0), (30, 100, 0), (30, 100, 0), (30, 0, 0)]
+    ages_s, remaining = list[float](), iter(polls)
+
+    def respond(_request: bytes) -> bytes:
+        nonlocal now_s
+        waited_s, suspended_s, error_s = next(remaining)
+        date = formatdate(YEAR_S + now_s + waited_s + error_s, usegmt=True)
+        now_s += waited_s + suspended_s
+        return answer("200 OK", b"{}", f"Date: {date}")
+
+    monkeypatch.setattr("postseal.device.system.uptime_s", lambda: now_s)
+    with listening(between("", respond)) as port:
+        with closing(http.HttpClient(http.Session(f"http://127.0.0.1:{port}"))) as client:
+            for _ in polls:
+                sent_s = client.get("/").sent_s
+                ages_s.append(now_s - sent_s)
+    assert ages_s[2:] == pytest.approx([0, 0, 100, 100, 0], abs=2)
 
 
 @pytest.mark.parametrize("shifts_s", [(YEAR_S, 0), (0, -YEAR_S)], ids=["was ahead", "is behind"])

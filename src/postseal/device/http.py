@@ -105,6 +105,8 @@ class Session:
     url: str = ""
     credential: str | None = field(default=None, repr=False)
     contact_ms: int | None = None
+    _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
+    _last_offset_s = math.inf  # The smallest offset that fits the latest response.
 
     def endpoint(self) -> tuple[str, str | None]:
         """Return the URL and the credential for the next request."""
@@ -116,6 +118,21 @@ class Session:
     def now_ms(self) -> int:
         """Estimate the service's time."""
         return time.time_ns() // 1_000_000
+
+    def estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
+        """Return when a response was sent. A suspended process reads it much later.
+
+        Earlier responses relate `Date` to the local clock. Even with a wrong `Date`, the result is within the request.
+        The offset rises only as far as two responses in a row agree, because a long poll cannot disprove a high offset.
+        """
+        if date_ms is None:
+            return received_s
+        latest_s = date_ms / 1_000 + 1  # `Date` has whole seconds.
+        offsets_s = (self._last_offset_s, date_ms / 1_000 - received_s)
+        if latest_s - self._date_offset_s < requested_s:  # The offset is too high, or this `Date` is behind.
+            self._date_offset_s = max(offsets_s)
+        self._date_offset_s, self._last_offset_s = max(self._date_offset_s, min(offsets_s)), offsets_s[1]
+        return min(max(latest_s - self._date_offset_s, requested_s), received_s)
 
     def on_contact(self, now_ms: int, *, is_authenticated: bool, elapsed_s: float) -> None:  # noqa: ARG002 - for subclasses
         """Record the time in a verified response. The service read its clock within the last `elapsed_s`."""
@@ -232,7 +249,6 @@ class HttpClient:
         self._is_closed = self._is_long_poll = self._is_failing = False
         self._aborted = threading.Event()  # Each request has its own.
         self._started_s = 0.0  # The start of the latest request.
-        self._date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
         self._url = ""
         self._addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
         self._connection: http.client.HTTPConnection | None = None
@@ -380,19 +396,8 @@ class HttpClient:
             raise _network_error(target.hostname, error, is_connected=connection is not None) from None
         self._is_failing = False
         limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
-        sent_s = self._estimate_sent_s(parsed.now_ms, requested_s, received_s)
+        sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s), sent_s=sent_s)
-
-    def _estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
-        """Return when a response was sent. A suspended process reads it much later.
-
-        Earlier responses relate `Date` to the local clock. Even with a wrong `Date`, the result is within the request.
-        """
-        if date_ms is None:
-            return received_s
-        sent_s = min(max(date_ms / 1_000 - self._date_offset_s, requested_s), received_s)
-        self._date_offset_s = date_ms / 1_000 - sent_s
-        return min(sent_s + 1, received_s)  # `Date` has whole seconds.
 
     def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes) -> Response:
         now_ms, started_s = _date_ms(headers.get("date")), self._started_s
