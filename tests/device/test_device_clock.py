@@ -147,11 +147,13 @@ def test_one_wrong_date_header_does_not_change_the_age_of_later_responses(
         return answer("200 OK", b"{}", f"Date: {date}")
 
     monkeypatch.setattr("postseal.device.system.uptime_s", lambda: now_s)
-    with listening(between("", respond)) as port:
-        with closing(http.HttpClient(http.Session(f"http://127.0.0.1:{port}"))) as client:
-            for _ in polls:
-                sent_s = client.get("/").sent_s
-                ages_s.append(now_s - sent_s)
+    with (
+        listening(between("", respond)) as port,
+        closing(http.HttpClient(http.Session(f"http://127.0.0.1:{port}"))) as client,
+    ):
+        for _ in polls:
+            sent_s = client.get("/").sent_s
+            ages_s.append(now_s - sent_s)
     assert ages_s[2:] == pytest.approx([0, 0, 100, 100, 0], abs=2)
 
 
