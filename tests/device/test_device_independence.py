@@ -48,6 +48,10 @@ def projects_in(request: bytes) -> set[str]:
     return {project for line in lines for project in PROJECTS if f'"{project}"'.encode() in unwrap(line).payload}
 
 
+def is_blocked(device: Device) -> bool:
+    return any(condition.code == "command_blocked" for condition in device.status().conditions)
+
+
 @pytest.mark.parametrize("is_unordered", [False, True])
 def test_a_hanging_handler_holds_up_only_its_project(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, is_unordered: bool
@@ -96,7 +100,7 @@ def test_a_command_that_a_firewall_refuses_holds_up_only_its_project(
         set_url(device, f"http://127.0.0.1:{port}")
         if is_connected:
             with device.connected(handled.append):
-                until(lambda: plane.states("sensor").count("delivered") == 2)
+                until(lambda: plane.states("sensor").count("delivered") == 2 and is_blocked(device))
         else:
             device.receive(handled.append)
         assert [command.project for command in handled] == ["zeus"] * 2
@@ -107,6 +111,68 @@ def test_a_command_that_a_firewall_refuses_holds_up_only_its_project(
     set_url(device, plane.url)
     plane.make_due()
     assert (opened(home).receive(print).handled, device.status().conditions) == (1, [])
+
+
+def test_a_claim_for_several_projects_times_out_early(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 0.05)
+    may_end, waits = threading.Event(), list[int]()
+
+    def hang(request: bytes) -> bytes | None:
+        if found := re.search(rb'"wait":(\d+)', request):
+            waits.append(int(found[1]))
+            may_end.wait(60)
+        return b"" if found else None
+
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        try:
+            with device.connected(print):
+                until(lambda: len(waits) > 1)
+        finally:
+            may_end.set()
+    assert waits[0] <= receive.SHARED_WAIT_S
+
+
+@pytest.mark.parametrize("ending", ["arrives", "arrives late", "breaks off", "shutdown"])
+def test_a_download_that_hangs_holds_up_only_its_project(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, ending: str
+):
+    """After a lost claim, the other projects also waited for the timeout of its repeat."""
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    for name in ("BUSY_POLL_S", "DOWNLOAD_POLL_S"):
+        monkeypatch.setattr(receive, name, 0.02)
+    may_end, responses, handled = threading.Event(), list[bytes](), list[str]()
+
+    def hang(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        if b'"envelope"' in response and b"apollo" in response:
+            responses.append(response)
+            if len(responses) == 1:
+                return b""
+            may_end.wait(600)
+            if ending == "arrives late":
+                return re.sub(rb'(?<="leaseS":)[\d.]+', lambda found: b"0".ljust(len(found[0])), response)
+            return b"" if ending == "breaks off" else response
+        return response
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        try:
+            with device.connected(lambda command: handled.append(command.project)):
+                until(lambda: len(responses) == 2)
+                plane.deliver("sensor", 2, project="zeus")
+                until(lambda: plane.states("sensor").count("delivered") == 2)
+                if ending != "shutdown":
+                    may_end.set()
+                    until(lambda: "pending" not in plane.states("sensor") or is_blocked(device))
+        finally:
+            may_end.set()
+    assert handled == ["zeus", "zeus"] + ["apollo"] * ending.startswith("arrives")
+    assert plane.query("SELECT DISTINCT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+    assert [each.code for each in device.status().conditions] == ["command_blocked"] * (ending == "breaks off")
 
 
 def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Device):

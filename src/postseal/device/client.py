@@ -285,6 +285,7 @@ class Device:
         def disconnect() -> None:
             self._store.is_stopping = True
             background.draining.set()
+            self._workers.receiver.abort_downloads()
             while receiver and receiver.is_alive() and self._workers.receiver.is_handling:
                 receiver.join(0.05)
             _join(receiver, lambda: self._workers.down)

@@ -5,7 +5,8 @@ idempotency key and content, because a restored service can reuse a sequence, or
 receives at a time.
 
 A connected device handles each project's commands in a thread of their own. While that thread runs, claims skip the
-project, which keeps its commands in order and leaves their attempts unused.
+project, which keeps its commands in order and leaves their attempts unused. The commands of a lost claim are also
+downloaded in that thread, because the download may hang again.
 """
 
 import logging
@@ -13,9 +14,10 @@ import math
 import os
 import threading
 import time
-from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 from uuid import UUID, uuid4
@@ -53,6 +55,9 @@ MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one comman
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
+DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
+SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
+SHARED_TIMEOUT_S: Final = 15.0  # Such a claim then counts as lost, because all projects wait for it.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 
@@ -129,6 +134,9 @@ class Settlements(msgspec.Struct, frozen=True):
     items: list[msgspec.Raw]
 
 
+_Ended = tuple[str, _Settlements, _Claim | None]  # A thread's project, and what it has handled or downloaded.
+
+
 @dataclass(slots=True)
 class _RunningHandlers:
     """The state that a receiver shares with its threads while it holds the `receiving` lock."""
@@ -136,7 +144,8 @@ class _RunningHandlers:
     has_threads: bool = False
     stop: threading.Event | None = None
     projects: set[str] = field(default_factory=set[str])  # The projects that have a thread.
-    ended: SimpleQueue[tuple[str, _Settlements]] = field(default_factory=SimpleQueue[tuple[str, _Settlements]])
+    downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
+    ended: SimpleQueue[_Ended] = field(default_factory=SimpleQueue[_Ended])
     lock: threading.Lock = field(default_factory=threading.Lock)  # Guards `count` and the waiting results.
     count: int = 0
 
@@ -193,19 +202,27 @@ class Receiver:
         self._left_to_application, self._claim_size = set(skip), 1
         return self.receive(None, wait_s=0, stop=stop).handled > 0
 
+    def abort_downloads(self) -> None:
+        """End the downloads in the projects' threads. The caller has set `stop`."""
+        for http in self._handlers.downloads.copy().values():
+            http.close()
+
     def _follow_threads(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> None:
         """Settle and claim until all threads have ended. No error may release the lock while a handler runs."""
         busy, pause_s, backoff = self._handlers.projects, BUSY_POLL_S, Backoff()
         while busy:
+            downloaded, least_s = None, DOWNLOAD_POLL_S if self._handlers.downloads else 0
             with suppress(Empty):
-                project, settlements = self._handlers.ended.get(timeout=pause_s)
+                project, settlements, downloaded = self._handlers.ended.get(timeout=max(pause_s, least_s))
                 self._unconfirmed += settlements
                 busy.remove(project)
-            if not busy:
+            if not busy and not downloaded:
                 self._settle([])
                 return
             try:
                 with self._conditions.watch("receiving", stop):
+                    if downloaded:
+                        self._handle_claim(downloaded, handler, report, stop)
                     if any(stream.project not in busy for stream in self._outbox.streams()):
                         self._claim_and_handle(handler, 0, report, stop)  # A long poll would delay the settlements.
                 pause_s, backoff = BUSY_POLL_S, Backoff()
@@ -233,7 +250,7 @@ class Receiver:
             except RequestLost as error:
                 if error.code == "link_too_slow" and not stop.is_set():
                     with suppress(Unreachable):
-                        self._renew_claim()  # The recovery names the command, but finds only running leases.
+                        self._renew_claim(self._claim_token)  # The recovery finds only running leases.
                 if stop.is_set() or not self._recover_claim(handler, report, stop):
                     raise
                 wait_s = 0
@@ -298,6 +315,8 @@ class Receiver:
     def _claim(self, wait_s: int) -> _Claim:
         started_s = uptime_s()
         try:
+            if self._handlers.has_threads and len(self._outbox.streams()) > 1:
+                wait_s, self._http.max_timeout_s = min(wait_s, SHARED_WAIT_S), SHARED_TIMEOUT_S
             response = self._post_claim(wait_s)
             if response.problem and response.problem.highest == self._claim_number:
                 return _Claim([], math.inf)  # A proxy repeated the claim, which leased nothing.
@@ -307,6 +326,8 @@ class Receiver:
             self._is_claim_lost = True
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
             raise
+        finally:
+            self._http.max_timeout_s = math.inf
         # Drop the settlements of expired leases, which may never get through. The service offers those commands again.
         self._unconfirmed = [each for each in self._unconfirmed if each[0] > started_s]
         self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)
@@ -322,7 +343,7 @@ class Receiver:
         """Claim numbers must increase. They follow the service's clock, because a proxy may hide `claim_repeated`."""
         self._claim_number = max((self._claim_number + self._renewals) % MAX_INTEGER + 1, self._http.session.now_ms())
         self._claim_token, self._renewals = str(uuid4()), 0
-        skipped = {project for project, until_s in self._skipped_until_s.items() if time.monotonic() < until_s}
+        skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
         if orphaned := self._find_orphans():
             wait_s = min(wait_s, math.ceil(BUSY_POLL_S))
         skipped |= self._handlers.projects | self._left_to_application | orphaned
@@ -358,12 +379,12 @@ class Receiver:
             "skip": sorted(skip),
         }
 
-    def _renew_claim(self) -> _Claim:
-        """Restart the leases of the latest claim. The response lists them in `omitted`."""
+    def _renew_claim(self, token: str) -> _Claim:
+        """Restart the leases with this token. The response lists them in `omitted`."""
         self._renewals += 1
         projects = {stream.project for stream in self._outbox.streams()}  # A proxy's repeat must not fetch them again.
-        document = self._describe_claim(projects) | {"number": self._claim_number + self._renewals, "renew": True}
-        return _read_claim(self._post("/v1/deliveries/claim", document))
+        renewal = {"number": self._claim_number + self._renewals, "token": token, "renew": True}
+        return _read_claim(self._post("/v1/deliveries/claim", self._describe_claim(projects) | renewal))
 
     def _recover_claim(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> bool:
         """Fetch and handle the leases of a lost claim by project, because a firewall may refuse a single command.
@@ -371,43 +392,58 @@ class Receiver:
         Return whether the claim had any leases. After an error the claim is still lost, and keeps its token.
         """
 
-        def repeat(skip: set[str]) -> _Claim:
-            response = self._post("/v1/deliveries/claim", self._describe_claim(skip))
+        def repeat(document: dict[str, Any], http: HttpClient) -> _Claim:
+            response = self._post("/v1/deliveries/claim", document, http=http)
             return _Claim([], 0) if response.reason == Reason.CLAIM_REPEATED else _read_claim(response)
 
-        projects = {stream.project for stream in self._outbox.streams()}
-        listing = repeat(projects)
+        def download(project: str, http: HttpClient) -> _Claim | None:
+            started_s = time.monotonic()
+            try:
+                claim = None if stop.is_set() else repeat(lost | {"skip": sorted(projects - {project})}, http)
+            except RequestLost as error:
+                if not stop.is_set():
+                    self._skip_project(first[project], error, listing.lease_s + upkeep_pause_s(started_s))
+                return None
+            return claim if claim and claim.items else None
+
+        def download_apart(project: str, _settlements: _Settlements) -> _Claim | None:
+            try:
+                with closing(downloads.setdefault(project, HttpClient(self._http.session))) as http:
+                    return download(project, http)
+            finally:
+                del downloads[project]
+
+        projects, downloads = {stream.project for stream in self._outbox.streams()}, self._handlers.downloads
+        listing = repeat(lost := self._describe_claim(projects), self._http)
         first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
         if first:  # Each of the next requests may hang.
-            text = f"receiving: commands of {', '.join(sorted(first))} were lost in transit, and all projects wait"
+            text = f"receiving: commands of {', '.join(sorted(first))} were lost in transit"
             advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
             self._conditions.report("receiving", "unreachable", text, advice)
         # A project that failed before goes last, because its request may take until the other leases end.
         for project in sorted(first, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
-            if stop.is_set():
-                break
-            started_s = time.monotonic()
-            try:
-                claim = repeat(projects - {project})
-            except RequestLost as error:
-                self._skipped_until_s[project] = time.monotonic() + listing.lease_s + upkeep_pause_s(started_s)
-                problem = f"a command does not get through ({error.problem})"
-                code, advice = error.code, error.advice
-                if code != "link_too_slow":
-                    code = "command_blocked"
-                    advice = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
-                self._report_failure(first[project], code, problem, f"{advice} An operator can cancel the command.")
-            else:
-                if claim.items:
-                    self._handle_claim(claim, handler, report, stop)
+            if self._handlers.has_threads:
+                self._start_thread(project, partial(download_apart, project))
+            elif claim := download(project, self._http):
+                self._handle_claim(claim, handler, report, stop)
         self._is_claim_lost = False
         return bool(first)
 
-    def _post(self, path: str, document: dict[str, Any], wait_s: float = 0.0) -> Response:
+    def _skip_project(self, attempt: _Attempt, error: RequestLost, pause_s: float) -> None:
+        """Report a command that does not get through, and leave its project out of the claims for `pause_s`."""
+        self._skipped_until_s[attempt.project] = time.monotonic() + pause_s
+        problem, code, advice = f"a command does not get through ({error.problem})", error.code, error.advice
+        if code != "link_too_slow":
+            code = "command_blocked"
+            advice = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
+        self._report_failure(attempt, code, problem, f"{advice} An operator can cancel the command.")
+
+    def _post(self, path: str, document: dict[str, Any], wait_s: float = 0, http: HttpClient | None = None) -> Response:
         wait_s /= 3  # This only extends the timeout. A lost long poll ends after 40 s, well before its leases do.
-        response = self._http.post(path, document, wait_s=wait_s)
+        post = partial((http or self._http).post, path, document, wait_s=wait_s)
+        response = post()
         if self._renewer.replace_refused_key(response.reason, self._handlers.stop):
-            response = self._http.post(path, document, wait_s=wait_s)
+            response = post()
         if response.reason in KEY_PROBLEMS:
             raise NotEnrolled(KEY_PROBLEMS[response.reason], NEW_CODE, code=response.reason)
         return response
@@ -420,7 +456,7 @@ class Receiver:
         latest = claim
         if uptime_s() > claim.last_start_s:
             with suppress(Unreachable):
-                renewal = self._renew_claim()
+                renewal = self._renew_claim(claim.items[0].token)
                 self._keys.refresh()  # A key may have been revoked during the download.
                 latest = renewal
             if len(claim.items) == 1 and uptime_s() > latest.last_start_s:  # No smaller claim can help.
@@ -460,24 +496,32 @@ class Receiver:
                 prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
                 retry_repaired(self._store.write)(prune, DEDUPLICATION_WINDOW, durable=False)
 
-        def handle_project(project: str) -> None:
+        if self._handlers.has_threads:
+            for project in {delivery.project for delivery in claim.items}:
+                own = [lease for lease in leases if lease.delivery.project == project]
+                self._start_thread(project, partial(handle_all, own))
+        else:
+            handle_all(leases, settlements := [])
+            self._settle(settlements)
+
+    def _start_thread(self, project: str, work: Callable[[_Settlements], _Claim | None]) -> None:
+        """Run `work` unless the project has a thread. `_follow_threads` takes its settlements and its download."""
+
+        def run() -> None:
             settlements: _Settlements = []
+            downloaded = None
             try:
                 with suppress(IdentityChanged):
-                    handle_all([lease for lease in leases if lease.delivery.project == project], settlements)
+                    downloaded = work(settlements)
             except DeviceError as error:  # The service offers the remaining commands again.
                 text = f"commands of {project} wait: {error.problem}"
                 self._conditions.report(f"commands of {project}", error.code, text, error.advice)
             finally:
-                self._handlers.ended.put((project, settlements))
+                self._handlers.ended.put((project, settlements, downloaded))
 
-        if self._handlers.has_threads:
-            for project in {delivery.project for delivery in claim.items} - self._handlers.projects:
-                start_timer(0, handle_project, project)
-                self._handlers.projects.add(project)
-        else:
-            handle_all(leases, settlements := [])
-            self._settle(settlements)
+        if project not in self._handlers.projects:
+            start_timer(0, run)
+            self._handlers.projects.add(project)
 
     def _settle(self, settlements: _Settlements) -> None:
         """Send these settlements and the unconfirmed ones. A lost request is repeated in smaller parts."""
