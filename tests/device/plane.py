@@ -51,6 +51,11 @@ def send(device: Device, *numbers: int, **options: Any) -> dict[str, int]:
     return {device.send("heartbeat", beat(n), **options).event_id: n for n in numbers}
 
 
+def pending(device: Device) -> list[int]:
+    """Return the numbers of the pending heartbeats."""
+    return [entry.data["uptimeMs"] for entry in device.outbox.entries("pending", limit=1_000)]
+
+
 def set_url(device: Device, url: str) -> None:
     """Point the device at another URL."""
     device._store.write("UPDATE device SET url = ?", url)

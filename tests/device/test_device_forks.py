@@ -1,0 +1,208 @@
+"""A fork or a signal at any time loses no event, and leaves no lock behind."""
+
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+from plane import Opened, Plane, program, run_program, send
+
+from postseal.device import Device, DeviceError
+
+FORKS_WHILE_IT_WRITES = """
+device = Device(home)
+with device._store.transaction():
+    if os.fork() == 0:
+        try:
+            send(device, 1)
+        except HomeUnusable as error:
+            print(error)
+        device.close()
+        sys.exit()
+    os.wait()
+send(device, 2)
+"""
+
+
+def test_child_forked_during_a_transaction_gets_an_error(home: Path, opened: Opened):
+    """A signal handler may fork at any time, and the inherited connection could corrupt the file."""
+    assert "was forked inside a transaction" in run_program(home, FORKS_WHILE_IT_WRITES)
+    assert [entry.data["uptimeMs"] for entry in opened(home).outbox.entries("pending")] == [2]
+
+
+FORKS = """
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+device = Device(home)
+send(device, 1)
+device.sync()
+may_go_on, closed = os.pipe()
+if os.fork() == 0:
+    own = Device(home) if how == "own" else device
+    send(own, 2)
+    own.sync()
+    os.kill(os.getppid(), signal.SIGUSR1)
+    os.read(may_go_on, 1)
+    send(own, 3)
+    os.kill(os.getpid(), signal.SIGKILL)
+signal.sigwait([signal.SIGUSR1])
+device.sync()
+device.close()
+os.write(closed, b"x")
+os.wait()
+"""
+
+
+@pytest.mark.parametrize("how", ["inherited", "own"])
+def test_a_forked_child_loses_nothing(plane: Plane, home: Path, opened: Opened, how: str):
+    """The child's events survive its exit and the parent's close, which makes SQLite delete the WAL."""
+    run_program(home, f"how = {how!r}{FORKS}")
+    device = opened(home)
+    assert [entry.data["uptimeMs"] for entry in device.outbox.entries("pending")] == [3]
+    device.sync()
+    assert plane.numbers("sensor") == [1, 2, 3]
+
+
+FORKS_BESIDE_AN_UNFINISHED_OR_DROPPED_DEVICE = """
+import gc
+from pathlib import Path
+from postseal.device import client
+
+def count_open():
+    return sum("device.db" in str(each.resolve()) for each in Path("/proc/self/fd").iterdir())
+
+def fork(*_):
+    if os.fork() == 0:
+        os._exit(count_open())
+    print(os.waitstatus_to_exitcode(os.wait()[1]))
+
+gc.disable()
+send(Device(home), 1)
+Device(home).outbox.streams()
+print(count_open())
+outbox = Device(home).outbox
+outbox.streams()
+fork()
+client._Workers = fork  # Another thread could fork at this point of the constructor.
+Device(home)
+"""
+
+
+def test_a_child_inherits_no_connection_of_a_device_that_is_dropped_or_still_opening(home: Path):
+    """The child's own connection would share SQLite's record of the parent's locks, and lose events."""
+    assert run_program(home, FORKS_BESIDE_AN_UNFINISHED_OR_DROPPED_DEVICE).split() == ["0", "0", "0"]
+
+
+FORKS_IN_C = """
+import ctypes
+device, (gone, alive) = Device(home), os.pipe()
+send(device, 1)
+if ctypes.PyDLL(None).fork() == 0:
+    os.close(alive)
+    os.read(gone, 1)
+    try:
+        send(device, 3)
+    except HomeUnusable as error:
+        print(error, flush=True)
+    device.close()
+else:
+    device.close()
+    send(device := Device(home), 2)
+os._exit(0)
+"""
+
+
+def test_a_child_that_was_forked_without_pythons_hooks_gets_an_error(home: Path, opened: Opened):
+    """Regression: it closed the inherited connection, which deleted a newer WAL."""
+    output = run_program(home, FORKS_IN_C)
+    assert [entry.data["uptimeMs"] for entry in opened(home).outbox.entries("pending")] == [1, 2]
+    assert "after the fork" in output
+
+
+DIES_BEFORE_ITS_CHILD = """
+device = Device(home)
+device.sync()
+home = device._home
+with home.lock("syncing"), home.lock("receiving"), home.lock("renewing"):
+    if os.fork() == 0:
+        sys.stdin.read()
+        os._exit(0)
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_a_child_that_outlives_its_parent_keeps_no_lock(home: Path, opened: Opened):
+    """An application that is killed and started again sends and receives at once, whatever it had forked."""
+    with subprocess.Popen(program(home, DIES_BEFORE_ITS_CHILD), stdin=subprocess.PIPE) as process:
+        assert process.wait(timeout=60) == -signal.SIGKILL
+        device = opened(home)
+        send(device, 1)
+        assert device.sync(retry_for_s=0).acknowledged == 1
+        device.receive(lambda _event: None)
+        device.rotate_key()
+
+
+def test_a_child_gets_a_lock_that_its_parent_held_at_the_fork(home: Path):
+    code = """
+home = Device(home)._home
+with home.lock("syncing"):
+    if os.fork() == 0:
+        with home.lock("syncing") as is_locked:
+            print(is_locked, flush=True)
+        os._exit(0)
+os.wait()"""
+    assert run_program(home, code) == "True\n"
+
+
+def test_a_call_from_a_signal_handler_does_not_wait_for_itself(device: Device):
+    """The call waited 30 s for its own lock, and then blamed another process."""
+    with device._store.transaction(), pytest.raises(DeviceError, match="signal handler"):
+        send(device, 1)
+
+
+def test_a_signal_handler_may_send_after_any_call_of_a_send(home: Path):
+    """Waking the sender took a lock, and the signal handler waited for it forever."""
+    code = """
+from postseal.device import DeviceError
+device = Device(home)
+def interrupt(frame, event, _):
+    if event == "call" and frame.f_code.co_filename.endswith("threading.py"):
+        try:
+            send(device, 1)
+        except DeviceError:
+            pass
+signal.alarm(30)
+sys.setprofile(interrupt)
+send(device, 2)"""
+    run_program(home, code)
+
+
+def test_an_interrupt_at_any_point_leaves_no_lock_and_no_transaction(home: Path):
+    """Python raises an interrupt when a function starts or a call returns. The application keeps the traceback."""
+    code = """
+import inspect, itertools
+from concurrent.futures import ThreadPoolExecutor
+from postseal.device import store
+store.BUSY_TIMEOUT_S = 0
+device, other, thread = Device(home), Device(home), ThreadPoolExecutor(1)
+def write(device):
+    with device._home.lock("syncing", waits=False):
+        device._store.write("UPDATE streams SET highest = highest + 1", durable=False)
+def interrupt(frame, event, _):
+    is_start = event == "call" and not frame.f_code.co_flags & inspect.CO_GENERATOR
+    if (is_start or event == "c_return") and next(points) == chosen:
+        raise KeyboardInterrupt
+signal.alarm(120)
+for chosen in itertools.count():
+    points = itertools.count()
+    try:
+        sys.setprofile(interrupt)
+        write(device)
+        sys.setprofile(None)
+        break
+    except KeyboardInterrupt:
+        write(other)
+        thread.submit(write, device).result()
+        write(device)
+print(chosen)"""
+    assert int(run_program(home, code)) > 100
+    assert not list(home.glob("*damaged*"))

@@ -1,0 +1,333 @@
+"""A damaged database is repaired, and loses only the events that cannot be read."""
+
+import os
+import shutil
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+from plane import Opened, Plane, beat, pending, run_program, send
+
+from disks import in_own_namespace, mounted, with_bad_blocks
+from postseal.device import Device, DeviceError, Event, repair
+from postseal.device.database import create
+
+DIES = "device = Device(home)\nfor number in range(1, 61): send(device, number)\nos._exit(0)"
+
+
+def events_page(file: Path) -> int:
+    """The number of a page with events, from 0."""
+    content = file.read_bytes()
+    found = [at // 4096 for at in range(0, len(content), 4096) if b"controlplane/v1" in content[at : at + 4096]]
+    return found[len(found) // 2]
+
+
+def scribble(file: Path, page: int, content: bytes | None = None) -> None:
+    """Corrupt one page."""
+    with file.open("r+b") as opened:
+        opened.seek(page * 4096)
+        opened.write(Random(1).randbytes(4096) if content is None else content)
+
+
+@pytest.mark.parametrize(
+    ("damage", "at_least"),
+    [
+        (lambda file: scribble(file, events_page(file)), 90),
+        (lambda file: scribble(file, 0), 99),
+        (lambda file: scribble(file, 2), 99),
+        (lambda file: os.truncate(file, file.stat().st_size // 2), 10),
+        (lambda file: os.truncate(file, 0), 0),
+        (Path.unlink, 0),
+        (lambda file: file.write_bytes(Random(1).randbytes(20_000)), 0),
+    ],
+    ids=["events", "header", "identity", "truncated", "empty", "missing", "all"],
+)
+def test_a_damaged_database_is_repaired(
+    plane: Plane, home: Path, opened: Opened, damage: Callable[[Path], None], at_least: int
+):
+    """Readable events arrive. The device continues unattended and reports how many may be lost."""
+    with Device(home) as device:
+        send(device, 1)
+        device.sync()
+        kept = {sent.sequence for sent in device.send_all([Event("heartbeat", beat(n)) for n in range(2, 101)])}
+    damage(home / "device.db")
+    device = opened(home)
+    assert device.send("heartbeat", beat(101)).sequence not in kept
+    assert device.sync().pending == 0
+    arrived = plane.retained("sensor")
+    assert plane.cursor("sensor") == (101, 101)
+    numbers = [event["data"]["uptimeMs"] for event in arrived.values() if event["data"]["uptimeMs"]]
+    assert numbers == sorted(set(numbers))
+    assert {1, 101} <= set(numbers)
+    assert len(numbers) >= at_least + 2
+    [condition] = [each for each in device.status().conditions if each.code == "database_repaired"]
+    assert f"waiting events were saved, up to {101 - len(numbers)} may be lost" in condition.text
+    [damaged] = home.glob("damaged-*")
+    assert str(damaged) in condition.advice
+    shutil.rmtree(damaged)
+    assert device.status().conditions == []
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda log: scribble(log, log.stat().st_size // 8192),
+        lambda log: scribble(log, 0, bytes(4096)),
+        lambda log: scribble(log, 0, Random(1).randbytes(16_384)),
+    ],
+    ids=["within", "header", "first frames"],
+)
+def test_a_damaged_log_loses_only_what_was_damaged(
+    plane: Plane, home: Path, opened: Opened, damage: Callable[[Path], None]
+):
+    """SQLite ignores its WAL after a damaged page. Repair reads those events and reuses no sequence."""
+    run_program(home, DIES)
+    damage(home / "device.db-wal")
+    device = opened(home)
+    assert device.send("heartbeat", beat(61)).sequence == 61
+    device.sync()
+    arrived = {event["data"]["uptimeMs"] for event in plane.retained("sensor").values()} - {0}
+    assert len(arrived) > 45
+    assert plane.cursor("sensor") == (61, 61)
+
+
+@pytest.mark.parametrize(
+    ("wal", "text_bytes"), [("intact", 3_000), ("intact", 6_000), ("damaged", 3_000), ("cut", 3_000)]
+)
+def test_a_repair_after_a_shrink_restores_no_dropped_event_and_loses_none(
+    home: Path, tmp_path: Path, text_bytes: int, wal: str
+):
+    """Until a checkpoint truncates the file, its end keeps the old copies of the moved pages."""
+    events = [Event("acme.unknown", {"text": "x" * text_bytes})] * 30
+    with Device(home) as device:
+        device.send_all(events)
+        device._store.write("UPDATE events SET state = iif(id < 25, 'acknowledged', 'rejected'), reason = 'x'")
+    file = tmp_path / "crashed" / "device.db"
+    with Device(home) as device, closing(sqlite3.connect(home / "device.db")) as reader:
+        reader.executescript("BEGIN; SELECT * FROM device")  # The reader blocks the checkpoint.
+        device.outbox.drop_acknowledged()
+        device.outbox.drop(30)
+        shutil.copytree(home, file.parent)
+        log = (home / "device.db-wal").read_bytes()
+        if wal == "cut":  # The file is newer than the remaining WAL, and has grown again.
+            device.send_all(events)
+            reader.executescript("PRAGMA wal_checkpoint")  # This ends the reader's transaction first.
+            shutil.copy(home / "device.db", file)
+    Path(f"{file}-wal").write_bytes(log.replace(b'"sequence":29', b'"sequence":??') if wal == "damaged" else log)
+    repair.rebuild(file, create, keeps_acknowledged=True)
+    with closing(sqlite3.connect(file)) as database:
+        rejected = {number for [number] in database.execute("SELECT id FROM events WHERE state = 'rejected'")}
+        [last] = database.execute("SELECT max(sequence) FROM events").fetchone()
+    assert (rejected - {30}, last == 60) == (set(range(25, 30)), wal == "cut")
+    assert wal != "intact" or 30 not in rejected
+
+
+def test_garbage_in_the_log_is_not_taken_for_pages(home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a random page number made the file terabytes long, and the repair read all of it."""
+    monkeypatch.setattr("postseal.device.repair._read_records", lambda _file: [])
+    run_program(home, DIES)
+    scribble(home / "device.db-wal", 0, b"\0\1\1\1" * 4096)
+    with Device(home) as device:
+        assert device.send("heartbeat", beat(61)).sequence == 61
+    assert (home / "damaged-1" / "device.db").stat().st_size < 1 << 20
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 0)])
+def test_wal_of_a_dead_process_outlives_its_database(home: Path, opened: Opened, damage: Callable[[Path], None]):
+    """SQLite's log has the newest events: it is neither deleted nor mixed into a new database."""
+    run_program(home, DIES)
+    damage(home / "device.db")
+    assert opened(home).status().streams[0].pending == 60
+
+
+def test_processes_switch_to_the_database_that_another_one_repaired(home: Path, opened: Opened):
+    one, other = opened(home), Device(home)
+    for device, number in ((one, 1), (other, 2)):
+        send(device, number)
+    os.truncate(home / "device.db", 0)
+    with Device(home) as third:
+        send(third, 3)
+    send(other, 4)
+    send(one, 5)
+    other.close()
+    numbers = [entry.data["uptimeMs"] for entry in one.outbox.entries("pending")]
+    assert numbers == [1, 2, 3, 4, 5]
+
+
+def test_a_deleted_log_loses_nothing(home: Path):
+    """Events stored after the WAL is deleted must not go to the deleted file."""
+    device = Device(home)
+    send(device, 1)
+    (home / "device.db-wal").unlink()
+    send(device, 2)
+    shutil.copytree(home, home.with_name("killed"))  # as a `kill -9` would leave it
+    with Device(home.with_name("killed")) as killed:
+        assert [entry.data["uptimeMs"] for entry in killed.outbox.entries("pending")] == [1, 2]
+    device.close()
+
+
+def test_a_bad_sector_in_the_wal_costs_only_its_own_events(home: Path, opened: Opened, tmp_path: Path):
+    """Regression: every repair failed."""
+    run_program(home, DIES)
+    code = "from postseal.device import repair\nrepair.READ_RETRY_S = 0\nsend(Device(home), 61)"
+    run_program(home, code, env=with_bad_blocks(tmp_path, home / "device.db-wal", range(25, 26)))
+    assert pending(opened(home)) == list(range(1, 62))  # Later frames have the same page.
+
+
+@pytest.mark.parametrize(
+    ("code", "is_lost"),
+    [
+        pytest.param("time.sleep = lambda _: os.unsetenv('BAD_BLOCKS')", False, id="ends during the call"),
+        pytest.param("repair.READ_RETRY_S = 0", False, id="ends after the call"),
+        pytest.param("repair.READ_RETRY_S = repair.POSTPONE_S = 0", True, id="lasts"),
+    ],
+)
+def test_a_repair_waits_for_a_read_fault_to_end(home: Path, opened: Opened, code: str, *, is_lost: bool):
+    """Regression: heartbeats replaced intact events."""
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
+    code = f"from postseal.device import repair\n{code}\nprint(*Device.inspect(home).conditions)"
+    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(1, 25)))
+    assert ("24 blocks" in output) == ("READ_RETRY_S = 0" in code)
+    assert (len(pending(opened(home))) < 200) == is_lost
+
+
+@pytest.mark.parametrize(("clock", "is_lost"), [("time", False), ("monotonic", True)])
+def test_only_running_time_ends_the_wait_of_a_repair(home: Path, opened: Opened, clock: str, *, is_lost: bool):
+    """Regression: a step of the wall clock, or a night without power, gave up all events."""
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
+    code = f"""from postseal.device import repair
+repair.READ_RETRY_S = 0
+Device.inspect(home)
+time.{clock} = lambda read=time.{clock}: read() + 3_600
+Device.inspect(home)"""
+    run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(1, 25)))
+    assert (len(pending(opened(home))) < 200) == is_lost
+
+
+def test_a_repair_that_died_before_its_last_rename_is_reported(home: Path, opened: Opened):
+    os.truncate(home / "device.db", 0)
+    Device(home).close()
+    (home / "damaged-1").rename(home / "damaged")
+    assert [condition.code for condition in opened(home).status().conditions] == ["database_repaired"]
+
+
+def test_a_repair_ignores_the_sequence_of_an_event_rejected_under_another_name(
+    plane: Plane, home: Path, opened: Opened
+):
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(1)), Event("acme.unknown", {})])
+        assert device.sync().rejected == 1
+    plane.enrol(home, "second")
+    scribble(home / "device.db", 0, b"X")
+    assert opened(home).send("heartbeat", beat(2)).sequence == 1
+
+
+@pytest.mark.parametrize("sends_on", [True, False])
+def test_a_deleted_index_of_the_log_loses_nothing(home: Path, opened: Opened, *, sends_on: bool):
+    """Two processes had an index each, and overwrote each other's events."""
+    with Device(home) as device:
+        send(device, 1)
+        (home / "device.db-shm").unlink()
+        run_program(home, "send(Device(home), 2)")
+        if sends_on:
+            send(device, 3)
+    kept = [entry.data["uptimeMs"] for entry in opened(home).outbox.entries("pending")]
+    assert kept == ([1, 2, 3] if sends_on else [1, 2])
+
+
+def test_a_flipped_bit_in_the_credential_is_repaired(home: Path, opened: Opened):
+    """Every command ended in a traceback that quoted the credential."""
+    credential, file = Device.inspect(home).identity.credential.encode(), home / "device.db"
+    file.write_bytes(file.read_bytes().replace(credential, b"\xf0" + credential[1:]))
+    device = opened(home)
+    send(device, 1)
+    assert device.sync().acknowledged == 1
+
+
+def test_an_event_with_a_flipped_bit_is_never_signed_again(device: Device):
+    """A retry gave the damaged data a valid signature."""
+    send(device, 100)
+    device._store.write("UPDATE events SET payload = CAST(replace(payload, ':100}', ':900}') AS blob)")
+    assert device.sync().rejected == 1
+    with pytest.raises(DeviceError, match="damaged on the disk"):
+        device.outbox.retry(1)
+
+
+@pytest.mark.parametrize(
+    ("page", "before", "after"),
+    [
+        pytest.param(0, b"pst0", b"pst1", id="application id"),
+        pytest.param(0, b"is_filler", b"is_filles", id="schema"),
+        pytest.param(0, b"overtaken", b"overtakem", id="column of the snapshot"),
+        pytest.param(0, b"sequence)", b"se\xf1uence)", id="schema is not UTF-8"),
+        pytest.param(2, b"ps_", b"pr_", id="credential"),
+        pytest.param(2, b'{"', b'z"', id="trusted keys"),
+        pytest.param(3, b"apollo", b"apollm", id="project"),
+        pytest.param(4, b"apollo", b"apollm", id="index of projects"),
+        pytest.param(5, b'"data":', b'"data";', id="payload"),
+        pytest.param(6, b"apollo\x02", b"apollo\x03", id="index of events"),
+    ],
+)
+def test_a_flipped_bit_is_repaired(plane: Plane, home: Path, page: int, before: bytes, after: bytes):
+    """SQLite does not report this damage, which stopped the device permanently."""
+    with Device(home) as device:
+        send(device, 1, idempotency_key="1")
+        send(device, 2, idempotency_key="2")
+    file = home / "device.db"
+    scribble(file, page, file.read_bytes()[page * 4096 :][:4096].replace(before, after))
+    with Device(home) as device:
+        for number in (1, 2, 3):
+            send(device, number, idempotency_key=str(number))
+        device.sync(retry_for_s=0)
+        assert [condition.code for condition in device.status().conditions] == ["database_repaired"]
+    assert list(filter(None, plane.numbers("sensor"))) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("state", "count", "free_kib", "keeps_files"),
+    [
+        pytest.param("acknowledged", 60, 300, False, id="no room for the damaged files"),
+        pytest.param("acknowledged", 60, 3_000, True, id="no room for acknowledged events"),
+        pytest.param("pending", 20, 1_800, False, id="no room for a WAL"),
+        pytest.param("pending", 20, 500, True, id="no room until space is freed"),
+    ],
+)
+def test_a_repair_on_a_small_disk_loses_no_pending_event(
+    plane: Plane,
+    tmp_path: Path,
+    request: pytest.FixtureRequest,
+    *,
+    state: str,
+    count: int,
+    free_kib: int,
+    keeps_files: bool,
+):
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    saved = 1 + count * (state == "pending")
+    with mounted(tmp_path / "disk", 16) as disk:
+        plane.enrol(home := disk / "home", "sensor")
+        with Device(home) as device:
+            send(device, 1, idempotency_key="first")
+            device.sync()
+            device.send_all([Event("acme.large", {"text": "x" * 60_000})] * count)
+            device._store.write("UPDATE events SET state = ? WHERE id > 1", state)
+            send(device, 2)
+        scribble(home / "device.db", 0)
+        (disk / "others").write_bytes(bytes(shutil.disk_usage(disk).free - (free_kib << 10)))
+        if free_kib < 60 * saved:
+            assert "is damaged, and the disk is too full" in str(Device.inspect(home).conditions)
+            (disk / "others").unlink()
+        with Device(home) as device:
+            assert len(device.outbox.entries("pending")) == saved
+            send(device, 1, idempotency_key="first")
+            send(device, *range(3, 30))
+            assert device.sync().pending == 0
+            assert f": {saved} waiting events were saved, up to 0 may be lost" in str(device.status().conditions)
+        assert list(filter(None, plane.numbers("sensor"))) == list(range(1, 30))
+        assert (home / "damaged-1" / "device.db").exists() == keeps_files

@@ -1,0 +1,171 @@
+"""A full or read-only disk is reported in one line, and the pending events still leave it."""
+
+import errno
+import shutil
+from contextlib import nullcontext, suppress
+from pathlib import Path
+
+import pytest
+from plane import Opened, Plane, beat, require_once, send
+
+from disks import in_own_namespace, mounted, read_only
+from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull
+from postseal.device.home import DISK_ADVICE
+
+
+def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_path: Path):
+    """There was no room to record acknowledgements, so the device stayed full for ever."""
+    if in_own_namespace(f"{__file__}::test_an_outbox_that_filled_its_disk_recovers_by_itself"):
+        return
+    sent: dict[str, int] = {}
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            for _ in range(2):
+                with pytest.raises(OutboxFull, match="is full"):
+                    send_on(device, sent)
+                assert device.sync().acknowledged > 1000
+                assert device.status().conditions == []
+            require_once(plane, device, "sensor", sent)
+
+
+@pytest.mark.parametrize("is_full", [True, False], ids=["full", "read-only"])
+def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: Path, *, is_full: bool):
+    """Regression: only the first batch was sent, repeatedly."""
+    if in_own_namespace(f"{__file__}::test_all_events_leave_a_disk_that_cannot_be_written"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            sent = send(device, *range(1, 301))
+        if is_full:
+            fill(disk / "others")
+        with (
+            nullcontext() if is_full else read_only(disk),
+            Device(disk / "home") as device,
+            pytest.raises(DeviceError, match=r"received 300 events.*disk"),
+        ):
+            device.sync()
+        assert plane.cursor("sensor") == (300, 300)
+        (disk / "others").unlink(missing_ok=True)
+        with Device(disk / "home") as device:
+            assert device.sync().pending == 0
+            require_once(plane, device, "sensor", sent)
+
+
+def test_an_unknown_kind_holds_up_nothing_while_the_outbox_is_unwritable(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    def refuse(*_: object) -> None:
+        raise HomeUnusable("the disk is read-only")
+
+    device.send_all([Event("acme.unknown", {"text": "x" * 60_000}), Event("heartbeat", beat(1))])
+    monkeypatch.setattr(device.outbox, "settle", refuse)
+    with pytest.raises(HomeUnusable):
+        device.sync()
+    assert plane.numbers("sensor") == [1]
+
+
+def test_a_restored_device_sends_nothing_while_its_outbox_is_unwritable(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """The device skipped its stream check, and filled a gap of the original with another event."""
+
+    def refuse(*_: object) -> None:
+        raise HomeUnusable("the disk is read-only")
+
+    send(device, 1)
+    plane.query("UPDATE streams SET highest = 2, above = '\\x02' WHERE tenant = %s")
+    monkeypatch.setattr(device.outbox, "block", refuse)
+    with pytest.raises(HomeUnusable):
+        device.sync()
+    assert plane.numbers("sensor") == []
+
+
+def send_on(device: Device, sent: dict[str, int]) -> None:
+    """Send until it fails."""
+    while True:
+        number = len(sent) + 1
+        sent[device.send("heartbeat", beat(number)).event_id] = number
+
+
+def test_a_read_only_disk_is_reported(plane: Plane, tmp_path: Path, opened: Opened):
+    """Nothing is stored or sent, whether or not the device was already open."""
+    if in_own_namespace(f"{__file__}::test_a_read_only_disk_is_reported"):
+        return
+    with mounted(tmp_path / "disk", 8) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            sent = send(device, 1)
+        with read_only(disk):
+            device = opened(disk / "home")
+            with pytest.raises(HomeUnusable, match="Mount this disk for writing"):
+                send(device, 2)
+            with pytest.raises(HomeUnusable, match="Mount this disk for writing"):
+                device.sync()
+            status = device.status()
+            assert status.streams[0].pending == 1
+            assert [each.advice for each in status.conditions] == [DISK_ADVICE[errno.EROFS]]
+            with pytest.raises(HomeUnusable, match="cannot be written"):
+                plane.enrol(disk / "home", "other")
+            with pytest.raises(HomeUnusable, match="cannot be created"):
+                plane.enrol(disk / "new", "other")
+        device.sync()
+        require_once(plane, device, "sensor", sent)
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["closed", "killed"])
+def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Opened, *, is_killed: bool):
+    """SQLite has no room for its WAL index. Pending events are sent, and the status gives the remedy."""
+    if in_own_namespace(f"{__file__}::test_a_device_opens_on_a_full_disk"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(disk / "first", "sensor")
+        with Device(disk / "first") as device:
+            sent = send(device, 1)
+            if is_killed:
+                shutil.copytree(disk / "first", disk / "home")
+                (disk / "home" / "device.db-shm").unlink()
+        if not is_killed:
+            (disk / "first").rename(disk / "home")
+        fill(disk / "others")
+        status = Device.inspect(disk / "home")
+        assert (status.streams[0].pending, [each.code for each in status.conditions]) == (1, ["disk_full"])
+        device = opened(disk / "home")
+        with pytest.raises(OutboxFull, match="Free some space"):
+            send(device, 2)
+        with pytest.raises(OutboxFull, match="Free some space"):
+            device.sync()
+        assert plane.retained("sensor")
+        plane.deliver("sensor")
+        assert device.receive(lambda _event: None).handled == 1
+        plane.deliver("sensor")
+        (disk / "home" / "results").rename(disk / "results")
+        with pytest.raises(OutboxFull, match="Free some space"):
+            device.receive(lambda _event: pytest.fail("it could not be recorded, and would run again"))
+        (disk / "results").replace(disk / "home" / "results")
+        (disk / "others").unlink()
+        assert device.receive(lambda _event: None).handled == 1
+        device.sync()
+        assert len(plane.retained("sensor")) == 3
+        require_once(plane, device, "sensor", sent)
+
+
+def test_status_says_that_a_disk_without_inodes_hides_problems(plane: Plane, tmp_path: Path):
+    if in_own_namespace(f"{__file__}::test_status_says_that_a_disk_without_inodes_hides_problems"):
+        return
+    with mounted(tmp_path / "disk", 8, inodes=50) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            with suppress(OSError):
+                for number in range(50):
+                    (disk / str(number)).touch()
+            [condition] = device.status().conditions
+            assert (condition.code, "cannot be recorded" in condition.text) == ("disk_full", True)
+
+
+def fill(file: Path) -> None:
+    """Write until the disk is full."""
+    with file.open("wb", buffering=0) as opened, suppress(OSError):
+        while opened.write(bytes(4096)):
+            pass
