@@ -10,9 +10,9 @@ from effects import counts, execute, scalar, trail
 from fleet import as_owner, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import UNKNOWN_TENANT, Database, Part
-from postseal.errors import Reason, Refused
+from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
-from postseal.registry.credentials import CredentialFilter, revoke_credentials
+from postseal.registry.credentials import CredentialFilter, CredentialQuery, list_credentials, revoke_credentials
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
 from postseal.registry.enrolment import Enrolled, enrol, find_tenant, recover_credential
 from postseal.registry.operation import Operator
@@ -204,6 +204,8 @@ async def test_a_device_keeps_only_its_newest_expired_credentials(
     with as_owner(access) as owner:
         kept = scalar(owner, "SELECT array_agg(credential_id ORDER BY created_at) FROM credentials")
     assert kept[2:] == [token.credential_id for token in tokens[2:]]
+    with pytest.raises(AdminError, match="first page"):  # An empty page would look like the end of the list.
+        await list_credentials(applicant.operator, CredentialQuery(after=str(tokens[1].credential_id)))
 
 
 async def test_bulk_revocation_covers_a_credential_that_is_recovered_meanwhile(

@@ -185,6 +185,7 @@ WHERE tenant = %(tenant)s
                                          WHERE c.tenant = %(tenant)s AND c.credential_id = %(after)s))
 ORDER BY created_at, credential_id LIMIT %(limit)s
 """
+FIND_AFTER: LiteralString = "SELECT FROM credentials WHERE tenant = %(tenant)s AND credential_id = %(after)s"
 
 
 @operation(
@@ -199,6 +200,10 @@ async def list_credentials(operator: Operator, request: CredentialQuery) -> Cred
     if request.device:
         await require_visible(operator, request.device)
     items = await operator.fetch(Credential, LIST, request)
+    if request.after and not items and not await operator.execute(FIND_AFTER, request):
+        raise AdminError(
+            Reason.REQUEST_INVALID, "after: this credential does not exist. Start again at the first page."
+        )
     return CredentialList(items, items[-1].credential_id if len(items) == request.limit else None)
 
 
