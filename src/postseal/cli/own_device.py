@@ -286,7 +286,7 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
         child = subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options)
     try:
         _programs.add(child.pid)
-        # A daemon of the program may keep the pipe open without reading it. A file would need room on the disk.
+        # Write in a thread, because a daemon may keep the pipe open without reading. A file would need disk space.
         start_timer(0, _write_and_close, child.stdin, stdin)
         return child.wait()
     finally:
