@@ -189,6 +189,13 @@ async def test_interim_responses_are_skipped_and_heads_are_bounded():
         assert await attempt(head) == AttemptResult(Code.ANSWER_TOO_LARGE)
 
 
+async def test_long_header_values_are_cut_before_they_are_parsed():
+    """A Retry-After of 32,000 digits and a letter took milliseconds of the event loop."""
+    reader = _ResponseReader()
+    reader.feed(b"HTTP/1.1 429 X\r\nRetry-After: " + b"1" * 32_000 + b"x\r\n\r\n")
+    assert len(reader.head.result().headers["retry-after"]) == 1_024
+
+
 async def test_a_response_of_many_tiny_parts_is_not_parsed_to_its_end():
     """Hundreds of such responses at once blocked the event loop for seconds."""
     assert (await attempt(response(200, *["a: b"] * 200))).delivered

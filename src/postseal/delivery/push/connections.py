@@ -25,6 +25,8 @@ from postseal.limits import Cache
 
 MAX_HEAD_BYTES = 32_768
 MAX_BODY_BYTES = 65_536
+MAX_VALUE_BYTES = 1_024
+"""The rest of a header value is dropped, because parsing it would cost event loop time."""
 MAX_PARTS = 256
 """Headers, interim responses and chunks of one response. Each costs event loop time, however small it is."""
 MAX_DRAINING = 64
@@ -219,7 +221,7 @@ class _ResponseReader:
         self._header_size += len(name) + len(value)
         if self._header_size > MAX_HEAD_BYTES:
             raise ResponseTooLarge
-        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+        self._headers[name.decode("latin-1").lower()] = value[:MAX_VALUE_BYTES].decode("latin-1")
 
     def on_headers_complete(self) -> None:
         status = self._parser.get_status_code()
