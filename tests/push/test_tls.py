@@ -290,7 +290,11 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
     [
         ("https", response(403), "egress_proxy_resolves"),
         ("https", close_after(), "does not respond"),
-        ("https", response(503), ""),
+        *[("https", response(status), "") for status in (500, 502, 503, 504)],
+        *[("https", response(status), "Check the proxy") for status in (302, 400, 405, 501, 511)],
+        ("https", response(400, "X-Squid-Error: ERR_INVALID_REQ 0"), "Check the proxy"),
+        ("https", response(502, "Proxy-Status: egress; error=http_request_denied"), "Check the proxy"),
+        ("https", response(504, "Proxy-Status: egress; error=connection_read_timeout"), ""),
         ("https", response(503, "Retry-After: 120"), "Check the proxy"),
         ("https", response(503, "X-Squid-Error: ERR_DNS_FAIL 0"), "cannot resolve"),
         ("https", response(502, "Proxy-Status: egress; error=proxy_internal_error"), "Check the proxy"),

@@ -41,7 +41,6 @@ SILENT_FOR_S = 30.0
 PROXY_CHECK_TIMEOUT_S = 2.0
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
-# Other statuses can mean that the receiver is unreachable.
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
     403: "If it allows names only, set egress_proxy_resolves.",
     429: "Raise its rate limit.",
@@ -50,6 +49,8 @@ _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egre
 _DNS_ERROR = re.compile("ERR_DNS_FAIL|dns_")
 _OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|connection_limit|.*_ip_prohibited")
 _CONNECT_ERROR = re.compile("ERR_(CONNECT_FAIL|CANNOT_FORWARD)|connection_(refused|timeout)|destination_")
+_TRANSFER_ERROR = re.compile("ERR_(READ|WRITE|ZERO_SIZE)_|connection_(terminated|read|write)|http_response_timeout")
+_UNREACHABLE_STATUSES = {500, 502, 503, 504}  # Tinyproxy reports a refused connection with 500.
 
 
 class ResponseTooLarge(OSError):
@@ -407,6 +408,7 @@ async def _connect_socket(peer: tuple[str, int]) -> socket.socket:
 def check_proxy_response(response: Response, origin: Origin, target: str) -> None:
     """Raise ProxyFailed or ReceiverSilent for a proxy's error response, unless it may be the receiver's.
 
+    Only the proxy can answer a CONNECT, so the proxy is at fault unless its answer can mean an unreachable receiver.
     An http:// receiver can forge these responses. It gains no more than with status 429: refunds end after three days.
     """
     status, headers = response
@@ -424,6 +426,9 @@ def check_proxy_response(response: Response, origin: Origin, target: str) -> Non
         raise ProxyCannotResolve(f"The proxy cannot resolve {target}. Check the URL and the proxy's name servers.")
     if _OWN_ERROR.match(error) or (status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers):
         raise ProxyFailed(f"The proxy is failing or overloaded (status {status}). Check the proxy's log.")
+    names_receiver = _CONNECT_ERROR.match(error) or _TRANSFER_ERROR.match(error)
+    if is_connect and not (names_receiver if error else status in _UNREACHABLE_STATUSES):
+        raise ProxyFailed(f"The proxy refuses to connect to {target} (status {status}). Check the proxy's log.")
     failure = ReceiverUnreachable if is_connect or _CONNECT_ERROR.match(error) else ReceiverSilent
     raise failure(f"The proxy gets no response from {target} (status {status}). Check the URL and the receiver.")
 
