@@ -1,5 +1,6 @@
 """Vetting of resolved addresses, and fair DNS between tenants."""
 
+import _socket
 import asyncio
 import errno
 import socket
@@ -96,8 +97,24 @@ async def test_refused_and_unreadable_addresses_are_dropped(resolver: Resolver, 
     assert await resolver.resolve("acme", "a.example") == ["1.1.1.1", "2606:4700::1"]
 
 
+async def test_thousands_of_addresses_are_capped_and_vetted_once_per_lookup(
+    resolver: Resolver, dns: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+):
+    """Each connection vetted and tried the whole list, which stalled the process for all tenants."""
+    monkeypatch.setattr(addresses, "is_refused", vet := Mock(wraps=addresses.is_refused))
+    refused, public = ([f"{block}.0.{n // 256}.{n % 256}" for n in range(4_000)] for block in (10, 45))
+    dns["a.example"] = [*refused[:20], *public, "2606:4700::1"]
+    results = await asyncio.gather(*(resolver.resolve("acme", "a.example") for _ in range(3)))
+    assert results == [["2606:4700::1", *public[:7]]] * 3
+    assert vet.call_count == 28
+    dns["a.example"] = refused
+    with pytest.raises(AddressRefused, match=refused[0]):
+        await resolver.resolve("acme", "a.example")
+    assert vet.call_count == 28 + 32
+
+
 async def test_resolved_address_with_a_scope_is_refused(resolver: Resolver, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(socket, "getaddrinfo", Mock(return_value=[(0, 0, 0, "", ("2606:4700::1", 0, 0, 2))]))
+    monkeypatch.setattr(_socket, "getaddrinfo", Mock(return_value=[(0, 0, 0, "", ("2606:4700::1", 0, 0, 2))]))
     with pytest.raises(AddressRefused):
         await resolver.resolve("acme", "scoped")
 
@@ -218,13 +235,17 @@ async def test_total_threads_are_limited(resolver: Resolver, release: threading.
     assert len(resolver._running) == MAX_THREADS
 
 
-async def test_waiting_lookups_start_when_threads_are_free(resolver: Resolver, release: threading.Event):
+async def test_waiting_lookups_start_when_threads_are_free(
+    resolver: Resolver, release: threading.Event, monkeypatch: pytest.MonkeyPatch
+):
     resolver._queue_timeout_s = 30
     await start_hanging(resolver, MAX_THREADS_PER_TENANT)
-    waiting = asyncio.gather(*(resolver.resolve("acme", f"fast-{n}") for n in range(72)))
+    monkeypatch.setattr(resolver, "_has_thread", check := Mock(wraps=resolver._has_thread))
+    waiting = asyncio.gather(*(resolver.resolve("acme", f"fast-{n}") for n in range(300)))
     await asyncio.sleep(0)
     release.set()
-    assert await waiting == [PUBLIC] * 72
+    assert await waiting == [PUBLIC] * 300
+    assert check.call_count <= 4 * 300  # The end of a lookup must not wake all waiting attempts.
 
 
 async def test_known_slow_names_leave_threads_free(

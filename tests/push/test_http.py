@@ -262,6 +262,23 @@ async def test_status_counts_although_the_body_hangs_or_breaks(status: int):
         assert (await attempt(script)).code is STATUSES[status]
 
 
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_addresses_that_fail_at_once_take_a_pass_of_the_loop_each(
+    dns: dict[str, list[str]], monkeypatch: pytest.MonkeyPatch
+):
+    loop, steps = asyncio.get_running_loop(), list[str]()
+
+    async def fail(_sock: socket.socket, _address: tuple[str, int]) -> None:
+        steps.append("connect")
+        loop.call_soon(steps.append, "pass")
+        raise OSError(errno.ENETUNREACH, "")
+
+    monkeypatch.setattr(loop, "sock_connect", fail)
+    dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
+    assert (await push("http://a.example/")).ours
+    assert steps[:3] == ["connect", "pass", "connect"]
+
+
 async def test_closed_port():
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))

@@ -275,7 +275,7 @@ async def test_an_attempt_gives_the_proxy_a_limited_number_of_addresses(dns: dic
     dns["a.example"] = [f"127.0.0.{n}" for n in range(1, 100)]
     async with receiving(response(503)) as proxy:
         result = await push("https://a.example/", proxy=proxy.url)
-    assert (result.code, result.ours, len(proxy.requests)) == (Code.CONNECT_FAILED, False, 16)
+    assert (result.code, result.ours, len(proxy.requests)) == (Code.CONNECT_FAILED, False, 8)
 
 
 async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):

@@ -4,6 +4,7 @@
 which defeats DNS rebinding.
 """
 
+import _socket
 import asyncio
 import re
 import socket
@@ -11,6 +12,9 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from itertools import islice, zip_longest
+from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from postseal.errors import StartupError
 from postseal.limits import Cache
@@ -23,6 +27,9 @@ _Query = tuple[str, str]  # tenant, host
 MAX_URL_CHARACTERS = 2_048
 MAX_HOST_CHARACTERS = 253
 MAX_PORT = 65_535
+MAX_ADDRESSES = 8
+MAX_VETTED_ADDRESSES = 32
+"""A name server can return thousands of addresses. A lookup vets the first few, and keeps MAX_ADDRESSES of them."""
 MAX_THREADS = 64
 SHARED_THREADS = 48
 """The other threads are reserved for tenants that have no lookup running."""
@@ -150,6 +157,21 @@ def _targets(address: Address) -> Iterator[Address]:
     yield from address.teredo or ()
 
 
+def alternate_families(addresses: Iterable[str]) -> list[str]:
+    """Alternate IPv4 and IPv6 addresses, so that a broken family cannot crowd out the other."""
+    families: dict[bool, list[str]] = {}
+    for address in addresses:
+        families.setdefault(":" in address, []).append(address)
+    return [address for pair in zip_longest(*families.values()) for address in pair if address]
+
+
+class _Vetted(NamedTuple):
+    """A host's allowed addresses, and its first address, allowed or not."""
+
+    allowed: list[str]
+    first: str
+
+
 class Resolver:
     """Resolves hosts to vetted addresses, and shares its threads fairly between tenants.
 
@@ -166,32 +188,39 @@ class Resolver:
         self._allowed, self._denied = allowed, denied
         self._queue_timeout_s, self._timeout_s = queue_timeout_s, timeout_s
         self._threads = ThreadPoolExecutor(MAX_THREADS, "postseal-lookup")
-        self._running: dict[_Query, asyncio.Future[list[str]]] = {}
+        self._running: dict[_Query, asyncio.Future[_Vetted]] = {}
+        self._queues = WeakValueDictionary[tuple[str, bool], asyncio.Lock]()  # by tenant and whether the name is slow
         self._is_slow = Cache[_Query, bool](entries=10_000, ttl_s=600, clock=time.monotonic)
-        self._recent = Cache[_Query, list[str]](entries=10_000, ttl_s=600, clock=time.monotonic)
+        self._recent = Cache[_Query, _Vetted](entries=10_000, ttl_s=600, clock=time.monotonic)
 
     async def resolve(self, tenant: str, host: str) -> list[str]:
-        """Return the host's allowed addresses, at least one.
+        """Return the host's allowed addresses, at least one and at most MAX_ADDRESSES.
 
         Raises AddressRefused, ResolverBusy, socket.gaierror, or an OSError in OUT_OF_RESOURCES.
         """
         try:
-            addresses = [host] if is_address(host) else await self._look_up((tenant, host))
+            vetted = self._vet([host]) if is_address(host) else await self._look_up((tenant, host))
         except (OSError, UnicodeError) as error:
             if isinstance(error, ResolverBusy) or getattr(error, "errno", None) in OUT_OF_RESOURCES:
                 raise
-            addresses = []
-        if not addresses:
+            vetted = None
+        if vetted is None:
             raise socket.gaierror(socket.EAI_FAIL, "Cannot resolve the name.")
-        if allowed := list(filter(self._is_allowed, addresses)):
-            return allowed
+        if vetted.allowed:
+            return vetted.allowed
         raise AddressRefused(
-            f"The address {addresses[0]} is not allowed. Allow it with allowed_cidrs, unless denied_cidrs has it."
+            f"The address {vetted.first} is not allowed. Allow it with allowed_cidrs, unless denied_cidrs has it."
         )
 
     def close(self) -> None:
         """Shut the threads down without waiting for hanging lookups."""
         self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def _vet(self, addresses: Sequence[str]) -> _Vetted:
+        if not addresses:
+            raise socket.gaierror
+        allowed = filter(self._is_allowed, alternate_families(addresses)[:MAX_VETTED_ADDRESSES])
+        return _Vetted(list(islice(allowed, MAX_ADDRESSES)), addresses[0])
 
     def _is_allowed(self, address: str) -> bool:
         try:
@@ -199,25 +228,34 @@ class Resolver:
         except ValueError:
             return False
 
-    async def _look_up(self, query: _Query) -> list[str]:
+    async def _look_up(self, query: _Query) -> _Vetted:
         recent = self._recent.peek(query)
         wait_s = min(self._queue_timeout_s, USE_RECENT_AFTER_S) if recent else self._queue_timeout_s
         try:
             async with asyncio.timeout(wait_s):
-                while query not in self._running and not self._has_thread(query):
-                    await asyncio.wait(self._running.values(), return_when=asyncio.FIRST_COMPLETED)
+                await self._wait_for_thread(query)
         except TimeoutError:
             if recent:
                 return recent
             raise ResolverBusy from None
         if query not in self._running:
             started_s = time.monotonic()
-            self._running[query] = asyncio.get_running_loop().run_in_executor(self._threads, _getaddrinfo, query[1])
+            self._running[query] = asyncio.get_running_loop().run_in_executor(
+                self._threads, lambda: self._vet(_getaddrinfo(query[1]))
+            )
             self._running[query].add_done_callback(lambda _: self._on_done(query, started_s))
         if recent and self._is_slow.peek(query):
             return recent
         async with asyncio.timeout(self._timeout_s):
             return await asyncio.shield(self._running[query])  # Other attempts may wait for the same lookup.
+
+    async def _wait_for_thread(self, query: _Query) -> None:
+        """Only the head of a queue watches the running lookups. Waking all attempts would take quadratic time."""
+        if query in self._running:
+            return
+        async with self._queues.setdefault((query[0], bool(self._is_slow.peek(query))), asyncio.Lock()):
+            while query not in self._running and not self._has_thread(query):
+                await asyncio.wait(self._running.values(), return_when=asyncio.FIRST_COMPLETED)
 
     def _has_thread(self, query: _Query) -> bool:
         shared = SHARED_THREADS // 2 if self._is_slow.peek(query) else SHARED_THREADS
@@ -228,11 +266,14 @@ class Resolver:
     def _on_done(self, query: _Query, started_s: float) -> None:
         lookup = self._running.pop(query)
         self._is_slow.put(query, time.monotonic() - started_s >= min(SLOW_LOOKUP_S, self._timeout_s))
-        addresses = [] if lookup.cancelled() or lookup.exception() else lookup.result()
-        self._recent.put(query, addresses, weight=1 + len(addresses) // 16)
+        if lookup.cancelled() or lookup.exception() or not lookup.result().allowed:
+            self._recent.discard(query)
+        else:
+            self._recent.put(query, lookup.result())
 
 
 def _getaddrinfo(host: str) -> list[str]:
-    infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
+    # `socket.getaddrinfo` holds the GIL three times as long, to convert two numbers of each result to enums.
+    infos = _socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
     # The fourth item of an IPv6 socket address is its scope id, which vetting must see.
     return [f"{address[0]}%{address[-1]}" if any(address[3:]) else str(address[0]) for *_, address in infos]

@@ -14,12 +14,12 @@ from collections import deque
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
-from itertools import zip_longest
 from typing import Any, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
 
 import httptools
 
+from postseal.delivery.push.addresses import alternate_families
 from postseal.errors import StartupError
 from postseal.limits import Cache
 
@@ -342,7 +342,7 @@ class Pool:
 
         Parallel attempts (RFC 8305) would let a name with many silent addresses use up the file descriptors.
         """
-        peers = [(address, port) for address in _alternate_families(addresses)]
+        peers = [(address, port) for address in alternate_families(addresses)]
         queue = deque(sorted(peers, key=lambda peer: self._timeouts.peek(peer) or 0))
         timeout_s, errors = ADDRESS_TIMEOUT_S, set[int | None]()
         while queue:
@@ -356,6 +356,7 @@ class Pool:
                 timeout_s *= ADDRESS_TIMEOUT_GROWTH
             except OSError as error:
                 errors.add(error.errno)
+                await asyncio.sleep(0)  # Connecting can fail without yielding to the event loop.
             else:
                 self._timeouts.discard(peer)
                 return sock
@@ -384,14 +385,6 @@ class Pool:
         if tunnel is None:
             raise ConnectionResetError
         connection.transport = tunnel
-
-
-def _alternate_families(addresses: Sequence[str]) -> list[str]:
-    """Alternate IPv4 and IPv6 addresses, so that a broken family costs only one timeout."""
-    families: dict[bool, list[str]] = {}
-    for address in addresses:
-        families.setdefault(":" in address, []).append(address)
-    return [address for pair in zip_longest(*families.values()) for address in pair if address]
 
 
 async def _connect_socket(peer: tuple[str, int]) -> socket.socket:

@@ -42,7 +42,6 @@ from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 MAX_RETRY_AFTER_S = 604_800.0
 MAX_CLOCK_SKEW_S = 60.0
 MAX_SIGNATURE_AGE_S = 60.0
-MAX_PROXY_ADDRESSES = 16  # per attempt
 MAX_TEST_ATTEMPTS = 4
 MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
@@ -209,7 +208,7 @@ class HttpSender:
         if not self._pool.proxy or (self._proxy_resolves and not addresses.is_address(origin.host)):
             return [origin]
         origins = [origin._replace(address=address) for address in await self._resolve(attempt, limit)]
-        return sorted(origins, key=lambda each: self._failures.peek(each) or 0)[:MAX_PROXY_ADDRESSES]
+        return sorted(origins, key=lambda each: self._failures.peek(each) or 0)
 
     def _count_failure(self, origin: Origin) -> None:
         if origin.address:
