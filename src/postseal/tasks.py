@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 import structlog
 
@@ -23,6 +23,28 @@ def start_shared(work: Coroutine[object, object, T]) -> asyncio.Task[T]:
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
+
+
+class SharedTask(Generic[T]):
+    """Runs `work` once for all concurrent callers. A caller that is cancelled does not cancel it.
+
+    Under a lock, each cancelled caller would make the next one start again, and the work might never finish.
+    """
+
+    def __init__(self, work: Callable[[], Coroutine[object, object, T]]) -> None:
+        self._work = work
+        self._task: asyncio.Task[T] | None = None
+
+    async def run(self) -> T:
+        """Start the work unless it is running, and return its result. The work needs its own deadline."""
+        if self._task is None or self._task.done():
+            self._task = start_shared(self._work())
+        return await asyncio.shield(self._task)
+
+    async def stop(self) -> None:
+        """Cancel the work if it is running, and wait for its end."""
+        if self._task and self._task.cancel():
+            await asyncio.wait([self._task])
 
 
 async def wait_until_set(event: asyncio.Event, timeout_s: float) -> bool:

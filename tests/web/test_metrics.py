@@ -1,5 +1,6 @@
 """`GET /metrics` and the refusal log."""
 
+import asyncio
 import json
 import os
 import random
@@ -8,6 +9,7 @@ import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from prometheus_client import values
@@ -24,6 +26,8 @@ from postseal.errors import Outcome, Reason
 from postseal.http import app, responses
 from postseal.metrics import FOLDER_VARIABLE, Metrics, mark_dead, share_as
 from postseal.registry import authentication
+from postseal.service import status
+from postseal.service.compose import running_service
 from postseal.service.status import Sampler
 from postseal.settings import Settings
 from postseal.wire.identity import generate_credential
@@ -248,6 +252,28 @@ def test_output_is_cached(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     first = site.ask(get("/metrics"))
     monkeypatch.setattr(Sampler, "sample_backlog", None)
     assert site.ask(get("/metrics")).body == first.body
+
+
+@pytest.mark.anyio
+async def test_a_caller_that_leaves_does_not_cancel_the_scrape(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cancelled read counted as the latest, so a stranger could keep the backlog gauges from changing."""
+    monkeypatch.setattr(status, "BACKLOG_FOR_S", 1000.0)
+    monkeypatch.setattr(status, "BACKLOG_DEADLINE_S", 30.0)
+    is_reading, may_end = asyncio.Event(), asyncio.Event()
+
+    async def read_backlog(_connection: object) -> status.Gauges:
+        is_reading.set()
+        await may_end.wait()
+        return {"streams": 42}
+
+    monkeypatch.setattr(status, "read_backlog", read_backlog)
+    async with running_service(Settings(), access) as service:
+        endpoints, request = app.StatusEndpoints(service), SimpleNamespace(scope={"headers": []})
+        leaving, staying = (asyncio.create_task(endpoints.metrics(request)) for _ in range(2))
+        await is_reading.wait()
+        leaving.cancel()
+        may_end.set()
+        assert b"streams_read 42.0" in (await staying).body
 
 
 def test_each_refusal_is_logged_without_secrets(fresh: Site) -> None:

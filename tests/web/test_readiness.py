@@ -201,6 +201,24 @@ async def test_a_slow_probe_serves_only_the_callers_that_waited_for_it() -> None
     assert probes == 2
 
 
+@pytest.mark.anyio
+async def test_a_caller_that_leaves_does_not_cancel_the_probe() -> None:
+    """Each disconnect restarted the probe, so a stranger could make `/readyz` time out for everyone."""
+    probes, may_end = list[None](), asyncio.Event()
+
+    async def probe() -> None:
+        probes.append(None)
+        await may_end.wait()
+
+    readiness = status.Readiness([], SimpleNamespace(probe=probe), lambda: True, clock=lambda: 0.0)
+    leaving, staying = (asyncio.create_task(readiness.require()) for _ in range(2))
+    await until_async(lambda: bool(probes))
+    leaving.cancel()
+    may_end.set()
+    await staying
+    assert len(probes) == 1
+
+
 def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests only timed out."""
     monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.1)

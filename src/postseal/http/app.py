@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Literal
 
@@ -34,6 +35,7 @@ from postseal.limits import metered, parse_address, peer_key, wait_in_line
 from postseal.logs import cause_of
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.service.compose import Service
+from postseal.tasks import SharedTask
 
 DISCONNECT_PERMITS = 50
 """Rate limit cost of a disconnect. A cancelled handler is not charged for its work, and may cost a connection."""
@@ -192,8 +194,8 @@ class StatusEndpoints:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._scraping = asyncio.Lock()
-        self._scrapes: dict[str, tuple[float, bytes]] = {}
+        self._scraping = {each: SharedTask(partial(self._scrape, each)) for each in ("text/plain", OPENMETRICS)}
+        self._scrapes: dict[str, tuple[float, Response]] = {}
 
     def routes(self) -> list[Route]:
         """Return the routes."""
@@ -216,13 +218,15 @@ class StatusEndpoints:
     async def metrics(self, request: Request) -> Response:
         """Get metrics in the Prometheus text format, or as OpenMetrics if the Accept header asks for it."""
         accept = Headers(scope=request.scope).get("accept", "")
-        encode, media_type = choose_encoder(OPENMETRICS if OPENMETRICS in accept else "text/plain")
-        async with self._scraping:
-            scraped_s, text = self._scrapes.get(media_type, (-math.inf, b""))
-            if time.monotonic() - scraped_s >= CACHE_S:
-                self._service.sampler.sample()
-                await self._service.sampler.sample_backlog()
-                # Encoding reads the files of the other processes, so it runs in a thread.
-                text = await asyncio.to_thread(encode, self._service.metrics.exposed())
-                self._scrapes[media_type] = time.monotonic(), text
-        return from_content(text, media_type, NO_STORE)
+        wanted = OPENMETRICS if OPENMETRICS in accept else "text/plain"
+        scraped_s, response = self._scrapes.get(wanted, (-math.inf, None))
+        return response if response and time.monotonic() - scraped_s < CACHE_S else await self._scraping[wanted].run()
+
+    async def _scrape(self, wanted: str) -> Response:
+        encode, media_type = choose_encoder(wanted)
+        self._service.sampler.sample()
+        await self._service.sampler.sample_backlog()
+        # Encoding reads the files of the other processes, so it runs in a thread.
+        response = from_content(await asyncio.to_thread(encode, self._service.metrics.exposed()), media_type, NO_STORE)
+        self._scrapes[wanted] = time.monotonic(), response
+        return response

@@ -34,7 +34,7 @@ from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
 from postseal.registry.signing_keys import PemFolder, SigningKeys
 from postseal.settings import Settings
-from postseal.tasks import repeating
+from postseal.tasks import SharedTask, repeating
 
 SAMPLE_EVERY_S = 1.0
 BACKLOG_FOR_S = 15.0
@@ -400,7 +400,7 @@ class Readiness:
         self._committer = committer
         self._accepting = accepting
         self._clock = clock
-        self._probing = asyncio.Lock()
+        self._probing = SharedTask(self._refresh)
         self._valid_until_s: float = -math.inf
         self._fault: str | None = None
 
@@ -410,18 +410,20 @@ class Readiness:
 
     async def require(self) -> None:
         """Raise Unavailable unless every kind of request would work."""
-        asked_s = self._clock()
-        async with self._probing:
-            if asked_s >= self._valid_until_s:
-                before, self._fault = self._fault, await self._probe()
-                if self._fault not in (None, before):
-                    _log.warning("not_ready", why=self._fault, connection=Session.last_failure)
-                elif before and not self._fault:
-                    _log.info("ready_again")
-                # A slow probe serves only the callers that waited for it: the database may be back by now.
-                self._valid_until_s = max(asked_s + PROBE_CACHE_S, self._clock())
+        if self._clock() >= self._valid_until_s:
+            await self._probing.run()
         if self._fault is not None:
             raise Unavailable(self._fault)
+
+    async def _refresh(self) -> None:
+        began_s = self._clock()
+        before, self._fault = self._fault, await self._probe()
+        if self._fault not in (None, before):
+            _log.warning("not_ready", why=self._fault, connection=Session.last_failure)
+        elif before and not self._fault:
+            _log.info("ready_again")
+        # A slow probe serves only the callers that waited for it: the database may be back by now.
+        self._valid_until_s = max(began_s + PROBE_CACHE_S, self._clock())
 
     async def _probe(self) -> str | None:
         if not self._accepting():
