@@ -18,6 +18,7 @@ from postseal.delivery.push.http import HttpSender, PushRequest, http_sender
 from postseal.errors import StartupError
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
+from postseal.tasks import SharedTask
 
 if TYPE_CHECKING:
     from nats.aio.client import Client
@@ -37,13 +38,14 @@ class NatsSender:
     def __init__(self, url: str, http: HttpSender, timeout_s: float) -> None:
         self._url, self._http, self._timeout_s = url, http, timeout_s
         self._client: Client | None = None
-        self._connecting = asyncio.Lock()
+        self._connecting = SharedTask(self._reconnect)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self._http.__aexit__()
+        await self._connecting.stop()
         if self._client:
             await broker.close(self._client)
 
@@ -62,10 +64,11 @@ class NatsSender:
             return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=advice)
 
     async def _connect(self) -> "Client":
-        async with self._connecting:
-            if self._client is None or not self._client.is_connected:
-                self._client = await broker.connect(self._url)
-            return self._client
+        return self._client if self._client and self._client.is_connected else await self._connecting.run()
+
+    async def _reconnect(self) -> "Client":
+        self._client = await broker.connect(self._url)
+        return self._client
 
     async def _publish(self, client: "Client", request: PushRequest, name: str) -> AttemptResult:
         from nats.js.errors import APIError, NoStreamResponseError  # noqa: PLC0415 - the library is optional
