@@ -139,27 +139,36 @@ def test_second_process_joins_and_the_last_one_stops(home: Path):
     assert stopping.endswith("database system is shut down\n")
 
 
-def test_a_process_that_waits_for_the_change_lock_names_its_holder(home: Path, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("name", ["start", "holders"])
+def test_a_process_that_waits_for_a_lock_names_its_holder(home: Path, name: str, monkeypatch: pytest.MonkeyPatch):
     """A process waited up to 16 minutes for a suspended command, and logged nothing."""
     monkeypatch.setattr(embedded, "REPORT_WAIT_SECONDS", 0)
     with capture_logs() as logged, ThreadPoolExecutor(1) as thread:
-        with embedded._change_lock(Home(home), 0, structlog.get_logger()):
+        with Home(home).lock_file(name) as lock:
+            assert embedded.try_lock(lock)
+            embedded._record_holder(lock)
             joining = thread.submit(embedded.start_or_join, home, log=structlog.get_logger())
             until(lambda: bool(logged))
+            assert not server_lives(Home(home))
         joining.result().release()
     [line] = [line for line in logged if line["event"] == "embedded_database_is_locked"]
     assert (line["holder_pid"], line["log_level"]) == (str(os.getpid()), "error")
 
 
-def test_a_stopping_process_leaves_the_server_to_the_holder_of_the_change_lock(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-):
-    """A suspended command delayed the exit by a minute, and then made it fail."""
-    monkeypatch.setattr(embedded, "RELEASE_SECONDS", 0.05)
-    leaving, suspended = start(home), start(home)
-    with embedded._change_lock(Home(home), 0, structlog.get_logger()):
-        assert not leaving.release()
-    assert suspended.release()
+SUSPEND_AT_LOGIN = """
+import os, psycopg, signal
+psycopg.connect = lambda *_, **__: os.kill(os.getpid(), signal.SIGSTOP)
+"""
+
+
+def test_a_suspended_process_keeps_no_other_from_joining_or_leaving(home: Path, monkeypatch: pytest.MonkeyPatch):
+    """A command that was suspended while it joined blocked other commands and the service for 16 minutes."""
+    monkeypatch.setattr(embedded, "exit_if_signalled", lambda: pytest.fail("waited for a lock"))
+    with process_on(home, SUSPEND_AT_LOGIN) as starter:
+        os.waitid(os.P_PID, starter.pid, os.WSTOPPED)
+        assert not start(home).release()
+        last = start(home)
+    assert last.release()
 
 
 def test_simultaneous_first_starts_create_one_server(folder: Path):

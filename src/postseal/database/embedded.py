@@ -2,9 +2,11 @@
 
 Three flock(2) locks in the data directory coordinate this. The kernel releases them even after `kill -9`.
 
-    lock/change    exclusive, while a process starts, joins or stops the server. Contains its process id.
-    lock/holders   shared, by every process that uses the server
+    lock/holders   shared, by every process that uses the server or waits for it. Exclusive, to stop the server.
+    lock/start     exclusive, while a process starts the server
     lock/server    held by the server's processes. Unlike a process id, it cannot be stale or reused.
+
+Joining and leaving a running server take no exclusive lock, so a suspended process cannot prevent them.
 """
 
 import fcntl
@@ -21,7 +23,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -53,12 +55,12 @@ PING_SECONDS = 2.0
 UNRESPONSIVE_SECONDS = 45  # a running server that refuses connections for this long has failed
 START_SECONDS = 60
 RECOVERY_SECONDS = 900  # replaying 2 GB of write-ahead log takes minutes on a slow disk
-RELEASE_SECONDS = 2  # a process that keeps the change lock longer is using or stopping the server
 REPORT_WAIT_SECONDS = 10  # longer than a normal first start
 MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
+FIND_DATABASE = "SELECT FROM pg_database WHERE datname = 'postseal'"
 
 BUFFERS_VARIABLE = "POSTSEAL_PG_BUFFERS_MB"
 FOLDER_VARIABLE = "POSTSEAL_PG_BIN"
@@ -108,7 +110,7 @@ class Home:
     def has_database(self) -> bool:
         """Return whether a database exists here, or a process has begun to create it."""
         try:
-            (self.root / "lock" / "change").stat()
+            (self.root / "lock" / "holders").stat()
         except FileNotFoundError:
             return self.data.exists()
         except OSError:
@@ -125,10 +127,10 @@ class Home:
             os.close(descriptor)
 
 
-def try_lock(descriptor: int) -> bool:
-    """Take an exclusive file lock without waiting. Return whether it was granted."""
+def try_lock(descriptor: int, mode: int = fcntl.LOCK_EX) -> bool:
+    """Take a file lock without waiting. Return whether it was granted."""
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True
@@ -411,10 +413,11 @@ def living_pid(home: Home) -> int | None:
 
 def rotate_log(home: Home) -> None:
     """Copy a long log to postgres.log.1 and truncate it, because the server keeps the file open."""
-    if home.log_file.exists() and home.log_file.stat().st_size > MAX_LOG_BYTES:
-        with suppress(OSError):  # on a full disk, free space matters more than the copy
-            shutil.copyfile(home.log_file, f"{home.log_file}.1")
-        os.truncate(home.log_file, 0)
+    with home.lock_file("log") as lock:  # one process at a time
+        if try_lock(lock) and home.log_file.exists() and home.log_file.stat().st_size > MAX_LOG_BYTES:
+            with suppress(OSError):  # on a full disk, free space matters more than the copy
+                shutil.copyfile(home.log_file, f"{home.log_file}.1")
+            os.truncate(home.log_file, 0)
 
 
 def last_error(output: str) -> str:
@@ -478,10 +481,11 @@ class EmbeddedServer:
         self.home = home.root
         self.dsn = home.dsn
         self._log = log
-        self._files = ExitStack()
         self._is_released = False
-        self._hold = self._files.enter_context(home.lock_file("holders"))
-        fcntl.flock(self._hold, fcntl.LOCK_SH)  # never waits, because the caller has the change lock
+        with ExitStack() as files:
+            self._hold = files.enter_context(home.lock_file("holders"))
+            _wait_for_holder(home, self._hold, lambda: try_lock(self._hold, fcntl.LOCK_SH), log)
+            self._files = files.pop_all()
 
     def __enter__(self) -> Self:
         return self
@@ -494,16 +498,12 @@ class EmbeddedServer:
         if self._is_released:
             return False
         self._is_released = True
-        with self._files, suppress(StartupError), _change_lock(Home(self.home), RELEASE_SECONDS, self._log):
-            return self.release_locked()
-        return False
-
-    def release_locked(self) -> bool:
-        """Like `release`, for a caller that has the change lock."""
         home = Home(self.home)
         with self._files:
+            fcntl.flock(self._hold, fcntl.LOCK_UN)  # Of several processes that leave at once, one then gets the lock.
             if not try_lock(self._hold):
                 return False
+            _record_holder(self._hold)
             is_stopped = stop_postmaster(home)
         if not is_stopped:
             self._log.error("embedded_database_does_not_stop", home=str(home.root), log_file=str(home.log_file))
@@ -521,13 +521,12 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
         os.environ.pop(name, None)
     try:
         home = open_home(folder)
-        with _change_lock(home, START_SECONDS + RECOVERY_SECONDS, log, is_interruptible=True), ExitStack() as undo:
-            server = EmbeddedServer(home, log)
-            undo.callback(server.release_locked)
-            _ensure_running(home, log)
-            with psycopg.connect(home.dsn, dbname="postgres", connect_timeout=10, autocommit=True) as connection:
-                if not connection.execute("SELECT FROM pg_database WHERE datname = 'postseal'").rowcount:
-                    connection.execute("CREATE DATABASE postseal")
+        with ExitStack() as undo:
+            server = undo.enter_context(EmbeddedServer(home, log))
+            began = time.monotonic()
+            started = not _is_ready(home) and _make_ready(home, log)
+            seconds = round(time.monotonic() - began, 3)
+            log.info("embedded_database_ready", home=str(home.root), started=started, seconds=seconds)
             undo.pop_all()
             return server
     except psycopg.Error as error:
@@ -537,38 +536,61 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
         raise StartupError(f"cannot use {folder}: {error}. Fix this or choose another --data-dir") from None
 
 
-@contextmanager
-def _change_lock(
-    home: Home, seconds: float, log: FilteringBoundLogger, *, is_interruptible: bool = False
-) -> Generator[None]:
-    with home.lock_file("change") as lock:
-        began, is_reported = time.monotonic(), False
-        while not try_lock(lock):
-            if time.monotonic() - began >= seconds:
-                raise StartupError(f"Another process is still starting or stopping PostgreSQL. See {home.log_file}.")
-            if not is_reported and time.monotonic() - began >= REPORT_WAIT_SECONDS:
-                is_reported, holder = True, os.pread(lock, 10, 0).decode(errors="replace").strip()
-                advice = (
-                    "Waiting for another postseal process to start, join or stop PostgreSQL. If that process is "
-                    f"suspended, resume or kill it. Otherwise see {home.log_file}."
-                )
-                # Commands show only errors.
-                log.error("embedded_database_is_locked", holder_pid=holder, advice=advice)
-            if is_interruptible:
-                exit_if_signalled()
-            time.sleep(POLL_SECONDS)
-        with suppress(OSError):  # The disk may be full.
-            os.pwrite(lock, b"%10d" % os.getpid(), 0)
-        yield
+def _connect(home: Home) -> psycopg.Connection:
+    return psycopg.connect(home.dsn, dbname="postgres", connect_timeout=10, autocommit=True)
 
 
-def _ensure_running(home: Home, log: FilteringBoundLogger) -> None:
-    began, started = time.monotonic(), False
-    while not started and ping(home) != pq.Ping.OK:
+def _is_ready(home: Home) -> bool:
+    if ping(home) != pq.Ping.OK:
+        return False
+    with _connect(home) as connection:
+        return bool(connection.execute(FIND_DATABASE).rowcount)
+
+
+def _make_ready(home: Home, log: FilteringBoundLogger) -> bool:
+    """Start the server and create our database, unless another process does. Return whether this call started it."""
+    with home.lock_file("start") as lock:
+        # The holder may be suspended after it has started the server.
+        _wait_for_holder(home, lock, lambda: try_lock(lock) or _is_ready(home), log)
+        if not try_lock(lock):
+            return False
+        _record_holder(lock)
+        started = _ensure_running(home, log)
+        with _connect(home) as connection:
+            if not connection.execute(FIND_DATABASE).rowcount:
+                connection.execute("CREATE DATABASE postseal")
+        return started
+
+
+def _record_holder(lock: int) -> None:
+    with suppress(OSError):  # The disk may be full.
+        os.pwrite(lock, b"%10d" % os.getpid(), 0)
+
+
+def _wait_for_holder(home: Home, lock: int, is_done: Callable[[], bool], log: FilteringBoundLogger) -> None:
+    """Wait for the process that holds `lock` to start or stop the server. Raises StartupError."""
+    began, is_reported = time.monotonic(), False
+    while not is_done():
+        if time.monotonic() - began >= START_SECONDS + RECOVERY_SECONDS:
+            raise StartupError(f"Another process is still starting or stopping PostgreSQL. See {home.log_file}.")
+        if not is_reported and time.monotonic() - began >= REPORT_WAIT_SECONDS:
+            is_reported, holder = True, os.pread(lock, 10, 0).decode(errors="replace").strip()
+            advice = (
+                "Waiting for another postseal process to start or stop PostgreSQL. If that process is suspended, "
+                f"resume or kill it. Otherwise see {home.log_file}."
+            )
+            log.error("embedded_database_is_locked", holder_pid=holder, advice=advice)  # Commands show only errors.
+        exit_if_signalled()
+        time.sleep(POLL_SECONDS)
+
+
+def _ensure_running(home: Home, log: FilteringBoundLogger) -> bool:
+    began = time.monotonic()
+    while ping(home) != pq.Ping.OK:
         if not server_lives(home):
             _start_server(home, log)
-            started = True
-        elif time.monotonic() - began > UNRESPONSIVE_SECONDS:
+            return True
+        if time.monotonic() - began > UNRESPONSIVE_SECONDS:
             # A frozen server, or one whose recovery panicked, neither answers nor exits.
             log.warning("embedded_database_is_stuck", home=str(home.root))
             if not stop_postmaster(home):
@@ -576,9 +598,7 @@ def _ensure_running(home: Home, log: FilteringBoundLogger) -> None:
         else:
             exit_if_signalled()
             time.sleep(POLL_SECONDS)
-    log.info(
-        "embedded_database_ready", home=str(home.root), started=started, seconds=round(time.monotonic() - began, 3)
-    )
+    return False
 
 
 def _start_server(home: Home, log: FilteringBoundLogger) -> None:
@@ -605,7 +625,8 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
             exit_if_signalled()
             time.sleep(POLL_SECONDS)
     except BaseException:
-        stop_postmaster(home, pid)
+        if ping(home) != pq.Ping.OK:  # Otherwise other processes may have joined.
+            stop_postmaster(home, pid)
         raise
 
 
@@ -651,11 +672,7 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
         while not done.wait(CHECK_SECONDS):
             with logging_errors("task_failed", task="disk"):
                 disk.check()
-            with (
-                logging_errors("task_failed", task="log rotation"),
-                suppress(OSError, StartupError),
-                _change_lock(home, 0, log),  # one process at a time
-            ):
+            with logging_errors("task_failed", task="log rotation"), suppress(OSError):
                 rotate_log(home)
             try:
                 if ping(home) == pq.Ping.OK:
