@@ -207,6 +207,13 @@ async def test_a_device_keeps_only_its_newest_expired_credentials(
     with pytest.raises(AdminError, match="first page"):  # An empty page would look like the end of the list.
         await list_credentials(applicant.operator, CredentialQuery(after=str(tokens[1].credential_id)))
 
+    # A replay can store a deleted id again, but only when the device could recover a credential itself.
+    new = {"new_id": tokens[0].credential_id, "secret_hash": tokens[0].secret_hash, "lifetime_s": LIFETIME_S}
+    with pytest.raises(Refused):
+        await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
+    execute(access, "UPDATE credentials SET expires_at = now() WHERE expires_at > now()")
+    await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
+
 
 async def test_bulk_revocation_covers_a_credential_that_is_recovered_meanwhile(
     applicant: Applicant, access: Access, monkeypatch: pytest.MonkeyPatch

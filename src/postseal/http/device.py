@@ -41,7 +41,7 @@ from postseal.wire.report import MAX_REPORT_BYTES, REPORT_PATH, DeviceReport, Re
 
 MAX_ENROLMENT_BYTES = 4096
 RATE = Rate(per_s=0.1, burst=60)
-"""Renewals per device. The rate is low because each renewal adds a permanent row."""
+"""Renewals per device. The rate is low because each renewal adds a credential or a key, and an audit event."""
 REPORT_RATE = Rate(per_s=1, burst=60)
 
 PublicKey = Annotated[str, Meta(min_length=43, max_length=43, description="An Ed25519 public key in base64url.")]

@@ -325,8 +325,8 @@ async def recover_credential(
 ) -> datetime:
     """Replace a device's expired or lost credential, and return the new expiry. `keyid` is from `find_proven_key`.
 
-    A replay gains nothing, because the secret stays on the device and `new_id` can be stored only once. Raises Refused
-    `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
+    A replay reveals no secret, and changes nothing until `credentials.insert` has deleted `new_id` as one of the
+    device's oldest. Raises Refused `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
     """
     # This check comes first, so that an attacker can neither lock the device nor use the tenant's connections.
     keyid = keyid or _refuse()
