@@ -12,6 +12,7 @@ import time
 import types
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Generator, Hashable
+from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
@@ -197,6 +198,18 @@ async def wait_in_line(*names: str) -> None:
         if has_waited:  # Make busy tenants pause, because the queue advances only once per pass.
             _steps.add_light(names[0], time.monotonic())
         await (wait_in_line(*names[1:]) if names[1:] else asyncio.sleep(0))
+
+
+@contextmanager
+def paused(*timeouts: asyncio.Timeout) -> Generator[None]:
+    """Keep a wait on our side from using up a receiver's time."""
+    now = asyncio.get_running_loop().time
+    remaining = [(timeout, when_s - now()) for timeout in timeouts if (when_s := timeout.when()) is not None]
+    for timeout in timeouts:
+        timeout.reschedule(None)
+    yield
+    for timeout, remaining_s in remaining:
+        timeout.reschedule(now() + remaining_s)
 
 
 @dataclass(frozen=True, slots=True)

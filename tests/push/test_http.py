@@ -9,7 +9,6 @@ import ssl
 import time
 from email.utils import formatdate
 from ipaddress import ip_network
-from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
@@ -223,22 +222,6 @@ async def test_a_failed_push_leaves_nothing_for_the_garbage_collector(script: Sc
             assert not [each for each in gc.get_objects(0) if isinstance(each, PushRequest | _ResponseReader)]
         finally:
             gc.enable()
-
-
-@pytest.mark.parametrize("scheme", ["https", "http"])
-async def test_a_tenant_begins_one_handshake_in_each_pass_of_the_loop(monkeypatch: pytest.MonkeyPatch, scheme: str):
-    """Receivers that close each connection filled every pass with hundreds of TLS handshakes."""
-    order: list[str] = []
-
-    async def refuse(*_: object) -> None:
-        order.append("connect")
-        asyncio.get_running_loop().call_soon(order.append, "other work")
-        raise ConnectionRefusedError
-
-    async with local_sender() as sender:
-        monkeypatch.setattr(sender._pool, "connect", refuse)
-        await asyncio.gather(*(sender.send(to(f"{scheme}://127.0.0.1/")) for _ in range(5)))
-    assert (("connect", "connect") in pairwise(order)) == (scheme == "http")
 
 
 async def test_hanging_or_dripping_receiver_times_out():

@@ -2,7 +2,12 @@
 
 import asyncio
 import ssl
+import threading
+import time
+from asyncio.subprocess import PIPE
+from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -95,7 +100,7 @@ LOOPS = [("asyncio", {"use_uvloop": True}), "asyncio"]
 
 @pytest.mark.parametrize("anyio_backend", LOOPS)
 @pytest.mark.parametrize("by_proxy", [False, True])
-@pytest.mark.parametrize(("size", "records"), [(16_384, 9), (1, 1_000)])
+@pytest.mark.parametrize(("size", "records"), [(16_384, 3), (16_384, 100), (1, 65)])
 async def test_flood_of_hello_requests_fails_the_handshake(size: int, records: int, by_proxy: bool):
     """OpenSSL skips any number of these messages, which are all zeros. A flood of them froze the event loop."""
     flood = (b"\x16\x03\x03" + size.to_bytes(2) + bytes(size)) * records
@@ -121,7 +126,7 @@ async def test_tls_limits_allow_large_certificates_and_reuse(authority: Authorit
         for byte in response(200, body=bytes(100)):
             writer.write(bytes([byte]))
 
-    names = "".join(f",DNS:{number:060}.example" for number in range(1_000))  # 70 kB
+    names = "".join(f",DNS:{number:060}.example" for number in range(400))  # 28 kB
     async with (
         receiving(bytewise, tls=authority.serving(f"DNS:a.example{names}")) as receiver,
         receiving(tunnel(receiver.port), tls=authority.serving("IP:127.0.0.1")) as proxy,
@@ -145,6 +150,121 @@ async def test_status_counts_although_the_body_has_too_many_records(authority: A
     ):
         assert await sender.send(to(f"https://a.example:{receiver.port}/")) == DELIVERED
         assert not sender._pool._idle
+
+
+@dataclass
+class SlowSteps:
+    """The steps that read records from a host named slow…. Each blocks until `may_end`, and costs `cpu_s`."""
+
+    hosts: list[str] = field(default_factory=list)
+    may_end: threading.Event = field(default_factory=threading.Event)
+    cpu_s: float = 0.0
+
+
+@pytest.fixture
+def slow(monkeypatch: pytest.MonkeyPatch, dns: dict[str, Any]) -> Iterator[SlowSteps]:
+    steps, thread, do_handshake = SlowSteps(), threading.local(), ssl.SSLObject.do_handshake
+
+    def step(self: Any) -> None:
+        assert self.server_side or threading.current_thread().daemon, "The step blocks the event loop or the exit."
+        if (self.server_hostname or "").startswith("slow") and hasattr(self, "has_sent_hello"):
+            steps.hosts.append(self.server_hostname)
+            steps.may_end.wait()
+            thread.cpu_s = time.thread_time() + steps.cpu_s
+        self.has_sent_hello = True
+        do_handshake(self)
+
+    dns.update({f"slow{number}.example": ["127.0.0.1"] for number in range(3)})
+    monkeypatch.setattr(ssl.SSLObject, "do_handshake", step)
+    monkeypatch.setattr(time, "thread_time", lambda: getattr(thread, "cpu_s", 0.0))
+    yield steps
+    steps.may_end.set()
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
+@pytest.mark.parametrize("scheme", [None, "http", "https"])
+async def test_slow_handshake_delays_only_its_origin(authority: Authority, slow: SlowSteps, scheme: str | None):
+    """Certificates that were slow to parse froze the event loop for a minute."""
+    proxy_tls = authority.serving("IP:127.0.0.1") if scheme == "https" else None
+    async with (
+        receiving(NO_CONTENT, tls=authority.serving("DNS:a.example,DNS:slow0.example")) as receiver,
+        receiving(tunnel(receiver.port), tls=proxy_tls) as proxy,
+        local_sender(ca_file=authority.file, proxy=scheme and f"{scheme}://127.0.0.1:{proxy.port}") as sender,
+    ):
+        delayed = asyncio.gather(*(sender.send(to(f"https://slow0.example:{receiver.port}/")) for _ in range(3)))
+        await until_async(lambda: bool(slow.hosts))
+        assert await sender.send(to(f"https://a.example:{receiver.port}/")) == DELIVERED
+        assert len(slow.hosts) == 1
+        slow.may_end.set()
+        assert await delayed == [DELIVERED] * 3
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize(("wait_s", "code"), [(45, None), (200, Code.SENDER_FAILED)])
+async def test_abandoned_handshakes_hold_only_their_tenants_threads(
+    authority: Authority, slow: SlowSteps, monkeypatch: pytest.MonkeyPatch, wait_s: int, code: Code | None
+):
+    """The wait exceeds both of the receiver's timeouts, and never costs an attempt."""
+    clock = LoopClock(monkeypatch)
+    monkeypatch.setattr("postseal.delivery.push.tls.MAX_WAIT_S", 150)
+    async with (
+        receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
+        local_sender(ca_file=authority.file, timeout_s=40) as sender,
+    ):
+        abandoned = asyncio.gather(*(sender.send(to(f"https://slow{n}.example:{receiver.port}/")) for n in range(2)))
+        await until_async(lambda: len(slow.hosts) == 2)
+        clock.advance(30)
+        assert await abandoned == [AttemptResult(Code.CONNECT_TIMEOUT)] * 2
+        url = f"https://a.example:{receiver.port}/"
+        waiting = asyncio.create_task(sender.send(to(url)))
+        await until_async(lambda: f"acme a.example:{receiver.port}" in sender._pool._threads._semaphores)
+        assert await sender.send(to(url, tenant="other")) == DELIVERED
+        clock.advance(wait_s)
+        if code is None:
+            slow.may_end.set()
+        result = await waiting
+    assert (result.code, result.ours) == (code, code is not None)
+
+
+async def test_costly_handshakes_stop_their_origin_and_then_their_tenant(authority: Authority, slow: SlowSteps):
+    slow.cpu_s = 100
+    slow.may_end.set()
+    async with (
+        receiving(close_after(), tls=authority.serving("DNS:a.example")) as receiver,
+        local_sender(ca_file=authority.file) as sender,
+    ):
+        for tenant, host, code, advice in [
+            ("acme", "slow0", Code.TLS_FAILED, "another host"),
+            ("acme", "slow0", Code.TLS_FAILED, "processor time"),
+            ("acme", "slow1", Code.TLS_FAILED, "another host"),
+            ("acme", "slow2", Code.SENDER_FAILED, "Costly TLS handshakes"),
+            ("other", "slow0", Code.TLS_FAILED, "another host"),
+        ]:
+            result = await sender.send(to(f"https://{host}.example:{receiver.port}/", tenant=tenant))
+            assert (result.code, result.ours) == (code, code is Code.SENDER_FAILED)
+            assert advice in str(result.advice)
+
+
+async def test_renegotiation_is_refused(authority: Authority):
+    """A second handshake would parse certificates on the event loop. Python's servers cannot ask for one."""
+    authority.serving("DNS:a.example")
+    stem = authority.folder / "DNS-a.example"
+    options = ["-tls1_2", "-accept", "127.0.0.1:0", "-cert", f"{stem}.pem", "-key", f"{stem}.key"]
+    server: Any = await asyncio.create_subprocess_exec(
+        "openssl", "s_server", *options, stdin=PIPE, stdout=PIPE, stderr=PIPE
+    )
+    try:
+        async with asyncio.timeout(30):
+            await server.stdout.readuntil(b"ACCEPT 127.0.0.1:")
+            url = f"https://a.example:{int(await server.stdout.readline())}/"
+            pushed = asyncio.create_task(push(url, ca_file=authority.file))
+            await server.stdout.readuntil(b"POST")
+            server.stdin.write(b"r\n")
+            await server.stderr.readuntil(b"no renegotiation")
+            assert await pushed == AttemptResult(Code.ANSWER_INVALID)
+    finally:
+        server.kill()
+        await server.communicate()
 
 
 def test_expired_certificate_is_explained():
@@ -202,12 +322,12 @@ async def test_name_that_only_the_proxy_resolves():
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_slow_lookup_of_the_proxy_is_no_connect_timeout(authority: Authority, monkeypatch: pytest.MonkeyPatch):
-    async def slow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def look_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         clock.advance(31)
         await connect(reader, writer)
 
     clock = LoopClock(monkeypatch)
-    async with receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver, receiving(slow) as proxy:
+    async with receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver, receiving(look_up) as proxy:
         connect: Any = tunnel(receiver.port)
         result = await push("https://a.example/", proxy=proxy.url, proxy_resolves=True, ca_file=authority.file)
     assert result == DELIVERED

@@ -26,12 +26,12 @@ from postseal.database.pool import Database
 from postseal.delivery import queue
 from postseal.delivery.destination_secrets import Target, Targets
 from postseal.delivery.pending import EXPIRE_LISTED, end_listed, find_expired
-from postseal.delivery.push.http import PushRequest, Sender, paused
+from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
 from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_S, Concurrency, Due, TenantScheduler
 from postseal.errors import TenantFenced, Unavailable
-from postseal.limits import Rate, RateLimiter, metered
+from postseal.limits import Rate, RateLimiter, metered, paused
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide

@@ -20,6 +20,7 @@ from urllib.parse import unquote, urlsplit
 import httptools
 
 from postseal.delivery.push.addresses import alternate_families
+from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
 from postseal.errors import StartupError
 from postseal.limits import Cache
 
@@ -247,10 +248,17 @@ class Pool:
         self._tls, self._size, self._timeout_s = tls, size, timeout_s
         self.proxy, self.proxy_header = (None, "") if proxy_url is None else _parse_proxy(proxy_url)
         self.open: set[Connection] = set()
+        self._threads = HandshakeThreads()
         # Oldest first, each with the timer that closes it.
         self._idle: dict[Origin, dict[Connection, asyncio.TimerHandle]] = {}
         self._draining: dict[Connection, asyncio.TimerHandle] = {}
         self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=SILENT_FOR_S, clock=time.monotonic)
+
+    def close(self) -> None:
+        """Close all connections and end the threads."""
+        for connection in list(self.open):
+            connection.close()
+        self._threads.close()
 
     def take_idle(self, origin: Origin) -> Connection | None:
         """Take the most recently used idle connection. The receiver may be about to close it."""
@@ -260,25 +268,28 @@ class Pool:
         self._unlist(connection)
         return connection
 
-    async def connect(self, origin: Origin, addresses: Sequence[str]) -> Connection:
+    async def connect(self, origin: Origin, addresses: Sequence[str], caller: Caller) -> Connection:
         """Connect to the first of the vetted IP addresses that accepts. Raises OSError."""
         with self._opening(origin) as connection:
-            async with asyncio.timeout(self._timeout_s):
-                await self._attach(connection, origin, sock=await self._open_socket(addresses, origin.port))
+            async with asyncio.timeout(self._timeout_s) as limit:
+                sock = await self._open_socket(addresses, origin.port)
+                await self._attach(connection, origin, caller.within(limit), sock=sock)
         return connection
 
-    async def connect_by_proxy(self, origin: Origin, proxy: Origin) -> Connection:
+    async def connect_by_proxy(self, origin: Origin, proxy: Origin, caller: Caller) -> Connection:
         """Connect to the proxy, whose own address is not vetted, and open a tunnel for TLS. Raises OSError."""
         with self._opening(origin) as connection:
             try:
-                async with asyncio.timeout(self._timeout_s):
-                    await self._attach(connection, proxy, host=proxy.host, port=proxy.port)
+                async with asyncio.timeout(self._timeout_s) as limit:
+                    await self._attach(connection, proxy, caller.within(limit), host=proxy.host, port=proxy.port)
+            except HandshakesBusy:
+                raise
             except OSError:
                 raise ProxyFailed("Cannot connect to the proxy. Check the setting egress_proxy.") from None
             if origin.tls:
                 # The proxy's DNS lookup can take longer than connecting. The caller's timeout limits it.
-                async with asyncio.timeout(self._timeout_s if origin.address else None):
-                    await self._open_tunnel(connection)
+                async with asyncio.timeout(self._timeout_s if origin.address else None) as limit:
+                    await self._open_tunnel(connection, caller.within(limit))
         return connection
 
     async def is_proxy_silent(self, failure: Exception) -> bool:
@@ -288,7 +299,7 @@ class Pool:
         request = f"OPTIONS * HTTP/1.1\r\nHost: {self.proxy.authority()}\r\nMax-Forwards: 0\r\n\r\n"
         try:
             async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
-                connection = await self.connect_by_proxy(Origin(tls=False, host="", port=0), self.proxy)
+                connection = await self.connect_by_proxy(Origin(tls=False, host="", port=0), self.proxy, Caller(""))
                 await connection.request(request.encode())
                 connection.close()
         except OSError as error:
@@ -363,12 +374,13 @@ class Pool:
         # A local fault, such as a missing route, explains the failure only if it affects every address.
         raise OSError(errors.pop() if len(errors) == 1 else None, "No address accepts the connection.")
 
-    async def _attach(self, connection: Connection, peer: Origin, **options: Any) -> None:
-        if peer.tls:
-            options |= {"ssl": self._tls, "server_hostname": peer.host.rstrip(".")}
-        await asyncio.get_running_loop().create_connection(lambda: connection, **options)
+    async def _attach(self, connection: Connection, peer: Origin, caller: Caller, **options: Any) -> None:
+        layer = Layer(self._tls, peer.host.rstrip("."), peer.port, connection) if peer.tls else None
+        await asyncio.get_running_loop().create_connection(lambda: layer or connection, **options)
+        if layer:
+            await layer.shake_hands(self._threads, caller)
 
-    async def _open_tunnel(self, connection: Connection) -> None:
+    async def _open_tunnel(self, connection: Connection, caller: Caller) -> None:
         target = connection.origin.authority(default_port=True)
         request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{self.proxy_header}\r\n"
         try:
@@ -379,12 +391,10 @@ class Pool:
             check_proxy_response(response, connection.origin, target)
         if connection.transport.is_closing():
             raise ConnectionRefusedError
-        tunnel = await asyncio.get_running_loop().start_tls(
-            connection.transport, connection, self._tls, server_hostname=connection.origin.host
-        )
-        if tunnel is None:
-            raise ConnectionResetError
-        connection.transport = tunnel
+        layer = Layer(self._tls, connection.origin.host, connection.origin.port, connection)
+        connection.transport.set_protocol(layer)
+        layer.connection_made(connection.transport)
+        await layer.shake_hands(self._threads, caller)
 
 
 async def _connect_socket(peer: tuple[str, int]) -> socket.socket:

@@ -11,8 +11,8 @@ import socket
 import ssl
 import time
 from calendar import timegm
-from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from http import HTTPStatus
@@ -32,7 +32,7 @@ from postseal.delivery.push import addresses, connections, tls
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
 from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, ResponseTooLarge
 from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
-from postseal.limits import Cache, wait_in_line
+from postseal.limits import Cache, paused
 from postseal.logs import cause_of
 from postseal.process import OUT_OF_RESOURCES
 from postseal.rules.delivery import AttemptResult, Code
@@ -151,8 +151,7 @@ class HttpSender:
 
     async def __aexit__(self, *_: object) -> None:
         self._resolver.close()
-        for connection in list(self._pool.open):
-            connection.close()
+        self._pool.close()
 
     async def send(self, request: PushRequest) -> AttemptResult:
         """Make one attempt, as `Sender` specifies. Any 2xx status is success."""
@@ -230,13 +229,11 @@ class HttpSender:
             with suppress(NoResponse):  # Closing an idle connection is not a failure. Retry once on a new one.
                 return await self._post(connection, attempt)
         attempt.is_connected = False
-        if origin.tls or (proxy and proxy.tls):
-            with paused(limit):  # Spreads a tenant's TLS handshakes over the passes of the event loop.
-                await wait_in_line(attempt.request.tenant)
+        caller = tls.Caller(attempt.request.tenant, (limit,))
         if proxy:
-            connection = await self._pool.connect_by_proxy(origin, proxy)
+            connection = await self._pool.connect_by_proxy(origin, proxy, caller)
         else:
-            connection = await self._pool.connect(origin, await self._resolve(attempt, limit))
+            connection = await self._pool.connect(origin, await self._resolve(attempt, limit), caller)
         return await self._post(connection, attempt)
 
     async def _post(self, connection: connections.Connection, attempt: _Attempt) -> AttemptResult:
@@ -264,16 +261,6 @@ class HttpSender:
             receiver = f"{request.tenant}/{request.project}/{request.destination}"
             _log.warning("receivers_clock_differs", receiver=receiver, advice=result.advice)
         return result
-
-
-@contextmanager
-def paused(limit: asyncio.Timeout) -> Generator[None]:
-    """Keep a wait on our side from using up the receiver's time."""
-    now = asyncio.get_running_loop().time
-    remaining_s = (limit.when() or 0.0) - now()
-    limit.reschedule(None)
-    yield
-    limit.reschedule(now() + remaining_s)
 
 
 @lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
@@ -347,6 +334,9 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case ResolverBusy():
             _log_resolver_busy_once(tenant, time.monotonic() // 3600)
             return AttemptResult(Code.DNS_FAILED, ours=not sent)
+        case tls.HandshakesBusy():
+            advice = "Costly TLS handshakes delay this one. Test receivers that show tls_failed or connect_timeout."
+            return AttemptResult(Code.SENDER_FAILED, ours=not sent, advice=advice)
         case socket.gaierror():  # One lookup cannot tell whether the receiver's name servers failed, or ours.
             return AttemptResult(Code.DNS_FAILED, ours=not sent)
         case TimeoutError():
@@ -378,6 +368,8 @@ def _explain_tls_error(error: ssl.SSLError) -> str | None:
             return "The certificate is for another host. Check the host name in the URL."
         case ssl.SSLCertVerificationError():
             return f"The certificate is not valid ({error.verify_message}). Replace it."
+        case tls.TooCostly():
+            return "The receiver's TLS handshakes take too much processor time. Check its certificates and key sizes."
         case tls.TooManyRecords():
             return "The receiver sends too many TLS records. Check its TLS settings and the size of its certificates."
         case ssl.SSLError(reason="WRONG_VERSION_NUMBER" | "RECORD_LAYER_FAILURE" | "PACKET_LENGTH_TOO_LONG"):

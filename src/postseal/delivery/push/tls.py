@@ -1,17 +1,27 @@
-"""The TLS context for pushes, which limits the records that a receiver can make OpenSSL process.
+"""TLS for pushes, which keeps a receiver from blocking the event loop.
 
-OpenSSL consumes any number of records that yield no data, such as HelloRequest, KeyUpdate and NewSessionTicket. The
-limits on HTTP never see them, so a flood would block the event loop. The limits here apply to each layer of a tunnel.
+A receiver chooses the cost of a handshake: OpenSSL can take 0.3 s to parse one small certificate. Handshakes therefore
+run in threads. Later records are cheap, but OpenSSL consumes any number that yield no data, such as HelloRequest,
+KeyUpdate and NewSessionTicket. The limits on HTTP never see them, so each layer of a tunnel counts them here.
 """
 
+import asyncio
+import ctypes
+import math
 import ssl
+import threading
+import time
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from queue import SimpleQueue
+from typing import NamedTuple, cast
+from weakref import WeakValueDictionary
 
 from postseal.errors import StartupError
+from postseal.limits import Rate, RateLimiter, paused
 
-MAX_HANDSHAKE_BYTES = 131_072  # OpenSSL accepts a certificate chain of 100 KiB.
+MAX_HANDSHAKE_BYTES = 32_768
 MAX_CONTROL_BYTES = 32_768
 """Records without data after the handshake. Each request restores the allowance for one small record."""
 MIN_RECORD_BYTES = 512
@@ -19,85 +29,247 @@ MIN_RECORD_BYTES = 512
 MAX_READS = 1_024
 """Records, or parts of a record that arrive separately, between two requests."""
 
-_HEADER_BYTES = 5
+MAX_THREADS = 64
+TENANT_THREADS = 2
+MAX_WAIT_S = 10.0
+"""A handshake waits for threads until it is this old."""
+FREE_CPU_MS = 20
+"""Only a step's processor time beyond this is charged. An ordinary step takes a few milliseconds."""
+ORIGIN_CPU_MS = Rate(per_s=50, burst=1_000)
+TENANT_CPU_MS = Rate(per_s=100, burst=120_000)
+"""A tenant can add origins. One origin alone does not use this up."""
 
-T = TypeVar("T")
+_HEADER_BYTES = 5
+_MAX_RECORD_BYTES = 16_384
 
 
 class TooManyRecords(ssl.SSLError):
-    """The peer exceeds a limit of this module."""
+    """The peer exceeds a limit on records."""
 
 
-class _LimitedObject(ssl.SSLObject):
-    """Passes one record at a time from `received`, which the event loop fills, to `admitted`, which OpenSSL reads."""
+class TooCostly(ssl.SSLError):
+    """The origin's recent handshakes exceed ORIGIN_CPU_MS."""
 
-    received: ssl.MemoryBIO
-    admitted: ssl.MemoryBIO
-    _allowance = MAX_HANDSHAKE_BYTES
-    _reads = _record_cost = _missing_bytes = 0
-    _has_returned_data = False
 
-    def do_handshake(self) -> None:
-        self._run(super().do_handshake)
-        self._allowance, self._record_cost = MAX_CONTROL_BYTES, 0
+class HandshakesBusy(OSError):
+    """Other handshakes occupy the threads, or exceed TENANT_CPU_MS."""
 
-    def read(self, len: int = 1024, buffer: Any = None) -> bytes:  # noqa: A002 - the base class has this name
-        data = self._run(super().read, len, buffer)
-        self._record_cost, self._has_returned_data = 0, True  # The limits on HTTP apply to this record.
-        return data
 
-    def write(self, data: Any) -> int:
-        count = super().write(data)
-        if not self._is_exhausted():
-            self._allowance, self._reads = min(self._allowance + MIN_RECORD_BYTES, MAX_CONTROL_BYTES), 0
-        return count
+class Caller(NamedTuple):
+    """The tenant that a handshake is charged to, and the timeouts that pause while it waits for a thread."""
 
-    def _is_exhausted(self) -> bool:
-        return self._allowance < 0 or self._reads > MAX_READS
+    tenant: str
+    timeouts: tuple[asyncio.Timeout, ...] = ()
 
-    def _run(self, operation: Callable[..., T], *arguments: object) -> T:
-        may_hold_data, self._has_returned_data = self._has_returned_data, False
-        while True:
+    def within(self, timeout: asyncio.Timeout) -> "Caller":
+        """Add a timeout."""
+        return Caller(self.tenant, (*self.timeouts, timeout))
+
+
+class HandshakeThreads:
+    """Runs the steps of handshakes: one at a time for a tenant's origin, and TENANT_THREADS for a tenant.
+
+    A step cannot be cancelled, so it counts until it ends. Unlike an executor's threads, these do not delay the exit.
+    """
+
+    def __init__(self) -> None:
+        self._steps = SimpleQueue[Callable[[], None] | None]()
+        self._threads = self._running = 0
+        self._semaphores = WeakValueDictionary[str, asyncio.Semaphore]()  # kept alive by holders and waiters
+        self._origin_cpu = RateLimiter(ORIGIN_CPU_MS, time.monotonic)
+        self._tenant_cpu = RateLimiter(TENANT_CPU_MS, time.monotonic)
+
+    def check_budgets(self, tenant: str, origin: str) -> None:
+        """Raise TooCostly or HandshakesBusy if no handshake may begin."""
+        if not self._origin_cpu.take(f"{tenant} {origin}", 0).granted:
+            raise TooCostly
+        if not self._tenant_cpu.take(tenant, 0).granted:
+            raise HandshakesBusy
+
+    async def run(self, step: Callable[[], None], caller: Caller, origin: str, until_s: float) -> Exception | None:
+        """Run `step` and return its exception. Raises HandshakesBusy if it cannot start by loop time `until_s`."""
+        loop, key = asyncio.get_running_loop(), f"{caller.tenant} {origin}"
+        outcome: asyncio.Future[Exception | None] = loop.create_future()
+
+        def work() -> None:
+            began_s, failure = time.thread_time(), None
             try:
-                return operation(*arguments)
-            except ssl.SSLWantReadError:
-                if not self._admit(may_fail=not may_hold_data):
-                    raise
+                step()
+            except Exception as error:  # noqa: BLE001 - the caller handles it
+                failure = error.with_traceback(None)
+            with suppress(RuntimeError):  # The event loop has closed.
+                loop.call_soon_threadsafe(on_done, failure, int((time.thread_time() - began_s) * 1_000))
 
-    def _admit(self, *, may_fail: bool) -> bool:
-        """Give OpenSSL the available part of a record, and return whether there was any."""
+        def on_done(failure: Exception | None, cpu_ms: int) -> None:
+            if cpu_ms > FREE_CPU_MS:
+                self._origin_cpu.take(key, cpu_ms - FREE_CPU_MS, within_s=math.inf)
+                self._tenant_cpu.take(caller.tenant, cpu_ms - FREE_CPU_MS, within_s=math.inf)
+            self._running -= 1
+            permits.close()
+            if not outcome.cancelled():
+                outcome.set_result(failure)
+
+        with ExitStack() as acquired, paused(*caller.timeouts):
+            try:
+                async with asyncio.timeout_at(until_s):
+                    for name, count in ((key, 1), (caller.tenant, TENANT_THREADS), ("all tenants", MAX_THREADS)):
+                        semaphore = self._semaphores.setdefault(name, asyncio.Semaphore(count))
+                        await semaphore.acquire()
+                        acquired.callback(semaphore.release)
+            except TimeoutError:
+                raise HandshakesBusy from None
+            if self._running >= self._threads:
+                threading.Thread(target=self._serve, name="postseal-handshake", daemon=True).start()
+                self._threads += 1
+            permits = acquired.pop_all()
+        self._running += 1
+        self._steps.put(work)
+        return await outcome
+
+    def close(self) -> None:
+        """Let the threads end after their steps, without waiting for them."""
+        for _ in range(self._threads):
+            self._steps.put(None)
+        self._threads = 0
+        # OpenSSL's exit handler frees memory that a running step uses, which crashes the process. With glibc, `_exit`
+        # can run before that handler: after Python's own cleanup, and with the same status.
+        if self._running and hasattr(libc := ctypes.CDLL(None), "on_exit"):
+            libc.on_exit(libc["_exit"], None)
+
+    def _serve(self) -> None:
+        while work := self._steps.get():
+            work()
+            del work  # An idle thread must not keep a connection's buffers.
+
+
+class Layer(asyncio.Protocol, asyncio.Transport):
+    """The protocol of a socket or of an outer layer, and the transport of `protocol`.
+
+    Until `shake_hands` returns, a thread may be using `_tls`, `_admitted` and `_outgoing`, so no callback touches them.
+    """
+
+    _transport: asyncio.Transport
+
+    def __init__(self, context: ssl.SSLContext, host: str, port: int, protocol: asyncio.Protocol) -> None:
+        super().__init__()
+        self._origin, self._protocol = f"{host}:{port}", protocol
+        self._received, self._admitted, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._admitted, self._outgoing, server_hostname=host)
+        self._allowance = MAX_HANDSHAKE_BYTES
+        self._reads = self._record_cost = self._missing_bytes = 0
+        self._is_established = False
+        self._has_news = asyncio.Event()
+
+    async def shake_hands(self, threads: HandshakeThreads, caller: Caller) -> None:
+        """Complete the handshake, which verifies the peer. Raises OSError. After an exception, only `abort` is safe."""
+        until_s = asyncio.get_running_loop().time() + MAX_WAIT_S
+        threads.check_budgets(caller.tenant, self._origin)
+        while error := await threads.run(self._tls.do_handshake, caller, self._origin, until_s):
+            self._flush()
+            if not isinstance(error, ssl.SSLWantReadError):
+                raise error
+            while not self._admit():
+                if self.is_closing():
+                    raise ConnectionResetError
+                self._has_news.clear()
+                await self._has_news.wait()
+            while self._admit():  # One step takes all records, because each step costs two thread switches.
+                pass
+        self._is_established = True
+        self._allowance, self._record_cost = MAX_CONTROL_BYTES, 0
+        self.data_received(b"")  # Reads the records that followed the handshake, and sends its last message.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Become the transport of the protocol."""
+        self._transport = cast("asyncio.Transport", transport)
+        self._protocol.connection_made(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Close the connection and tell the protocol once."""
+        self.abort()
+        self._has_news.set()
+        protocol, self._protocol = self._protocol, asyncio.Protocol()  # Breaks a reference cycle.
+        protocol.connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        """Keep the records for the handshake, or decrypt them one at a time."""
+        self._received.write(data)
+        if not self._is_established:
+            self._has_news.set()
+            if self._received.pending > 2 * MAX_HANDSHAKE_BYTES:  # The handshake will fail on these records.
+                self.abort()
+            return
+        try:
+            while not self.is_closing():
+                try:
+                    data = self._tls.read(_MAX_RECORD_BYTES)
+                except ssl.SSLWantReadError:
+                    if self._admit():
+                        continue
+                    break
+                self._record_cost = 0  # The limits on HTTP apply to this record.
+                if data:
+                    self._protocol.data_received(data)
+                else:
+                    self.connection_lost(None)
+        except ssl.SSLError as error:
+            error.__traceback__ = error.__context__ = None
+            self.connection_lost(error)
+        self._flush()
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Encrypt and send `data`."""
+        rest = memoryview(data)
+        try:
+            while rest:
+                rest = rest[self._tls.write(rest) :]
+        except ssl.SSLError as error:
+            self.connection_lost(error.with_traceback(None))
+        self._allowance, self._reads = min(self._allowance + MIN_RECORD_BYTES, MAX_CONTROL_BYTES), 0
+        self._flush()
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        """Pass further data to an inner layer."""
+        self._protocol = cast("asyncio.Protocol", protocol)
+
+    def get_write_buffer_size(self) -> int:
+        """Return the bytes that the socket has not accepted yet."""
+        return self._transport.get_write_buffer_size()
+
+    def is_closing(self) -> bool:
+        """Whether the socket is closing or closed."""
+        return self._transport.is_closing()
+
+    def abort(self) -> None:
+        """Close the socket at once."""
+        self._transport.abort()
+
+    def _flush(self) -> None:
+        if self._outgoing.pending and not self.is_closing():
+            self._transport.write(self._outgoing.read())
+
+    def _admit(self) -> bool:
+        """Give OpenSSL the available part of a record, and return whether there was any. Raises TooManyRecords."""
         if not self._missing_bytes:  # The last record is complete.
             self._allowance -= self._record_cost
             self._record_cost = 0
-        if self._is_exhausted():
-            if may_fail:  # On an error, the event loop discards the data that it holds, which may be the status.
-                raise TooManyRecords
-            return False
-        if self.received.pending < (1 if self._missing_bytes else _HEADER_BYTES):
+        if self._allowance < 0 or self._reads > MAX_READS:
+            raise TooManyRecords
+        if self._received.pending < (1 if self._missing_bytes else _HEADER_BYTES):
             return False
         if not self._missing_bytes:
-            self.admitted.write(header := self.received.read(_HEADER_BYTES))
+            self._admitted.write(header := self._received.read(_HEADER_BYTES))
             self._missing_bytes = int.from_bytes(header[-2:])
             self._record_cost = max(self._missing_bytes, MIN_RECORD_BYTES)
-        self._missing_bytes -= self.admitted.write(self.received.read(self._missing_bytes))
+        self._missing_bytes -= self._admitted.write(self._received.read(self._missing_bytes))
         self._reads += 1
         return True
-
-
-class _LimitedContext(ssl.SSLContext):
-    sslobject_class = _LimitedObject
-
-    def wrap_bio(self, incoming: ssl.MemoryBIO, *arguments: Any, **options: Any) -> ssl.SSLObject:  # pyright: ignore[reportIncompatibleMethodOverride]
-        admitted = ssl.MemoryBIO()
-        limited: Any = super().wrap_bio(admitted, *arguments, **options)
-        limited.received, limited.admitted = incoming, admitted
-        return limited
 
 
 def create_context(ca_file: Path | None) -> ssl.SSLContext:
     """Return a context that trusts the system's authorities and those in `ca_file`. Raises StartupError."""
     context = ssl.create_default_context()
-    context.__class__ = _LimitedContext  # The constructor would not apply Python's secure defaults.
+    context.options |= ssl.OP_NO_RENEGOTIATION  # A second handshake would run on the event loop.
     try:
         if ca_file is not None:
             context.load_verify_locations(ca_file)
