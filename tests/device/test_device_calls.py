@@ -20,6 +20,7 @@ from hostile import Script, answer, listening, problem, read_request, recording,
 from plane import Plane, set_url
 
 from certificates import make_authority
+from postseal.consumer.transport import _Client
 from postseal.delivery.push.http import classify_response
 from postseal.device import Device, NotEnrolled, Unreachable, http
 from postseal.device.http import HttpClient, Session
@@ -27,6 +28,7 @@ from postseal.errors import UNKNOWN_PATH, RequestLost
 from until import WAIT_LIMIT_S
 
 SECRET = "ps_secret"
+JSON_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
 
 
 @contextmanager
@@ -71,9 +73,9 @@ def pour(head: bytes, part: bytes) -> Script:
     [
         drip(),
         drip(b"HTTP/1.1 200 OK\r\n"),
-        drip(b"HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n"),
-        drip(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n"),
-        drip(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1000\r\n"),
+        drip(JSON_HEAD + b"Content-Length: 100000\r\n\r\n"),
+        drip(JSON_HEAD + b"Connection: close\r\n\r\n"),
+        drip(JSON_HEAD + b"Transfer-Encoding: chunked\r\n\r\n1000\r\n"),
         pour(b"", b"HTTP/1.1 100 Continue\r\n\r\n"),
         lambda _connection: None,
     ],
@@ -82,6 +84,52 @@ def test_timeout_covers_the_whole_response(script: Script, monkeypatch: pytest.M
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
     with calling(script) as client, pytest.raises(Unreachable, match="timed out"):
         client.send("/", bytes(8 << 20), "application/x-ndjson")
+
+
+@pytest.mark.parametrize(
+    ("client_class", "head", "message"),
+    [
+        (HttpClient, b"HTTP/1.1 502 X\r\nContent-Type: text/html\r\n", "status 502"),
+        (HttpClient, b"HTTP/1.1 502 X\r\nContent-Type: application/json\r\n", "status 502"),
+        (HttpClient, b"HTTP/1.1 200 OK\r\nContent-Type: application/problem+json\r\n", "status 200"),
+        (HttpClient, JSON_HEAD + b"Postseal-Nonce: other\r\n", "earlier request"),
+        (HttpClient, JSON_HEAD + b"Content-Length: 99999999999\r\n", "IncompleteRead"),
+        (_Client, JSON_HEAD, "status 200"),
+    ],
+)
+def test_the_body_of_a_foreign_response_is_not_awaited(client_class: type[HttpClient], head: bytes, message: str):
+    """Regression: a proxy's large and slow error page blocked sending for hours."""
+    with (
+        listening(responding(head + b"\r\n")) as port,
+        closing(client_class(Session(f"http://127.0.0.1:{port}"))) as client,
+        pytest.raises(RequestLost, match=message),
+    ):
+        client.get("/")
+
+
+def test_a_problem_document_cannot_postpone_the_deadline(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
+    monkeypatch.setattr(http, "MIN_BYTES_PER_S", 1)
+    script = drip(b"HTTP/1.1 502 X\r\nContent-Type: application/problem+json\r\nContent-Length: 1000\r\n\r\n")
+    with calling(script) as client, pytest.raises(RequestLost, match="timed out"):
+        client.get("/")
+
+
+def test_a_limited_number_of_interim_responses_is_skipped():
+    interim = b"HTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 X\r\nLink: </a>\r\n\r\n"
+    with calling(responding(*(interim + answer("200 OK", body) for body in (b"1", b"2")))) as client:
+        assert [client.get("/").read(int) for _ in range(2)] == [1, 2]
+    with calling(pour(b"", interim)) as client, pytest.raises(RequestLost, match="status 10"):
+        client.get("/")
+
+
+def test_a_slow_throttled_request_is_not_repeated(monkeypatch: pytest.MonkeyPatch):
+    """Regression: the repeats hid an outage for 150 s. Each response takes 28 s on a simulated clock."""
+    requests: list[bytes] = []
+    monkeypatch.setattr(http, "time", SimpleNamespace(monotonic=lambda: 28.0 * len(requests)))
+    with calling(recording(requests, answer("503 X", LOGIN))) as client, pytest.raises(RequestLost, match="status 503"):
+        client.get("/")
+    assert len(requests) == 1
 
 
 @pytest.mark.parametrize("missing_bytes", [0, 1])
@@ -206,12 +254,12 @@ def test_slow_proxy_or_tls_handshake_times_out(monkeypatch: pytest.MonkeyPatch, 
 @pytest.mark.parametrize(
     "script",
     [
-        pour(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n", bytes(65536)),
-        pour(b"HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n", bytes(65536)),
-        pour(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", b"10000\r\n" + bytes(65536) + b"\r\n"),
+        pour(JSON_HEAD + b"Connection: close\r\n\r\n", bytes(65536)),
+        pour(JSON_HEAD + b"Content-Length: 99999999999\r\n\r\n", bytes(65536)),
+        pour(JSON_HEAD + b"Transfer-Encoding: chunked\r\n\r\n", b"10000\r\n" + bytes(65536) + b"\r\n"),
         pour(b"HTTP/1.1 200 OK\r\n", b"X-More: 1\r\n"),
         pour(b"HTTP/1.1 200 OK\r\nX: ", bytes(65536)),
-        responding(b"HTTP/1.1 200 OK\r\nContent-Length: -5\r\n\r\n"),
+        responding(JSON_HEAD + b"Content-Length: -5\r\n\r\n"),
         responding(b"\r\n\r\n"),
         responding(b"SSH-2.0-OpenSSH_9.2\r\n"),
         lambda connection: connection.close(),

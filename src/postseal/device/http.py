@@ -44,6 +44,8 @@ MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives wit
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 CLOSE_TIMEOUT_S: Final = 0.2
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
+MAX_INTERIM_RESPONSES: Final = 100
+REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
 FIRST_PAUSE_S: Final = 0.5
 SHORT_PAUSE_S: Final = 2.0
 FAILOVER_S: Final = 20.0  # A database failover takes about this long, and devices should return promptly after it.
@@ -221,6 +223,28 @@ def _foreign_response(status: int) -> RequestLost:
     return failure(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
 
 
+class _FinalResponse(http.client.HTTPResponse):
+    """Skips interim responses such as 103. The base class skips only 100."""
+
+    def begin(self) -> None:
+        super().begin()
+        for _ in range(MAX_INTERIM_RESPONSES):
+            if not HTTPStatus.PROCESSING <= self.status < HTTPStatus.OK:
+                return
+            self.headers = None  # pyright: ignore[reportAttributeAccessIssue] - makes `begin` read the next head
+            super().begin()
+
+
+def _check_nonce(headers: http.client.HTTPMessage, expected: str, header_nonce: str) -> None:
+    if (echoed := headers.get("postseal-nonce", expected)) == expected:
+        return
+    if echoed == header_nonce:
+        advice = "Make the proxy pass query strings to the service."
+        raise RequestLost("a proxy drops the query of the request", advice=advice, code="not_the_service")
+    advice = "Look for a caching proxy, and turn its cache off for the service."
+    raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
+
+
 def _decompress(response: http.client.HTTPResponse, raw: bytes) -> bytes:
     """Some proxies compress although `http.client` sends `Accept-Encoding: identity`."""
     if response.headers.get("content-encoding", "").lower() not in ("gzip", "x-gzip", "deflate"):
@@ -344,7 +368,7 @@ class HttpClient:
                     try:
                         return self._exchange(method, url, path, body, headers, wait_s)
                     except _Throttled:
-                        if self._aborted.wait(backoff.pause_s(None)):
+                        if time.monotonic() - self._started_s > REPEATS_S or self._aborted.wait(backoff.pause_s(None)):
                             raise
                 return self._exchange(method, url, path, body, headers, wait_s)
             finally:
@@ -367,21 +391,22 @@ class HttpClient:
                     connection.request(method, target.path.rstrip("/") + path, body, headers)
                 with connection.getresponse() as response:
                     received_s, body_started_s = system.uptime_s(), time.monotonic()
-                    while len(raw) <= self.max_response_bytes and (part := response.read1(1 << 16)):
+                    is_problem = self._is_problem(response.status, response.headers)
+                    if not is_problem:  # The head decides, and a foreign body could take hours to arrive.
+                        self._parse(response.status, response.headers, b"")
+                        _check_nonce(response.headers, echo, nonce)
+                    while len(raw) + (response.length or 0) <= self.max_response_bytes and (
+                        part := response.read1(1 << 16)
+                    ):
                         raw += part
                         arriving_s = time.monotonic() - body_started_s
-                        on_progress(len(part))
+                        on_progress(0 if is_problem else len(part))  # The service's problem documents are short.
                 if len(raw) > self.max_response_bytes or response.length:
                     raise http.client.IncompleteRead(b"")
             if response.will_close:
                 self._disconnect()
             parsed = self._parse(response.status, response.headers, _decompress(response, bytes(raw)))
-            if (echoed := response.headers.get("postseal-nonce", echo)) != echo:
-                if echoed == nonce:
-                    advice = "Make the proxy pass query strings to the service."
-                    raise RequestLost("a proxy drops the query of the request", advice=advice, code="not_the_service")
-                advice = "Look for a caching proxy, and turn its cache off for the service."
-                raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
+            _check_nonce(response.headers, echo, nonce)
         except BaseException as error:
             self.failed_s, self._is_failing = time.monotonic(), True
             self._addresses.rotate(-1)
@@ -400,9 +425,12 @@ class HttpClient:
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s), sent_s=sent_s)
 
+    def _is_problem(self, status: int, headers: http.client.HTTPMessage) -> bool:
+        return status not in self.success_statuses and headers.get_content_type() == "application/problem+json"
+
     def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes) -> Response:
+        """Raise RequestLost for a foreign response. Only a problem document is judged by its body."""
         now_ms, started_s = _date_ms(headers.get("date")), self._started_s
-        media_type, is_ok = headers.get_content_type(), status in self.success_statuses
 
         def on_verified() -> None:
             # Some gateways drop the Date header. Without any time the credential would never be renewed.
@@ -410,13 +438,16 @@ class HttpClient:
             elapsed_s = time.monotonic() - started_s
             self.session.on_contact(contact_ms, is_authenticated=status != HTTPStatus.UNAUTHORIZED, elapsed_s=elapsed_s)
 
-        if is_ok and media_type in ("application/json", "application/x-ndjson"):
+        if status in self.success_statuses and headers.get_content_type() in (
+            "application/json",
+            "application/x-ndjson",
+        ):
             return Response(None, raw, None, now_ms, on_verified)
         with suppress(ValueError, RecursionError):
             problem = msgspec.json.decode(raw, type=_Problem)
-            is_problem = media_type == "application/problem+json" and problem.type == f"/problems/{problem.reason}"
+            is_problem = self._is_problem(status, headers) and problem.type == f"/problems/{problem.reason}"
             # After a timeout, a proxy may request its error page from the service, with this request's nonce.
-            if is_problem and not is_ok and problem.status in (None, status):
+            if is_problem and problem.status in (None, status):
                 if problem.detail == UNKNOWN_PATH:
                     advice = "Check the URL, and look for a proxy that rewrites paths or requests an error page."
                     raise RequestLost("the service does not know the path", advice=advice, code="path_unknown")
@@ -447,7 +478,7 @@ class HttpClient:
         start_timer(0, watch)
         try:
             yield on_progress
-        except (OSError, http.client.HTTPException):
+        except (OSError, http.client.HTTPException, RequestLost):
             if time.monotonic() < deadline_s:
                 raise
         finally:
@@ -477,7 +508,7 @@ class HttpClient:
         else:
             sock = self._open_socket(host, port)
             self._connection = http.client.HTTPConnection(host, port)
-        self._connection.sock, self._url = sock, url
+        self._connection.sock, self._connection.response_class, self._url = sock, _FinalResponse, url
         if self._is_closed:
             raise ConnectionAbortedError
         return self._connection
@@ -527,7 +558,7 @@ class HttpClient:
             request.append(f"Proxy-Authorization: Basic {base64.b64encode(login).decode('ascii')}")
         try:
             sock = self._open_socket(proxy.hostname or "", proxy.port or http.client.HTTP_PORT)
-            with self._deadline(CONNECT_TIMEOUT_S), http.client.HTTPResponse(sock, method="CONNECT") as response:
+            with self._deadline(CONNECT_TIMEOUT_S), _FinalResponse(sock, method="CONNECT") as response:
                 sock.sendall("\r\n".join([*request, "", ""]).encode())
                 response.begin()
                 if response.status != HTTPStatus.OK:
