@@ -179,6 +179,19 @@ def test_a_wrong_clock_stops_no_commands_behind_a_proxy_that_replaces_error_page
             assert device.receive(lambda _: None).handled == 1
 
 
+def test_a_fast_clock_without_a_date_header_renews_once_a_month(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each sync created a credential, and a chain may have only 200."""
+    monkeypatch.setattr(http, "_date_ms", lambda _text: None)
+    time_ns, credentials = time.time_ns, [device.status().identity.credential]
+    for days in (200, 200, 229, 231):
+        monkeypatch.setattr(time, "time_ns", lambda days=days: time_ns() + days * 86_400 * 10**9)
+        device._workers.renewer._retry_at_s = 0.0
+        send(device, 1)
+        device.sync()
+        credentials.append(device.status().identity.credential)
+    assert [credentials.index(each) for each in credentials] == [0, 1, 1, 1, 4]
+
+
 def test_clock_before_1970_does_not_prevent_sending(device: Device):
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("postseal.correlation.time", SimpleNamespace(time_ns=lambda: -1))

@@ -28,6 +28,7 @@ MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
 EARLIER_KEYS: Final = 5
 RENEWAL_RETRY_S: Final = 60.0
+FAST_CLOCK_RENEWAL_MS: Final = 30 * 86_400_000  # Even with a lifetime of 10 years, a chain stays below its limit.
 ROUNDING_MS: Final = 2_000  # The Date header has whole seconds, and the response takes time to arrive.
 NO_DEVICE: Final = "there is no device here yet. Run `postseal device init`, or mount the disk that holds its home"
 KEY_PROBLEMS: Final[dict[str, str]] = {
@@ -179,6 +180,8 @@ def earlier_keyids(store: Store) -> list[str]:
 
 def renewal_time_ms(now_ms: int, expires_ms: int) -> int:
     """Renew after two thirds of the lifetime. The rest is a margin for devices that are rarely online."""
+    if now_ms > expires_ms:  # If the credential works, this clock is ahead, and a new one would be due at once.
+        return now_ms + FAST_CLOCK_RENEWAL_MS
     return now_ms + (expires_ms - now_ms) * 2 // 3
 
 
