@@ -10,7 +10,7 @@ from plane import Opened, Plane, beat, require_once, send
 
 from disks import in_own_namespace, mounted, read_only
 from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull
-from postseal.device.home import DISK_ADVICE
+from postseal.device.home import DISK_ADVICE, FileLock
 
 
 def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_path: Path):
@@ -151,17 +151,39 @@ def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Ope
         require_once(plane, device, "sensor", sent)
 
 
-def test_status_says_that_a_disk_without_inodes_hides_problems(plane: Plane, tmp_path: Path):
-    if in_own_namespace(f"{__file__}::test_status_says_that_a_disk_without_inodes_hides_problems"):
+def test_a_disk_without_inodes_is_reported_and_its_events_leave(plane: Plane, tmp_path: Path):
+    """A new process cannot create SQLite's WAL."""
+    if in_own_namespace(f"{__file__}::test_a_disk_without_inodes_is_reported_and_its_events_leave"):
         return
     with mounted(tmp_path / "disk", 8, inodes=50) as disk:
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
-            with suppress(OSError):
-                for number in range(50):
-                    (disk / str(number)).touch()
+            sent = send(device, 1)
+            device.receive(print)
+            use_up_inodes(disk)
             [condition] = device.status().conditions
             assert (condition.code, "cannot be recorded" in condition.text) == ("disk_full", True)
+        use_up_inodes(disk)
+        plane.deliver("sensor")
+        with Device(disk / "home") as device:
+            with pytest.raises(OutboxFull, match="df -i"):
+                send(device, 2)
+            with pytest.raises(OutboxFull, match=r"received 1 events.*df -i"):
+                device.sync()
+            assert device.receive(lambda _event: None).handled == 1
+            with device._store.reading():  # SQLite takes no lock for this read.
+                assert FileLock(disk / "home" / "writing").is_held()
+            for file in disk.glob("other*"):
+                file.unlink()
+            assert device.sync().pending == 0
+            assert len(plane.retained("sensor")) == 2
+            require_once(plane, device, "sensor", sent)
+
+
+def use_up_inodes(disk: Path) -> None:
+    with suppress(OSError):
+        for number in range(50):
+            (disk / f"other{number}").touch()
 
 
 def fill(file: Path) -> None:

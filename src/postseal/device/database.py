@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from postseal.device import repair, system
-from postseal.device.home import DISK_ADVICE, file_error
+from postseal.device.home import DISK_ADVICE, INODE_ADVICE, file_error
 from postseal.errors import HomeUnusable, OutboxFull
 from postseal.private_files import open_private, sync_folder
 
@@ -217,7 +217,8 @@ def translate_errors(file: Path) -> Generator[None]:
 
 def disk_full(file: Path) -> OutboxFull:
     """Return the error for a full disk."""
-    return OutboxFull(f"the disk under {file} is full", DISK_ADVICE[errno.ENOSPC], code="disk_full")
+    advice = INODE_ADVICE if system.lacks_inodes(file.parent) else DISK_ADVICE[errno.ENOSPC]
+    return OutboxFull(f"the disk under {file} is full", advice, code="disk_full")
 
 
 def database_error(file: Path, code: int) -> HomeUnusable:

@@ -35,6 +35,7 @@ BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
 MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
 OWNER_ADVICE: Final = "Run this as the owner of the device's home, who must own all files in it: `chown -R`."
+INODE_ADVICE: Final = "Delete files on this disk: see `df -i`."
 DISK_ADVICE: Final = {
     errno.ENOSPC: "Free some space, or stop the application and move the device's home to a larger disk.",
     errno.EDQUOT: "Free some space, or raise this account's quota.",
@@ -97,6 +98,8 @@ def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
     advice = DISK_ADVICE.get(error.errno or 0, "Check this path, and move away what does not belong there.")
     if sys.platform == "win32" and error.errno == errno.EACCES:
         advice = "Stop other programs that have this file open, and check its permissions."
+    if error.errno == errno.ENOSPC and system.lacks_inodes(path.parent):
+        advice = INODE_ADVICE
     return HomeUnusable(f"{error.filename or path} cannot be {action}: {error.strerror}", advice)
 
 
@@ -378,7 +381,7 @@ class Conditions:
         except OSError as error:
             if error.errno in NO_SPACE and all(condition.code != "disk_full" for condition in conditions):
                 text = f"no file can be created in {self._folder}, so problems cannot be recorded"
-                conditions.append(Condition("disk", "disk_full", text, "Delete files on this disk: see `df -i`."))
+                conditions.append(Condition("disk", "disk_full", text, INODE_ADVICE))
         return conditions
 
     def clear(self, subject: str) -> None:

@@ -177,7 +177,13 @@ class Store:
     @interruptible
     def reading(self) -> Generator[sqlite3.Connection]:
         """Run a read transaction. This also works on a full or read-only disk."""
-        with self._repair_on_damage(), self._connected() as connection:
+        # Without an inode for its WAL, SQLite reads only an immutable file. The write lock keeps the file unchanged.
+        is_immutable = self._connection is None and system.lacks_inodes(self._folder)
+        with (
+            self._repair_on_damage(),
+            self._write_lock(ignores_shutdown=False) if is_immutable else nullcontext(),
+            self._connected(is_immutable=is_immutable) as connection,
+        ):
             try:
                 connection.execute("BEGIN")
                 verify_checksum(connection)
@@ -405,7 +411,7 @@ class Store:
         return disk_full(self._file) if error.errno in NO_SPACE else file_error(self._file, "written", error)
 
     @interruptible
-    def _connected(self) -> Generator[sqlite3.Connection]:
+    def _connected(self, *, is_immutable: bool = False) -> Generator[sqlite3.Connection]:
         connection = None
         with self._lock, translate_disk_errors(self._file), translate_errors(self._file):
             self._require_usable()
@@ -414,7 +420,7 @@ class Store:
             if self._has_lost_wal_index():
                 raise Damaged(self.inode)
             try:
-                connection = self._connection or self._open()
+                connection = self._connection or self._open(is_immutable=is_immutable)
                 yield connection
             except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
                 self._note_write_error(error)
@@ -433,7 +439,7 @@ class Store:
                 if connection is not None and connection is not self._connection:
                     connection.close()
 
-    def _open(self) -> sqlite3.Connection:
+    def _open(self, *, is_immutable: bool) -> sqlite3.Connection:
         self._has_secured_wal = False
         try:
             return self._connect()
@@ -445,7 +451,7 @@ class Store:
                 raise Damaged from None  # Another process is replacing the file. The repair waits for its lock.
             if result_code(error) & 0xFF not in WAL_INDEX_ERRORS:
                 raise
-            return self._connect_without_wal_index()
+            return self._connect_without_wal_index(is_immutable=is_immutable)
 
     def _require_usable(self) -> None:
         if self._is_closed:
@@ -493,9 +499,12 @@ class Store:
         self._wal_inode, self._wal_index_inode = _inode(self._wal), _inode(self._wal_index)
         return self._connection
 
-    def _connect_without_wal_index(self) -> sqlite3.Connection:
+    def _connect_without_wal_index(self, *, is_immutable: bool) -> sqlite3.Connection:
         """Connect on a full or read-only disk, for one transaction: this either blocks or ignores other processes."""
-        if os.access(self._file, os.W_OK):
+        lacks_wal = _inode(self._wal) is None and system.lacks_inodes(self._folder)
+        if lacks_wal and not is_immutable:
+            raise disk_full(self._file)
+        if os.access(self._file, os.W_OK) and not lacks_wal:
             connection = connect(self._file)
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # Keeps the WAL index in memory.
             return connection

@@ -144,3 +144,12 @@ def disk_bytes(folder: Path) -> tuple[int, int]:
 def is_read_only(folder: Path) -> bool:
     """Whether a folder's disk is known to be mounted read-only. Raises OSError."""
     return sys.platform != "win32" and bool(os.statvfs(folder).f_flag & os.ST_RDONLY)
+
+
+def lacks_inodes(folder: Path) -> bool:
+    """Whether a folder's disk is writable, but is known to have no inode for a new file."""
+    if sys.platform != "win32":
+        with suppress(OSError):
+            disk = os.statvfs(folder)
+            return disk.f_files > 0 and disk.f_favail == 0 and not disk.f_flag & os.ST_RDONLY
+    return False
