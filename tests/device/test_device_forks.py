@@ -153,6 +153,33 @@ os.wait()"""
     assert run_program(home, code) == "True\n"
 
 
+def test_a_signal_handler_in_a_waiting_thread_blocks_neither_other_threads_nor_a_child(home: Path):
+    """The handler runs while its thread is first in the queue of writers."""
+    code = """
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from postseal.device import store
+device = Device(home)
+def interrupt(frame, event, _):
+    if event == "call" and frame.f_code.co_name == "hold":
+        sys.setprofile(None)
+        store.STALLED_S = 0.01
+        ThreadPoolExecutor(1).submit(send, device, 1).result()
+        store.STALLED_S = 3600
+        if os.fork() == 0:
+            signal.alarm(30)
+            thread = threading.Thread(target=send, args=[device, 2])
+            thread.start()
+            thread.join()
+            os._exit(0)
+        os.wait()
+signal.alarm(60)
+sys.setprofile(interrupt)
+send(device, 3)
+print(len(device.outbox.entries("pending")))"""
+    assert run_program(home, code) == "3\n"
+
+
 def test_a_call_from_a_signal_handler_does_not_wait_for_itself(device: Device):
     """The call waited 30 s for its own lock, and then blamed another process."""
     with device._store.transaction(), pytest.raises(DeviceError, match="signal handler"):
@@ -200,6 +227,7 @@ for chosen in itertools.count():
         sys.setprofile(None)
         break
     except KeyboardInterrupt:
+        assert not any(device._store._writers.values())
         write(other)
         thread.submit(write, device).result()
         write(device)

@@ -6,6 +6,7 @@ import sqlite3
 import stat
 import subprocess
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import patch
@@ -16,6 +17,7 @@ from plane import Opened, Plane, program, send
 from postseal.device import Device, HomeUnusable, NotEnrolled
 from postseal.device.database import create
 from postseal.device.store import Store
+from until import WAIT_LIMIT_S, until
 
 
 def test_a_database_that_cannot_shrink_is_not_written(home: Path, opened: Opened):
@@ -130,6 +132,29 @@ def test_the_wal_stays_small(home: Path, device: Device, monkeypatch: pytest.Mon
         monkeypatch.setattr(f"postseal.device.{module}.CHECKPOINT_BYTES", 100_000)
     send(device, *range(1, 31))
     assert (home / "device.db-wal").stat().st_size < 200_000
+
+
+def test_threads_write_in_the_order_of_their_arrival(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: many threads polled the file lock, and starved each other and the upload."""
+    order: list[int] = []
+
+    def write(number: int) -> None:
+        with device._store.transaction(durable=False):
+            order.append(number)
+
+    monkeypatch.setattr("postseal.device.store.STALLED_S", WAIT_LIMIT_S)
+    with ThreadPoolExecutor(20) as threads, device._store.transaction():
+        for number in range(20):
+            threads.submit(write, number)
+            until(lambda number=number: len(device._store._writers[False]) == number + 2)
+    assert order == list(range(20))
+
+
+def test_a_thread_that_hangs_is_not_called_another_process(device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.device.store.STALLED_S", 0.01)
+    monkeypatch.setattr("postseal.device.store.BUSY_TIMEOUT_S", 0)
+    with ThreadPoolExecutor() as threads, device._store.transaction():
+        assert "locked by another thread" in str(threads.submit(device._store.require_writable).exception())
 
 
 def test_using_a_closed_device_raises_a_clear_error(home: Path):

@@ -16,10 +16,12 @@ import sqlite3
 import sys
 import threading
 import time
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial, wraps
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
@@ -51,6 +53,7 @@ from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, rewrite_in_place
 
 STOPPING_TIMEOUT_S: Final = 3.0  # Applies instead during a shutdown, to all waits together.
+STALLED_S: Final = 1.0  # If a queue for the write lock stands still for this long, its threads ignore their order.
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, because other programs may fill the disk.
 VACUUM_PAGES: Final = 16  # Per transaction. Moving a page changes up to three others, and all must fit the reserve.
@@ -83,6 +86,8 @@ class Store:
         self._wal_index_inode: Inode = None
         self._lock_file = file.with_name("writing")
         self._file_lock = FileLock(self._lock_file, self._explain_lock)
+        self._writers = defaultdict[bool, list[SimpleQueue[None]]](list)  # The queues of `_write_lock`.
+        self._writes = Counter[bool]()  # How often a thread of each queue got the file lock.
         self._has_secured_wal = False  # Each connection must do so: SQLite hides a failed fsync when it closes.
         self.is_stopping = False  # A shutdown waits for the threads that use the store.
         self._lock = threading.RLock()
@@ -131,6 +136,7 @@ class Store:
         for self in _stores:
             if in_child:
                 self._lock = threading.RLock()
+                self._writers.clear()
                 if self._connection is None:  # Otherwise the forking thread was inside a transaction.
                     self._pid = os.getpid()
             else:
@@ -393,8 +399,14 @@ class Store:
         with suppress(OSError):  # Linux also reports a failed write to every process that has the WAL open.
             os.truncate(self._lock_file, state)
 
-    def _write_lock(self, *, ignores_shutdown: bool = True) -> AbstractContextManager[bool]:
-        """Poll at a short random interval. SQLite's own backoff lets busy writers starve others for seconds."""
+    @interruptible
+    def _write_lock(self, *, ignores_shutdown: bool = True) -> Generator[None]:
+        """Poll at a short random interval. SQLite's own backoff lets busy writers starve others for seconds.
+
+        Threads queue first, and only the first one polls. The queue provides fairness, and the file lock exclusion.
+        So a thread may pass a stalled queue, whose first thread may be in a signal handler or be gone after a fork.
+        Sends ignore a shutdown. Background work has its own queue, so that it does not wait for every sending thread.
+        """
         self._require_usable()
         lock, poll_s = self._file_lock, random.uniform(0.0005, 0.004)  # noqa: S311 - jitter
 
@@ -402,11 +414,26 @@ class Store:
             is_late = time.monotonic() - lock.refused_since_s > STOPPING_TIMEOUT_S
             return is_late and self.is_stopping and not ignores_shutdown
 
-        return lock.hold(BUSY_TIMEOUT_S, poll_s, gives_up=gives_up)
+        writers, wakeup, writes = self._writers[ignores_shutdown], SimpleQueue[None](), None
+        try:
+            writers.append(wakeup)
+            while writers[0] is not wakeup and writes != self._writes[ignores_shutdown] and not gives_up():
+                writes = self._writes[ignores_shutdown]
+                with suppress(Empty):
+                    wakeup.get(timeout=STALLED_S)
+            with lock.hold(BUSY_TIMEOUT_S, poll_s, gives_up=gives_up):
+                self._writes[ignores_shutdown] += 1
+                yield
+        finally:
+            writers.remove(wakeup)  # A signal handler can raise after any call, so this one comes first.
+            for first in writers[:1]:
+                first.put(None)
 
     def _explain_lock(self, error: OSError) -> DeviceError:
         if isinstance(error, TimeoutError):
             holder = f"process {pid}" if (pid := self._file_lock.holder_pid) else "another process"
+            if self._file_lock.refused_since_s == math.inf:
+                holder = "another thread of this process"
             return HomeUnusable(f"{self._file} is locked by {holder}", "If it hangs, stop it.")
         return disk_full(self._file) if error.errno in NO_SPACE else file_error(self._file, "written", error)
 
