@@ -199,11 +199,11 @@ def test_clock_before_1970_does_not_prevent_sending(device: Device):
     assert device.sync().acknowledged == 1
 
 
-def test_events_that_were_acknowledged_by_a_fast_clock_are_kept_for_a_week(device: Device):
+def test_events_that_were_acknowledged_by_a_fast_clock_are_kept_for_a_week(home: Path, device: Device, opened: Opened):
     send(device, 1)
     for days, kept in ((0, 1), (-365, 1), (6, 1), (2, 0)):
         device._store.write("UPDATE events SET ended_ms = ended_ms - ?", days * 86_400_000)
-        device.sync()
+        opened(home).sync()
         assert len(device.outbox.entries("acknowledged")) == kept
 
 

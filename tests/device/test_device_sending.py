@@ -232,14 +232,16 @@ def test_event_is_settled_only_once(device: Device):
     assert [(stream.pending, stream.rejected) for stream in device.outbox.streams()] == [(0, 0)]
 
 
-def test_acknowledged_events_are_pruned_by_count_and_age(device: Device, monkeypatch: pytest.MonkeyPatch):
+def test_acknowledged_events_are_pruned_by_count_and_age(
+    home: Path, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(outbox, "RETAINED_EVENTS", 10)
     monkeypatch.setattr(outbox, "CHUNK_ROWS", 7)
     send(device, *range(1, 41))
     device.sync()
     assert [entry.sequence for entry in device.outbox.entries("acknowledged")] == list(range(31, 41))
     monkeypatch.setattr(outbox, "RETENTION_S", -3600)
-    device.sync()
+    opened(home).sync()  # An idle stream is pruned after it was compared with the service's.
     assert device.outbox.entries("acknowledged") == []
     assert [(stream.pending, stream.rejected) for stream in device.outbox.streams()] == [(0, 0)]
 

@@ -6,7 +6,7 @@
 2. Send batches, and apply the verdict for each event. After a failure the project pauses with backoff.
 
 Each project does this in a job of its own, with a thread and a connection, so a request that hangs delays no other
-project. Only projects whose own batches time out take turns, because they may be sharing a slow link.
+project, up to MAX_JOBS. Only projects whose own batches time out take turns, because they may be sharing a slow link.
 A sync waits for the events that were pending at its start. Meanwhile it also sends later events.
 
 One process syncs at a time. It may crash at any point: events without a recorded acknowledgement are sent again.
@@ -59,6 +59,8 @@ TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time 
 RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
+MAX_JOBS: Final = 200  # Each has a connection, and a process often has only 1,024 descriptors.
+MAX_SHOWN_PROJECTS: Final = 10
 MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothing.
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
@@ -85,6 +87,12 @@ def explain_blocked(project: str, reason: str) -> tuple[str, str]:
     """Return the problem and the advice for a blocked stream."""
     cause, advice = BLOCKED.get(reason, (f"the service refuses all events ({reason})", "Ask the service's operator."))
     return f"{project} is blocked: {cause}", advice
+
+
+def name_projects(projects: Collection[str]) -> str:
+    """List projects in a message. A device can have a thousand."""
+    shown = ", ".join(sorted(projects)[:MAX_SHOWN_PROJECTS])
+    return f"{shown} and {more} more" if (more := len(projects) - MAX_SHOWN_PROJECTS) > 0 else shown
 
 
 def rejected_condition(count: int) -> Condition:
@@ -207,6 +215,7 @@ class Sender:
         self.checked_s = time.monotonic()  # The start of the last routine check of the stream.
         self.check_error: Unreachable | None = None
         self.compared_ms = 0  # When the stream was last compared with the service's.
+        self.pruned_at: tuple[Stream, int] | None = None  # The stream and `compared_ms` at the last pruning.
         self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
         self._is_reconcile_due = False
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
@@ -345,13 +354,15 @@ class Sender:
                 self._outbox.block(project, Reason.SEQUENCE_CONFLICT)
                 return False
             self._outbox.resume_at(project, remote.highest + 1)  # An operator has raised the replay floor.
-        missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
-        report.lost += self._outbox.requeue(project, missing)
-        if filled := self._outbox.fill_gaps(project, missing):
-            report.filled += filled
-            condition_log.warning("%s: %s", project, EVENTS_LOST % filled)
-        with suppress(OutboxFull):
-            self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
+        cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
+        if stream.blocked or remote.missing or cursors != {stream.next - 1}:  # Writes are slow with many projects.
+            missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
+            report.lost += self._outbox.requeue(project, missing)
+            if filled := self._outbox.fill_gaps(project, missing):
+                report.filled += filled
+                condition_log.warning("%s: %s", project, EVENTS_LOST % filled)
+            with suppress(OutboxFull):
+                self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
         self._reconciled_inode = self._store.inode
         self._on_compared()
         return True
@@ -539,7 +550,8 @@ class Syncer:
 
         With `on_round`, other projects that become due get jobs too. Those are abandoned when the wait ends.
         """
-        waiting = [sender for sender, stream in self._streams() if sender.needs_sync(stream)]
+        streams = sorted(self._streams(), key=lambda each: not each[1].pending)  # Events go before mere checks.
+        waiting = [sender for sender, stream in streams if sender.needs_sync(stream)]
         awaited, jobs, ended = set(waiting), dict[Sender, _Job](), SimpleQueue[Sender]()
         round_ends_s, queue = time.monotonic() + ROUND_S, list[_Job]()
 
@@ -550,14 +562,16 @@ class Syncer:
 
         try:
             while awaited and not stop.is_set():
-                if waiting:  # One at a time: if the service responds quickly, all projects use the same connection.
+                # One at a time: if the service responds quickly, all projects use the same connection.
+                if waiting and len(jobs) < MAX_JOBS:
                     start(waiting.pop(0))
                 try:
                     awaited.discard(sender := ended.get(timeout=POLL_S))
                     self._end_job(jobs.pop(sender), report)
                 except Empty:
                     for sender, stream in self._streams() if on_round else ():
-                        if sender not in jobs and sender not in awaited and sender.has_due(stream):
+                        is_free = sender not in jobs and sender not in awaited
+                        if is_free and len(jobs) < MAX_JOBS and sender.has_due(stream):
                             start(sender)
                 if on_round and awaited and time.monotonic() >= round_ends_s:
                     on_round(awaited, not waiting and all(job.has_delivered for job in jobs.values()))
@@ -599,7 +613,9 @@ class Syncer:
         conditions = self._home.conditions
         report.pending, report.blocked = 0, {}
         for sender, stream in self._streams():
-            self._outbox.prune(stream.project, sender.compared_ms)  # The service may have been restored since then.
+            if stream.next > 1 and (state := (stream, sender.compared_ms)) != sender.pruned_at:
+                self._outbox.prune(stream.project, sender.compared_ms)  # The service may have been restored since then.
+                sender.pruned_at = state
             report.pending += stream.pending
             if reason := stream.blocked:
                 report.blocked[stream.project] = reason
@@ -618,7 +634,7 @@ class Syncer:
             return first
         for project in sorted(errors):
             projects.setdefault(errors[project].problem, []).append(project)
-        problem = "; ".join(f"{', '.join(names)}: {text}" for text, names in projects.items())
+        problem = "; ".join(f"{name_projects(names)}: {text}" for text, names in projects.items())
         advice = " ".join(sorted({error.advice for error in errors.values()}))
         retry_after_s = max(error.retry_after_s or 0 for error in errors.values()) or None
         return Unreachable(problem, retry_after_s, advice, code=first.code)
