@@ -1,18 +1,21 @@
 """A stuck project or an optional request delays no other work, and the status names every cause."""
 
 import base64
+import json
 import re
 import resource
 import shutil
+import socket
 import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from types import SimpleNamespace
+from urllib.parse import urlsplit
 
 import pytest
-from hostile import answer, between, forward, listening, problem
+from hostile import answer, between, forward, listening, problem, read_request
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
@@ -214,6 +217,84 @@ def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Pla
         assert device.receive(print).handled == 1
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
     assert device.status().conditions == []
+
+
+def test_claims_stay_small_with_the_most_projects(plane: Plane, device: Device):
+    """Recoveries and renewals listed all projects. The service refused them, and the device never claimed again."""
+    names = [f"p{number:062}" for number in range(1_000 - len(PROJECTS))]
+    device._store.write("INSERT INTO streams (project) SELECT value FROM json_each(?)", json.dumps(names))
+    receiver, losses = device._workers.receiver, [b""]
+
+    def lose(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return losses.pop() if losses and b"/claim" in request else response
+
+    plane.deliver("sensor")
+    receiver._left_to_application = set(names)
+    with listening(between(plane.url, lose)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert receiver.receive(print, wait_s=0, stop=threading.Event()).handled == 1
+        assert receiver._renew_claim(receiver._claim_token).omitted == ()
+        assert not receiver.receive_built_in(names[:500], threading.Event())
+
+
+def test_a_recovery_that_is_always_refused_ends_with_the_leases(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    losses = [b""]
+
+    def refuse(request: bytes) -> bytes | None:
+        if b'"wait"' in request:
+            return losses.pop() if losses else None
+        return FORBIDDEN if b"/claim" in request else None
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, refuse)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for passed_s in (0, 600):
+            monkeypatch.setattr(receive, "uptime_s", lambda passed_s=passed_s: uptime_s() + passed_s)
+            with pytest.raises(Unreachable):
+                device.receive(print)
+        monkeypatch.setattr(receive, "uptime_s", uptime_s)
+        assert device.receive(print).handled == 1
+
+
+@pytest.mark.parametrize("status", [503, 504])
+def test_a_long_poll_that_a_gateway_abandons_takes_no_command(plane: Plane, device: Device, status: int):
+    """The client repeats a request after 503. The device took the repeat for an empty claim, and kept its wait."""
+    waits = list[int]()
+
+    def time_out(request: bytes) -> bytes | None:
+        if found := re.search(rb'"wait":([1-9]\d*)', request):
+            waits.append(int(found[1]))
+        if not found or len(waits) > 1:
+            return None
+        upstream.sendall(request)
+        until(lambda: plane.query("SELECT 1 FROM claim_numbers WHERE tenant = %s") != [])
+        return answer(f"{status} X", b"<html>")
+
+    with (
+        socket.create_connection(("127.0.0.1", urlsplit(plane.url).port)) as upstream,
+        listening(between(plane.url, time_out)) as port,
+    ):
+        set_url(device, f"http://127.0.0.1:{port}")
+        with suppress(Unreachable):
+            device.receive(print, wait_s=30)
+        assert device._workers.receiver._max_wait_s < 20
+        plane.deliver("sensor")
+        assert b"claim_repeated" in read_request(upstream)
+        assert device.receive(print).handled == 1
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+
+
+def test_only_a_limited_number_of_projects_send_at_once(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Each job has a connection, and a process may have fewer descriptors than a device has projects."""
+    monkeypatch.setattr(sync, "MAX_JOBS", 2)
+    monkeypatch.setattr(sync, "POLL_S", 0.001)
+    with listening(between(plane.url, lambda _request: time.sleep(0.05))) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.sync()
+    assert len(device._workers.syncer._idle) <= 2
 
 
 def test_a_command_that_arrives_too_late_to_start_is_reported(plane: Plane, device: Device):
@@ -677,6 +758,16 @@ def test_events_are_pruned_by_age_only_after_a_check_of_their_stream(
         with pytest.raises(Unreachable):
             opened(home).sync(retry_for_s=0)
     assert [entry.project for entry in device.outbox.entries("acknowledged")] == ["apollo"]
+
+
+def test_the_work_of_a_sync_does_not_grow_with_the_idle_projects(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """With a thousand projects, pruning all of them took seconds after every event."""
+    device.sync()
+    pruned = list[str]()
+    monkeypatch.setattr(device.outbox, "prune", lambda project, _now_ms: pruned.append(project))
+    send(device, 1, project="zeus")
+    device.sync()
+    assert pruned == ["zeus"]
 
 
 def test_receive_does_not_wait_for_the_upload_of_another_project(

@@ -244,6 +244,26 @@ def test_disconnected_device_claims_nothing(
         assert [item["attempt"] for item in puller.claim()] == [1]
 
 
+def test_a_waiting_claim_leases_nothing_after_a_newer_claim_in_any_process(puller: Puller) -> None:
+    """A gateway had given up on the claim, so nobody received the lease."""
+    site, advance = puller.publisher.site, "UPDATE claim_numbers SET number = %s WHERE tenant = %s"
+    with site.client() as abandoned, as_owner(site.access) as owner:
+        abandoned.send(puller.request(CLAIM, {"wait": 30}))
+        newer = [next(puller.numbers), puller.publisher.tenant]
+        until(lambda: owner.execute(advance, newer).rowcount == 1)
+        puller.enqueue()
+        assert abandoned.answer().reason == "claim_repeated"
+    assert [item["attempt"] for item in puller.claim()] == [1]
+
+
+def test_only_limits_a_claim_and_lists_the_leases_of_its_token_if_it_is_empty(puller: Puller) -> None:
+    [sent], token = puller.enqueue(), str(uuid4())
+    assert puller.ask(CLAIM, {"only": ["zeus"]}).document["items"] == []
+    assert len(puller.ask(CLAIM, {"only": ["apollo"], "token": token}).document["items"]) == 1
+    listed = puller.ask(CLAIM, {"only": [], "token": token}).document
+    assert (listed["items"], [each["delivery"] for each in listed["omitted"]]) == ([], [sent])
+
+
 def test_empty_claim_waits_for_the_requested_time(puller: Puller) -> None:
     began_s = time.monotonic()
     assert puller.claim(wait=1) == []

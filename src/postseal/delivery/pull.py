@@ -6,13 +6,14 @@ same as for a push worker, so a delivery that the device does not settle is retr
 
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from enum import StrEnum
 from functools import partial
 from typing import Any, LiteralString
 from uuid import UUID
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
@@ -48,6 +49,8 @@ ON CONFLICT (tenant, device, keyid) DO UPDATE SET number = excluded.number WHERE
 HIGHEST_NUMBER: LiteralString = """
 SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device)s AND keyid = %(keyid)s
 """
+# The lock makes a newer claim wait for this transaction, so that it finds the leases.
+LOCK_NUMBER: LiteralString = HIGHEST_NUMBER + "FOR SHARE"
 # The columns are those of `Lease`, followed by the seconds that remain.
 FIND_LEASES: LiteralString = """
 SELECT q.tenant, q.stream, q.sequence, b.delivery, q.attempt, q.attempt_limit, q.schedule_attempt, d.project,
@@ -132,6 +135,15 @@ class PullDestinations(Struct, frozen=True):
     disabled: list[str]
 
 
+class ClaimNumber(Struct, frozen=True):
+    """The number of a claim, and the key that signed the claim."""
+
+    tenant: str
+    device: str | None
+    keyid: str
+    number: int
+
+
 class ClaimRepeated(Refused):
     """The number of a claim is not above `highest`, the highest number seen so far."""
 
@@ -172,16 +184,16 @@ class PullQueue:
         """The number of waiting claims."""
         return self._waiters.by_tenant.total()
 
-    async def record_claim_number(self, caller: VerifiedIdentity, keyid: str, number: int) -> None:
+    async def record_claim_number(self, number: ClaimNumber) -> None:
         """Prevent replays of a claim. Raises ClaimRepeated unless `number` is the highest so far for the key."""
-        parameters = {"tenant": caller.tenant, "device": caller.device, "keyid": keyid, "number": number}
+        parameters = asdict(number)
 
         async def advance(connection: Connection) -> None:
             if not (await connection.execute(ADVANCE_NUMBER, parameters)).rowcount:
                 [[highest]] = await (await connection.execute(HIGHEST_NUMBER, parameters)).fetchall()
                 raise ClaimRepeated(highest)
 
-        await self._database.transact(advance, tenant=caller.tenant)
+        await self._database.transact(advance, tenant=number.tenant)
 
     async def find_destinations(self, caller: VerifiedIdentity) -> PullDestinations:
         """Return the device's destinations. The result can be CACHE_TTL_S old."""
@@ -213,20 +225,25 @@ class PullQueue:
     async def claim(
         self,
         caller: VerifiedIdentity,
+        number: ClaimNumber,
         *,
         limit: int = MAX_CLAIMED,
         wait_s: float = 0.0,
-        skip: Sequence[str] = (),
+        skip: Collection[str] = (),
         token: UUID | None = None,
     ) -> list[Lease]:
-        """Lease up to `limit` deliveries outside the projects in `skip`, waiting up to `wait_s`. Raises RateLimited."""
+        """Lease up to `limit` deliveries outside the projects in `skip`, waiting up to `wait_s`.
+
+        Raises RateLimited, and ClaimRepeated instead of leasing after a newer claim: nobody waits for the response.
+        """
         self._take_permit(caller)
         deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)
+        lease = partial(self._claim_once, number, limit=limit, token=token)
         if wait_s <= 0:
-            return await self._claim(caller, limit, skip, deadline_s, token)
+            return await self._claim(caller, skip, deadline_s, lease)
         with self._waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}") as waiter:
             while True:
-                leases = await self._claim(caller, limit, skip, deadline_s, token)
+                leases = await self._claim(caller, skip, deadline_s, lease)
                 remaining_s = deadline_s - self._clock()
                 if leases or remaining_s <= 0 or not waiter.may_wait:
                     return leases
@@ -295,7 +312,11 @@ class PullQueue:
         return await self._database.transact(run, tenant=caller.tenant)
 
     async def _claim(
-        self, caller: VerifiedIdentity, limit: int, skip: Sequence[str], deadline_s: float, token: UUID | None
+        self,
+        caller: VerifiedIdentity,
+        skip: Collection[str],
+        deadline_s: float,
+        lease: Callable[[Sequence[int]], Awaitable[Claimed]],
     ) -> list[Lease]:
         """Lease due deliveries. Repeat while only expired or exhausted ones are found, since they hide live ones."""
         deadline_s = max(deadline_s, self._clock() + CLEANUP_S)
@@ -305,27 +326,31 @@ class PullQueue:
             return []
         first = _random.randrange(len(streams))  # A random start keeps one project from starving the others.
         while True:
-            claimed = await self._claim_once(caller.tenant, streams[first:] + streams[:first], limit, token)
+            claimed = await lease(streams[first:] + streams[:first])
             self._reports.add_ended(caller.tenant, claimed)
             if claimed.leases or not claimed.ended or self._waiters.has_ended or self._clock() >= deadline_s:
                 # The stream ids are cached, and a restore can give them to another device.
                 return [lease for lease in claimed.leases if lease.destination == caller.device]
 
-    async def _claim_once(self, tenant: str, streams: Sequence[int], limit: int, token: UUID | None) -> Claimed:
+    async def _claim_once(self, number: ClaimNumber, streams: Sequence[int], limit: int, token: UUID | None) -> Claimed:
         """Split `limit` between first attempts and retries, then give the unused part to either."""
+        tenant = number.tenant
         fresh = (limit + 1) // 2 if limit > 1 else _random.randint(0, 1)
         claim = partial(queue.claim, mode="pull", lease_s=self._lease_s, token=token)
 
         async def lease(connection: Connection) -> Claimed:
             limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]
             claimed = await claim(connection, tenant, limits, total=limit)
-            unused = limit - len(claimed.leases)
-            if not unused or (limit > 1 and not claimed.leases and not claimed.ended):
-                return claimed
-            limits = [ClaimLimit(stream, unused, unused) for stream in streams]
-            used_bytes = sum(len(each.payload) for each in claimed.leases)
-            more = await claim(connection, tenant, limits, total=unused, used_bytes=used_bytes)
-            return Claimed([*claimed.leases, *more.leases], claimed.ended + more.ended, claimed.dead + more.dead)
+            if (unused := limit - len(claimed.leases)) and (limit == 1 or claimed.leases or claimed.ended):
+                limits = [ClaimLimit(stream, unused, unused) for stream in streams]
+                used_bytes = sum(len(each.payload) for each in claimed.leases)
+                more = await claim(connection, tenant, limits, total=unused, used_bytes=used_bytes)
+                claimed = Claimed([*claimed.leases, *more.leases], claimed.ended + more.ended, claimed.dead + more.dead)
+            if claimed.leases:  # Checking first would add a statement and a write to every idle poll.
+                row = await (await connection.execute(LOCK_NUMBER, asdict(number))).fetchone()
+                if row and row[0] > number.number:
+                    raise ClaimRepeated(row[0])
+            return claimed
 
         return await self._database.transact(lease, tenant=tenant)
 

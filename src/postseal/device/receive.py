@@ -12,6 +12,7 @@ downloaded in that thread, because the download may hang again.
 import logging
 import math
 import os
+import random
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping
@@ -33,6 +34,7 @@ from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import Outbox
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
+from postseal.device.sync import name_projects
 from postseal.device.system import uptime_s
 from postseal.device.trust import TrustedKeys
 from postseal.errors import (
@@ -51,6 +53,7 @@ from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, Id, open_deli
 FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
 MAX_CLAIM_SIZE: Final = 20
 MAX_SETTLEMENTS: Final = 100
+MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
@@ -162,8 +165,9 @@ class Receiver:
         self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self._claim_number, self._claim_token = 0, ""  # A repeat of the latest claim sends both again.
-        self._renewals = 0  # Of the latest claim. Each takes the next number, which the service may never see.
+        self._later_numbers = 0  # Renewals and listings of the latest claim take numbers that may never arrive.
         self._is_claim_lost = False  # The latest claim may have leases that this device has not seen.
+        self._lease_s, self._leases_end_s = 60.0, 0.0  # The service's lease duration, and the latest claim's end.
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._unconfirmed: _Settlements = []
@@ -255,6 +259,9 @@ class Receiver:
                     raise
                 wait_s = 0
                 continue
+            if self._is_claim_lost:
+                wait_s = 0
+                continue
             if handler is not None:
                 self._conditions.clear("receiver")
             if not claim.items:
@@ -319,7 +326,10 @@ class Receiver:
                 wait_s, self._http.max_timeout_s = min(wait_s, SHARED_WAIT_S), SHARED_TIMEOUT_S
             response = self._post_claim(wait_s)
             if response.problem and response.problem.highest == self._claim_number:
-                return _Claim([], math.inf)  # A proxy repeated the claim, which leased nothing.
+                # A proxy or the HTTP client repeated the claim. After a gateway's timeout, the first one still waits.
+                if uptime_s() - started_s < wait_s:
+                    self._is_claim_lost, self._max_wait_s = True, max(1, wait_s // 2)
+                return _Claim([], math.inf)
             self._is_claim_lost = response.reason == Reason.UNAVAILABLE
             claim = _read_claim(response)
         except RequestLost:
@@ -327,12 +337,12 @@ class Receiver:
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
             raise
         finally:
-            self._http.max_timeout_s = math.inf
+            self._http.max_timeout_s, self._leases_end_s = math.inf, uptime_s() + wait_s + self._lease_s
         # Drop the settlements of expired leases, which may never get through. The service offers those commands again.
         self._unconfirmed = [each for each in self._unconfirmed if each[0] > started_s]
-        self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)
+        self._max_wait_s, self._lease_s = min(self._max_wait_s + 1, MAX_WAIT_S), claim.lease_s
         if claim.disabled:
-            problem = f"deliveries to this device are disabled in {', '.join(claim.disabled)}"
+            problem = f"deliveries to this device are disabled in {name_projects(claim.disabled)}"
             advice = "Ask an operator to enable the destination. A retired device needs a new name and code."
             self._conditions.report("destination", "destination_disabled", problem, advice)
         else:
@@ -341,20 +351,27 @@ class Receiver:
 
     def _post_claim(self, wait_s: int) -> Response:
         """Claim numbers must increase. They follow the service's clock, because a proxy may hide `claim_repeated`."""
-        self._claim_number = max((self._claim_number + self._renewals) % MAX_INTEGER + 1, self._http.session.now_ms())
-        self._claim_token, self._renewals = str(uuid4()), 0
+        latest = self._claim_number + self._later_numbers
+        self._claim_number = max(latest % MAX_INTEGER + 1, self._http.session.now_ms())
+        self._claim_token, self._later_numbers = str(uuid4()), 0
         skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
         if orphaned := self._find_orphans():
             wait_s = min(wait_s, math.ceil(BUSY_POLL_S))
         skipped |= self._handlers.projects | self._left_to_application | orphaned
-        document = self._describe_claim(skipped) | {"wait": wait_s}
+        document = self._describe_claim() | {"wait": wait_s}
+        if len(skipped) <= MAX_NAMED_PROJECTS:
+            document["skip"] = sorted(skipped)
+        else:
+            others = [stream.project for stream in self._outbox.streams() if stream.project not in skipped]
+            document["only"] = random.sample(others, min(len(others), MAX_NAMED_PROJECTS))
         response = self._post("/v1/deliveries/claim", document, wait_s)
         if response.problem and response.reason == Reason.CLAIM_REPEATED:
             if response.problem.highest == MAX_INTEGER:
                 advice = "Another program has used the key. Run `postseal device rotate-key`, and revoke the old key."
                 raise NotEnrolled("the claim numbers of this device's key are used up", advice, code=response.reason)
-            self._claim_number = document["number"] = response.problem.highest + 1
-            response = self._post("/v1/deliveries/claim", document, wait_s)
+            if response.problem.highest != self._claim_number or not wait_s:
+                self._claim_number = document["number"] = response.problem.highest + 1
+                response = self._post("/v1/deliveries/claim", document, wait_s)
         return response
 
     def _find_orphans(self) -> set[str]:
@@ -371,25 +388,22 @@ class Receiver:
                 self._conditions.clear(subject)
         return orphaned
 
-    def _describe_claim(self, skip: set[str]) -> dict[str, Any]:
-        return {
-            "limit": self._claim_size,
-            "number": self._claim_number,
-            "token": self._claim_token,
-            "skip": sorted(skip),
-        }
+    def _describe_claim(self) -> dict[str, Any]:
+        return {"limit": self._claim_size, "number": self._claim_number, "token": self._claim_token}
+
+    def _describe_listing(self, token: str) -> dict[str, Any]:
+        """Describe a claim that only lists the token's leases. Its new number keeps earlier claims from leasing."""
+        self._later_numbers += 1
+        return {"number": self._claim_number + self._later_numbers, "token": token, "only": []}
 
     def _renew_claim(self, token: str) -> _Claim:
         """Restart the leases with this token. The response lists them in `omitted`."""
-        self._renewals += 1
-        projects = {stream.project for stream in self._outbox.streams()}  # A proxy's repeat must not fetch them again.
-        renewal = {"number": self._claim_number + self._renewals, "token": token, "renew": True}
-        return _read_claim(self._post("/v1/deliveries/claim", self._describe_claim(projects) | renewal))
+        return _read_claim(self._post("/v1/deliveries/claim", self._describe_listing(token) | {"renew": True}))
 
     def _recover_claim(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> bool:
         """Fetch and handle the leases of a lost claim by project, because a firewall may refuse a single command.
 
-        Return whether the claim had any leases. After an error the claim is still lost, and keeps its token.
+        Return whether the claim had any leases. After an error the claim stays lost until its leases have ended.
         """
 
         def repeat(document: dict[str, Any], http: HttpClient) -> _Claim:
@@ -399,7 +413,7 @@ class Receiver:
         def download(project: str, http: HttpClient) -> _Claim | None:
             started_s = time.monotonic()
             try:
-                claim = None if stop.is_set() else repeat(lost | {"skip": sorted(projects - {project})}, http)
+                claim = None if stop.is_set() else repeat(lost | {"only": [project]}, http)
             except RequestLost as error:
                 if not stop.is_set():
                     self._skip_project(first[project], error, listing.lease_s + upkeep_pause_s(started_s))
@@ -413,11 +427,12 @@ class Receiver:
             finally:
                 del downloads[project]
 
-        projects, downloads = {stream.project for stream in self._outbox.streams()}, self._handlers.downloads
-        listing = repeat(lost := self._describe_claim(projects), self._http)
+        lost, downloads = self._describe_claim(), self._handlers.downloads
+        self._is_claim_lost &= uptime_s() < self._leases_end_s
+        listing = repeat(self._describe_listing(self._claim_token), self._http)
         first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
         if first:  # Each of the next requests may hang.
-            text = f"receiving: commands of {', '.join(sorted(first))} were lost in transit"
+            text = f"receiving: commands of {name_projects(first)} were lost in transit"
             advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
             self._conditions.report("receiving", "unreachable", text, advice)
         # A project that failed before goes last, because its request may take until the other leases end.
@@ -588,7 +603,7 @@ class Receiver:
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
             _log.exception("command %s failed and will be retried", command.id)
             problem = f"the application's handler fails ({type(error).__name__})"
-            advice = "The service retries the command. See the application's log."
+            advice = "Unless the command has ended since, the service retries it. See the application's log."
             self._report_failure(delivery, "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"

@@ -20,7 +20,7 @@ from postseal.delivery.commands import Command, ExpiresIn, ReplaceKey, SentComma
 from postseal.delivery.deliveries import AttemptLimit, Delivery, IdempotencyKey
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued, NotEnqueued
 from postseal.delivery.groups import GROUP_ITEMS, MAX_GROUPS
-from postseal.delivery.pull import ClaimRepeated, PullSettlement, PullVerdict
+from postseal.delivery.pull import ClaimNumber, ClaimRepeated, PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.errors import Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
@@ -418,6 +418,7 @@ class Claim(Struct, frozen=True, forbid_unknown_fields=True):
     limit: Annotated[int, Meta(ge=1, le=MAX_CLAIMED)] = MAX_CLAIMED
     wait: WaitSeconds = 0
     skip: Annotated[tuple[Id, ...], Meta(description="Projects from which nothing is claimed.")] = ()
+    only: Annotated[tuple[Id, ...], Meta(description="Skip all other projects.")] | UnsetType = UNSET
     token: Annotated[Uuid, Meta(description="A random lease token. A repeat gets the same leases.")] | UnsetType = UNSET
     renew: Annotated[bool, Meta(description="Renew the leases with this token, and claim nothing.")] = False
 
@@ -440,7 +441,7 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
 
 
 class OmittedDelivery(Struct, frozen=True):
-    """A lease with the claim's token that was renewed, or that a repeated claim's `skip` or `limit` leaves out."""
+    """A lease with the claim's token that was renewed, or that the claim's `skip`, `only` or `limit` leaves out."""
 
     delivery: str
     project: str
@@ -523,13 +524,12 @@ class PullEndpoints:
         caller, claim = request.caller, request.body
         token = None if claim.token is UNSET else UUID(claim.token)
         destinations = await self._queue.find_destinations(caller)
-        try:
-            await self._queue.record_claim_number(caller, request.signer, claim.number)
-        except ClaimRepeated:  # A proxy may have dropped the first response.
-            if not token or not (found := await self._queue.find_leases(caller, token)):
-                raise
-            lease_s = min(remaining_s for _, remaining_s in found)
-            leases = [lease for lease, _ in found if lease.project not in claim.skip][: claim.limit]
+        number = ClaimNumber(caller.tenant, caller.device, request.signer, claim.number)
+        skip = {*claim.skip} if claim.only is UNSET else {*claim.skip, *caller.projects.difference(claim.only)}
+
+        def describe(found: list[tuple[Lease, float]]) -> ClaimedDeliveries:
+            lease_s = min((remaining_s for _, remaining_s in found), default=self._lease_s)
+            leases = [lease for lease, _ in found if lease.project not in skip][: claim.limit]
             omitted = [
                 OmittedDelivery(str(each.delivery), each.project, each.attempt)
                 for each, _ in found
@@ -538,12 +538,21 @@ class PullEndpoints:
             return ClaimedDeliveries(
                 [_describe_lease(lease, lease_s) for lease in leases], lease_s, destinations.disabled, omitted or UNSET
             )
+
+        try:
+            await self._queue.record_claim_number(number)
+        except ClaimRepeated:  # A proxy may have dropped the first response.
+            if not token or not (found := await self._queue.find_leases(caller, token)):
+                raise
+            return describe(found)
         if claim.renew:
             renewed = await self._queue.renew_leases(caller, token) if token else []
             return ClaimedDeliveries(
                 [], self._lease_s, destinations.disabled, [OmittedDelivery(*row) for row in renewed]
             )
-        leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait, skip=claim.skip, token=token)
+        leases = await self._queue.claim(caller, number, limit=claim.limit, wait_s=claim.wait, skip=skip, token=token)
+        if token and claim.only == ():
+            return describe(await self._queue.find_leases(caller, token))
         if leases and claim.wait:
             try:
                 await request.authenticate()  # The credential or the key may have been revoked during the wait.
