@@ -1,6 +1,8 @@
 """What an operator sees of real devices: statuses, reports and rejected events."""
 
+import json
 import shutil
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -251,6 +253,20 @@ def test_reports_are_bounded_and_signed(plane: Plane, device: Device):
     outboxes = [OUTBOX | {"oldestAgeS": 2**31 - 1}] * 2 + [OUTBOX | {"project": "foreign"}]
     assert not device._workers.down.post(REPORT_PATH, REPORT | {"outboxes": outboxes}).reason
     assert shown(plane).waiting_events == 3
+
+
+def test_a_report_of_many_projects_is_small_and_has_those_with_problems(plane: Plane, device: Device):
+    names, sizes = [f"a{number:062}" for number in range(999)], list[int]()
+    device._store.write("INSERT INTO streams (project) SELECT value FROM json_each(?)", json.dumps(names))
+    for _ in range(20):
+        device.send("acme.unknown", {}, project=PROJECT)
+    device._store.write("UPDATE events SET state = 'rejected', reason = 'payload_invalid', detail = ?", "x" * 200)
+    device.outbox.block(PROJECT, "sequence_conflict")
+    with listening(between(plane.url, lambda request: sizes.append(len(request.partition(b"\r\n\r\n")[2])))) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device._workers._reporter.send_if_due(threading.Event())
+    assert plane.query("SELECT blocked FROM presence WHERE tenant = %s") == [("sequence_conflict",)]
+    assert max(sizes) <= 16 * 1_024
 
 
 def test_a_report_stays_in_its_tenant_and_project(service: Plane, opened: Opened, tmp_path: Path):

@@ -23,6 +23,7 @@ from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.report import DeviceReport, OutboxReport, RejectedEvent, ReportReceipt
 
 REPORT_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an idle device.
+SMALL_REPORT_BYTES: Final = 16_384  # Some proxies refuse a larger body.
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -32,7 +33,7 @@ class Reporter:
     def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer) -> None:
         self._home, self._store, self._outbox, self._http, self._renewer = home, store, outbox, http, renewer
         self._sent_s = self._paused_until_s = -math.inf
-        self._problems: list[tuple[int, str | None]] = []
+        self._problems: list[tuple[str, int, str | None]] = []
 
     def send_if_due(self, stop: threading.Event) -> ReportReceipt | None:
         """Report once a minute, or sooner if the problems have changed. Return the response, if there is one.
@@ -42,8 +43,8 @@ class Reporter:
         if stop.is_set() or time.monotonic() < self._paused_until_s:
             return None
         with suppress(DeviceError, OSError):
-            streams = self._outbox.streams()[: report.MAX_STREAMS]
-            problems = [(stream.rejected, stream.blocked) for stream in streams]
+            streams = self._outbox.streams()
+            problems = [(stream.project, stream.rejected, stream.blocked) for stream in streams]
             if problems != self._problems or time.monotonic() - self._sent_s >= REPORT_INTERVAL_S:
                 self._problems, self._sent_s = problems, time.monotonic()
                 document = msgspec.to_builtins(self._describe(streams))
@@ -82,10 +83,13 @@ class Reporter:
         return is_recent or FileLock(self._home.root / "receiving").is_held()
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
+        """Describe the outboxes that need attention most, if not all fit."""
         outboxes: list[OutboxReport] = []
         for stream in streams:
-            age_s = _clamp(self._outbox.pending_age_s(stream.project), report.MAX_COUNT)
+            age_s = _clamp(self._outbox.pending_age_s(stream.project), report.MAX_COUNT) if stream.pending else 0
             outboxes.append(OutboxReport(stream.project, stream.pending, age_s, stream.rejected, stream.blocked))
+        outboxes.sort(key=lambda each: (not each.blocked, not each.rejected, -each.oldest_age_s, not each.waiting))
+        del outboxes[report.MAX_STREAMS :]
         rejected = [
             RejectedEvent(
                 each.number, each.project, *map(_printable, (each.data.get("kind"), each.reason, each.detail))
@@ -95,7 +99,12 @@ class Reporter:
         ]
         spare_bytes = self._store.spare_bytes()
         free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
-        return DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes)
+        document = DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes)
+        for idle in [each for each in outboxes[:0:-1] if not (each.blocked or each.rejected or each.waiting)]:
+            if len(msgspec.json.encode(document)) <= SMALL_REPORT_BYTES:
+                break
+            document.outboxes.remove(idle)
+        return document
 
     def _instance(self) -> str:
         """Identify this boot and this directory. A value that is stored in the home would be copied with it."""
