@@ -7,7 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from plane import BOOT_ID, Opened, Plane, beat
+from hostile import answer, between, listening
+from plane import BOOT_ID, Opened, Plane, beat, set_url
 
 from fleet import as_owner
 from postseal.device import Command, Device, HomeUnusable, NotEnrolled, OutboxFull, Reject, Unreachable, receive, trust
@@ -213,6 +214,32 @@ def test_signing_key_endorsed_by_the_old_key_is_trusted(
         monkeypatch.setattr(device._store, "write", refuse)
     assert device.receive(kept.append).handled == 1
     assert len(device.status().identity.trusted) == (1 if is_full else 2)
+
+
+def test_a_device_that_only_sends_follows_the_signing_keys(plane: Plane, home: Path, opened: Opened):
+    """It kept trusting a revoked key. Each sync is that of a new process, which must not fetch an unchanged set."""
+    fetches, responses = list[bytes](), [answer("403 Forbidden", b"<html>")]
+
+    def refuse_once(request: bytes) -> bytes | None:
+        if b"GET /v1/keys" not in request:
+            return None
+        fetches.append(request)
+        return responses.pop() if responses else None
+
+    seed, [old] = ed25519.generate(), (device := opened(home)).status().identity.trusted
+    write_key(plane.signing, plane.tenant, seed)
+    plane.operate(
+        lambda operator, _: operator.transact(signing_keys.rotate, ed25519.public_key(seed), overlap_s=60), Request()
+    )
+    with listening(between(plane.url, refuse_once)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for count, problems in ((1, 1), (2, 0), (2, 0)):
+            device.send("heartbeat", beat(1))
+            assert (opened(home).sync().acknowledged, len(fetches)) == (1, count)
+            assert len(device.status().conditions) == problems
+        plane.operate(keys.revoke_key, KeyName(old))
+        opened(home).sync()
+    assert [*device.status().identity.trusted.values()] == [ed25519.public_key(seed)]
 
 
 def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(

@@ -27,6 +27,7 @@ from postseal.device.report import Reporter, read_version
 from postseal.device.results import Results
 from postseal.device.store import Store
 from postseal.device.sync import Syncer, SyncReport, rejected_condition
+from postseal.device.trust import TrustedKeys
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 from postseal.private_files import close_to_group
 
@@ -39,7 +40,7 @@ MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the s
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
 MAX_SKEW_S: Final = 10
-UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds")
+UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
 
 T = TypeVar("T")
 
@@ -75,6 +76,7 @@ class _Workers:
         self.receiver = Receiver(home, store, outbox, self.down, Renewer(home, store, keys, self.down), results)
         self.upkeep, self.renewer = _Upkeep(http), Renewer(home, store, keys, http)
         self._reporter = Reporter(home, store, outbox, http, self.renewer)
+        self._conditions, self._trusted = home.conditions, TrustedKeys(store, http, home.conditions)
         # The upkeep fetches built-in commands itself, because many applications never receive.
         self._built_ins = Receiver(home, store, outbox, http, self.renewer, results)
 
@@ -120,6 +122,9 @@ class _Workers:
         """
         for count in range(MAX_BUILT_INS):
             receipt = self._reporter.send_if_due(stop)
+            if receipt:  # A device that only sends must also follow rotations and revocations.
+                with suppress(DeviceError), self._conditions.watch("refreshing keys", stop):
+                    self._trusted.follow(receipt.keyset_version)
             if not (receipt and receipt.should_claim and self._built_ins.receive_built_in(receipt.skip, stop)):
                 return count > 0
         return True

@@ -60,6 +60,15 @@ class TrustedKeys:
         """Fetch the key set if it is older than KEYSET_MAX_AGE_S. Raises Unreachable."""
         self._refresh(KEYSET_MAX_AGE_S)
 
+    def follow(self, version: int) -> None:
+        """Fetch the key set if the service has announced a newer version. Raises Unreachable.
+
+        The announcement is not signed, so it does not replace `refresh` before a claim.
+        """
+        self.resume(read_identity(self._store))
+        if version > self._read_identity().keyset_version:
+            self._refresh(KEYSET_MAX_AGE_S if self._is_replaced else KEYSET_RETRY_S)
+
     def verify(self, envelope: Envelope) -> Identity:
         """Return the identity that trusts the envelope's signature. Raises Refused and Unreachable."""
         if self._is_replaced or envelope.keyid not in self._read_identity().trusted:

@@ -1,13 +1,14 @@
 """Endpoints for devices: enrolment, renewals, reports, and the tenant's public signing keys."""
 
 import time
-from functools import partial
 from typing import Annotated, Literal
 from uuid import UUID
 
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
 from postseal.correlation import new_correlation_id
+from postseal.database.pool import Connection
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.fleet.rejected_events import check_due_commands
 from postseal.http.request import Request
@@ -30,7 +31,7 @@ from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
 from postseal.registry.devices import code_hash
 from postseal.registry.kinds import read_kind_names
 from postseal.registry.operation import Id, milliseconds
-from postseal.registry.signing_keys import Keysets, list_verifying
+from postseal.registry.signing_keys import Keysets, list_verifying, read_keyset
 from postseal.service.compose import Service
 from postseal.wire.envelope import from_base64url, to_base64url
 from postseal.wire.identity import recovery_code
@@ -296,7 +297,12 @@ class DeviceEndpoints:
         self._take_permit(caller, self._report_limiter)
         service.inbox.require_room()
         await service.presence.store_report(caller, request.body)
-        return await service.delivery.transact(partial(check_due_commands, caller), tenant=caller.tenant)
+
+        async def read_receipt(connection: Connection) -> ReportReceipt:
+            receipt = await check_due_commands(caller, connection)
+            return replace(receipt, keyset_version=(await read_keyset(connection, caller.tenant)).version)
+
+        return await service.delivery.transact(read_receipt, tenant=caller.tenant)
 
     async def list_signing_keys(self, request: ApiRequest[Nothing, Nothing]) -> SigningKeySet:
         """List the public keys that verify the tenant's deliveries, without revoked keys. The list is not signed."""

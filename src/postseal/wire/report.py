@@ -58,8 +58,10 @@ class ReportReceipt(Struct, frozen=True, rename="camel"):
 
     `skip` then lists the projects that have no such command.
     `hasOverdueCommands` is true if another command has been due for a minute, and the device has not claimed it.
+    `keysetVersion` is the version of the tenant's signing keys.
     """
 
     should_claim: bool
     has_overdue_commands: bool = False
     skip: list[str] = []
+    keyset_version: int = 0
