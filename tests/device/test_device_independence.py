@@ -178,6 +178,38 @@ def test_a_download_that_hangs_holds_up_only_its_project(
     assert [each.code for each in device.status().conditions] == ["command_blocked"] * (ending == "breaks off")
 
 
+@pytest.mark.parametrize("fault", ["refused", "hangs"])
+def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, fault: str
+):
+    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    has_failed, may_end, losses = threading.Event(), threading.Event(), [b""]
+    open_socket = http.HttpClient._open_socket
+
+    def fail_once(self: http.HttpClient, host: str, port: int) -> socket.socket:
+        if has_failed.is_set() or self not in device._workers.receiver._handlers.downloads.values():
+            return open_socket(self, host, port)
+        with self._connecting():
+            has_failed.set()
+            may_end.wait(600 if fault == "hangs" else 0)
+        raise ConnectionRefusedError
+
+    def lose_once(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return losses.pop() if losses and b'"envelope"' in response else response
+
+    monkeypatch.setattr(http.HttpClient, "_open_socket", fail_once)
+    plane.deliver("sensor")
+    with listening(between(plane.url, lose_once)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(print):
+            until(lambda: has_failed.is_set() and (fault == "hangs" or plane.states("sensor") == ["delivered"]))
+        may_end.set()
+        until(lambda: not device._workers.receiver._handlers.projects)
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * (fault == "refused")
+
+
 def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Device):
     losses, reported = [b""], list[str]()
 

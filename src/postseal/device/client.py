@@ -293,7 +293,7 @@ class Device:
             self._workers.receiver.abort_downloads()
             while receiver and receiver.is_alive() and self._workers.receiver.is_handling:
                 receiver.join(0.05)
-            _join(receiver, lambda: self._workers.down)
+            _join(receiver, lambda: self._workers.receiver.find_connecting_download() or self._workers.down)
             background.flushing.set()
             _wake(self._wakeup)
             sender.join(SHUTDOWN_GRACE_S)

@@ -125,7 +125,8 @@ class Session:
         """Return when a response was sent. A suspended process reads it much later.
 
         Earlier responses relate `Date` to the local clock. Even with a wrong `Date`, the result is within the request.
-        The offset rises only as far as two responses in a row agree, because a long poll cannot disprove a high offset.
+        A long poll cannot disprove a high offset. After the first response, the offset therefore rises only as far as
+        two responses in a row agree.
         """
         if date_ms is None:
             return received_s

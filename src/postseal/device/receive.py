@@ -16,7 +16,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -60,7 +60,7 @@ MAX_WAIT_S: Final = 30
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
-SHARED_TIMEOUT_S: Final = 15.0  # Such a claim then counts as lost, because all projects wait for it.
+SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it counts as lost after this time.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 
@@ -210,6 +210,10 @@ class Receiver:
         """End the downloads in the projects' threads. The caller has set `stop`."""
         for http in self._handlers.downloads.copy().values():
             http.close()
+
+    def find_connecting_download(self) -> HttpClient | None:
+        """Return a download that `abort_downloads` cannot end yet."""
+        return next((http for http in self._handlers.downloads.copy().values() if http.is_connecting), None)
 
     def _follow_threads(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> None:
         """Settle and claim until all threads have ended. No error may release the lock while a handler runs."""
@@ -420,14 +424,7 @@ class Receiver:
                 return None
             return claim if claim and claim.items else None
 
-        def download_apart(project: str, _settlements: _Settlements) -> _Claim | None:
-            try:
-                with closing(downloads.setdefault(project, HttpClient(self._http.session))) as http:
-                    return download(project, http)
-            finally:
-                del downloads[project]
-
-        lost, downloads = self._describe_claim(), self._handlers.downloads
+        lost = self._describe_claim()
         self._is_claim_lost &= uptime_s() < self._leases_end_s
         listing = repeat(self._describe_listing(self._claim_token), self._http)
         first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
@@ -438,11 +435,33 @@ class Receiver:
         # A project that failed before goes last, because its request may take until the other leases end.
         for project in sorted(first, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
             if self._handlers.has_threads:
-                self._start_thread(project, partial(download_apart, project))
+                self._start_download(project, partial(download, project), listing.last_start_s, stop)
             elif claim := download(project, self._http):
                 self._handle_claim(claim, handler, report, stop)
         self._is_claim_lost = False
         return bool(first)
+
+    def _start_download(
+        self, project: str, download: Callable[[HttpClient], _Claim | None], until_s: float, stop: threading.Event
+    ) -> None:
+        """Download in the project's thread, and retry until `until_s`: later claims cannot fetch these commands."""
+
+        def run(_settlements: _Settlements) -> _Claim | None:
+            http = self._handlers.downloads[project] = HttpClient(self._http.session)
+            backoff = Backoff()
+            try:
+                while True:
+                    try:
+                        return download(http)
+                    except Unreachable as error:
+                        if uptime_s() > until_s:
+                            raise
+                        stop.wait(backoff.pause_s(error.retry_after_s))
+            finally:
+                del self._handlers.downloads[project]
+                http.close()
+
+        self._start_thread(project, run)
 
     def _skip_project(self, attempt: _Attempt, error: RequestLost, pause_s: float) -> None:
         """Report a command that does not get through, and leave its project out of the claims for `pause_s`."""
