@@ -241,8 +241,41 @@ async def test_costly_handshakes_stop_their_origin_and_then_their_tenant(authori
             ("other", "slow0", Code.TLS_FAILED, "another host"),
         ]:
             result = await sender.send(to(f"https://{host}.example:{receiver.port}/", tenant=tenant))
-            assert (result.code, result.ours) == (code, code is Code.SENDER_FAILED)
+            assert (result.code, result.ours) == (code, advice != "another host")
             assert advice in str(result.advice)
+
+
+async def test_a_receiver_that_gives_up_while_we_are_busy_costs_no_attempt(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.push.tls.LONG_STEPS_S", 0.0)
+    async with receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver, local_sender() as sender:
+
+        async def hang_up(*_: object) -> Exception:
+            for connection in sender._pool.open:
+                connection.transport.abort()
+            await asyncio.sleep(0.01)
+            return ssl.SSLWantReadError()
+
+        monkeypatch.setattr(sender._pool._threads, "run", hang_up)
+        result = await sender.send(to(f"https://a.example:{receiver.port}/"))
+    assert (result.code, result.ours) == (Code.SENDER_FAILED, True)
+
+
+@pytest.mark.parametrize("host", ["a.example", "127.0.0.1"])
+async def test_a_thread_that_cannot_start_costs_no_attempt(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, host: str
+):
+    """The lookup of a name needs a thread, and so does the handshake."""
+
+    def refuse(_thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    async with receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver, local_sender() as sender:
+        with monkeypatch.context() as patched:
+            patched.setattr(threading.Thread, "start", refuse)
+            result = await sender.send(to(f"https://{host}:{receiver.port}/"))
+    assert (result.delivered, result.ours) == (False, True)
 
 
 async def test_renegotiation_is_refused(authority: Authority):

@@ -235,14 +235,16 @@ class Resolver:
             async with asyncio.timeout(wait_s):
                 await self._wait_for_thread(query)
         except TimeoutError:
-            if recent:
+            if recent := self._recent.peek(query) or recent:  # Another attempt may have looked the name up meanwhile.
                 return recent
             raise ResolverBusy from None
         if query not in self._running:
             started_s = time.monotonic()
-            self._running[query] = asyncio.get_running_loop().run_in_executor(
-                self._threads, lambda: self._vet(_getaddrinfo(query[1]))
-            )
+            try:
+                lookup = self._threads.submit(lambda: self._vet(_getaddrinfo(query[1])))
+            except RuntimeError:  # The process has reached its limit on threads.
+                raise ResolverBusy from None
+            self._running[query] = asyncio.wrap_future(lookup)
             self._running[query].add_done_callback(lambda _: self._on_done(query, started_s))
         if recent and self._is_slow.peek(query):
             return recent

@@ -335,7 +335,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             _log_resolver_busy_once(tenant, time.monotonic() // 3600)
             return AttemptResult(Code.DNS_FAILED, ours=not sent)
         case tls.HandshakesBusy():
-            advice = "Costly TLS handshakes delay this one. Test receivers that show tls_failed or connect_timeout."
+            advice = "Costly TLS handshakes or a limit on threads delay this one. Test receivers that show tls_failed."
             return AttemptResult(Code.SENDER_FAILED, ours=not sent, advice=advice)
         case socket.gaierror():  # One lookup cannot tell whether the receiver's name servers failed, or ours.
             return AttemptResult(Code.DNS_FAILED, ours=not sent)
@@ -343,7 +343,8 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             return AttemptResult(Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT)
         case ssl.SSLError():
             is_early = getattr(error, "verify_code", None) == _NOT_VALID_YET  # Our clock is probably behind.
-            return AttemptResult(Code.TLS_FAILED, ours=is_early and not sent, advice=_explain_tls_error(error))
+            is_ours = is_early or isinstance(error, tls.TooCostly)  # A slow processor also exceeds the budget.
+            return AttemptResult(Code.TLS_FAILED, ours=is_ours and not sent, advice=_explain_tls_error(error))
         case ResponseTooLarge():
             return AttemptResult(Code.ANSWER_TOO_LARGE)
         case OSError() if error.errno in _NO_ROUTE:

@@ -33,6 +33,8 @@ MAX_THREADS = 64
 TENANT_THREADS = 2
 MAX_WAIT_S = 10.0
 """A handshake waits for threads until it is this old."""
+LONG_STEPS_S = 1.0
+"""If the steps and their waits take longer, a receiver that hangs up may have timed out because of us."""
 FREE_CPU_MS = 20
 """Only a step's processor time beyond this is charged. An ordinary step takes a few milliseconds."""
 ORIGIN_CPU_MS = Rate(per_s=50, burst=1_000)
@@ -119,7 +121,10 @@ class HandshakeThreads:
             except TimeoutError:
                 raise HandshakesBusy from None
             if self._running >= self._threads:
-                threading.Thread(target=self._serve, name="postseal-handshake", daemon=True).start()
+                try:
+                    threading.Thread(target=self._serve, name="postseal-handshake", daemon=True).start()
+                except RuntimeError:  # The process has reached its limit on threads.
+                    raise HandshakesBusy from None
                 self._threads += 1
             permits = acquired.pop_all()
         self._running += 1
@@ -162,9 +167,17 @@ class Layer(asyncio.Protocol, asyncio.Transport):
 
     async def shake_hands(self, threads: HandshakeThreads, caller: Caller) -> None:
         """Complete the handshake, which verifies the peer. Raises OSError. After an exception, only `abort` is safe."""
-        until_s = asyncio.get_running_loop().time() + MAX_WAIT_S
         threads.check_budgets(caller.tenant, self._origin)
-        while error := await threads.run(self._tls.do_handshake, caller, self._origin, until_s):
+        now = asyncio.get_running_loop().time
+        until_s, steps_s = now() + MAX_WAIT_S, 0.0
+        while True:
+            began_s = now()
+            error = await threads.run(self._tls.do_handshake, caller, self._origin, until_s)
+            steps_s += now() - began_s
+            if steps_s > LONG_STEPS_S and self.is_closing():
+                raise HandshakesBusy
+            if error is None:
+                break
             self._flush()
             if not isinstance(error, ssl.SSLWantReadError):
                 raise error
