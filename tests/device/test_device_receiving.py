@@ -242,6 +242,23 @@ def test_a_device_that_only_sends_follows_the_signing_keys(plane: Plane, home: P
     assert [*device.status().identity.trusted.values()] == [ed25519.public_key(seed)]
 
 
+def test_signing_keys_in_transit_do_not_reach_another_tenant(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Unlike a receiver, the upkeep holds no lock that keeps `init` from changing the tenant."""
+    fetch, enrolled = trust.fetch_keyset, list[object]()
+
+    def fetch_then_enrol(*arguments: Any) -> Any:
+        fetched: Any = fetch(*arguments)
+        plane.with_tenant().enrol(home, "sensor")
+        enrolled.append(Device.inspect(home).identity.trusted)
+        return SimpleNamespace(version=2**50, trusted=fetched.trusted)
+
+    monkeypatch.setattr(trust, "fetch_keyset", fetch_then_enrol)
+    device._workers._trusted.follow(2**50)
+    assert enrolled == [Device.inspect(home).identity.trusted]
+
+
 def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

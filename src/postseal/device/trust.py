@@ -110,9 +110,12 @@ class TrustedKeys:
         else:
             if latest is None:
                 return
-            update = "UPDATE device SET trusted = ?1, keyset_version = ?2 WHERE keyset_version <= ?2"
+            # The device may have enrolled with another tenant during the request. It then has another key.
+            update = "UPDATE device SET trusted = ?1, keyset_version = ?2 WHERE keyset_version <= ?2 AND keyid = ?3"
             with suppress(OutboxFull, HomeUnusable):  # The next refresh writes it again.
-                self._store.write(update, msgspec.json.encode(latest.trusted()).decode(), latest.version)
+                self._store.write(
+                    update, msgspec.json.encode(latest.trusted()).decode(), latest.version, identity.keyid
+                )
             self._conditions.clear("signing keys")
             self._keyset, self._is_replaced = latest, False
         self._fetched_s = uptime_s()
