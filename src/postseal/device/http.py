@@ -124,9 +124,9 @@ class Session:
     def estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
         """Return when a response was sent. A suspended process reads it much later.
 
-        Earlier responses relate `Date` to the local clock. Even with a wrong `Date`, the result is within the request.
-        A long poll cannot disprove a high offset. After the first response, the offset therefore rises only as far as
-        two responses in a row agree.
+        Earlier responses give the offset of `Date` from the local clock. A long poll cannot show that this offset is
+        too high, so after the first response it rises only as far as two responses in a row agree.
+        Even with a wrong `Date`, the result is within the request.
         """
         if date_ms is None:
             return received_s

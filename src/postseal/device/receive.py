@@ -167,7 +167,8 @@ class Receiver:
         self._claim_number, self._claim_token = 0, ""  # A repeat of the latest claim sends both again.
         self._later_numbers = 0  # Renewals and listings of the latest claim take numbers that may never arrive.
         self._is_claim_lost = False  # The latest claim may have leases that this device has not seen.
-        self._lease_s, self._leases_end_s = 60.0, 0.0  # The service's lease duration, and the latest claim's end.
+        self._lease_s = 60.0  # The service's lease duration.
+        self._leases_end_s = 0.0  # The leases of the latest claim end by this time.
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._unconfirmed: _Settlements = []
@@ -473,7 +474,7 @@ class Receiver:
         self._report_failure(attempt, code, problem, f"{advice} An operator can cancel the command.")
 
     def _post(self, path: str, document: dict[str, Any], wait_s: float = 0, http: HttpClient | None = None) -> Response:
-        wait_s /= 3  # This only extends the timeout. A lost long poll ends after 40 s, well before its leases do.
+        wait_s /= 3  # This only extends the timeout. A lost long poll ends within 40 s, well before its leases do.
         post = partial((http or self._http).post, path, document, wait_s=wait_s)
         response = post()
         if self._renewer.replace_refused_key(response.reason, self._handlers.stop):

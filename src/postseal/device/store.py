@@ -405,7 +405,7 @@ class Store:
 
         Threads queue first, and only the first one polls. The queue provides fairness, and the file lock exclusion.
         So a thread may pass a stalled queue, whose first thread may be in a signal handler or be gone after a fork.
-        Sends ignore a shutdown. Background work has its own queue, so that it does not wait for every sending thread.
+        `ignores_shutdown` is true for sends, and selects their queue. Background work thus does not wait for all sends.
         """
         self._require_usable()
         lock, poll_s = self._file_lock, random.uniform(0.0005, 0.004)  # noqa: S311 - jitter

@@ -6,7 +6,8 @@
 2. Send batches, and apply the verdict for each event. After a failure the project pauses with backoff.
 
 Each project does this in a job of its own, with a thread and a connection, so a request that hangs delays no other
-project, up to MAX_JOBS. Only projects whose own batches time out take turns, because they may be sharing a slow link.
+project. At most MAX_JOBS jobs run at a time. Projects whose own batches time out take turns, because they may be
+sharing a slow link.
 A sync waits for the events that were pending at its start. Meanwhile it also sends later events.
 
 One process syncs at a time. It may crash at any point: events without a recorded acknowledgement are sent again.
