@@ -25,9 +25,17 @@ def matching(pattern: str, **bounds: int) -> Schema:
 @pytest.mark.parametrize(
     "member",
     [
-        matching("a[ab]{900}c"),
-        matching("^x|a[ab]{900}c"),
-        matching("^[ab]{0,}a[ab]{900}c"),
+        matching("a[ab]{200}c"),
+        matching("^x|a[ab]{200}c"),
+        matching("^[ab]{0,}a[ab]{200}c"),
+        matching("(.?)" * 900 + "[bc]", maxLength=700),
+        matching("()" * 2000 + "[ab]c", maxLength=400),
+        matching("^(.?){900}[bc]", maxLength=1),
+        matching("^[^a]{99}$", maxLength=1),
+        matching("^[" + "a" * 300 + "]$"),
+        matching("(a?){90}[bc]", maxLength=5_000),  # The search starts again at each byte of a character.
+        matching("^.*(a?){90}[bc]", maxLength=5_000),
+        {"anyOf": [matching("^a{250}$")] * 9},
         matching("^((a{99}){99}){99}$", maxLength=1),
         {"anyOf": [matching(f"^{number}$") for number in range(51)]},
         array(WIDE, 10_000),
@@ -41,11 +49,43 @@ def test_a_costly_schema_is_refused(member: Schema):
         check_tenant_schema(json.dumps(schema_with(member)).encode())
 
 
+@pytest.mark.parametrize(
+    ("pattern", "text", "count"),
+    [
+        ("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", "01234567-89ab-cdef-0123-456789abcdef", 1000),
+        ("^sha512:[0-9a-f]{128}$", "sha512:" + "0" * 128, 100),
+        ("^[A-Za-z0-9._:-]{1,255}$", "order:1", 25),
+        (r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?(\.[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)*$", "a.example.com", 50),
+        (r"^(0|[1-9]\d*)(\.(0|[1-9]\d*)){2}(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?$", "1.20.3-rc.1+b7", 100),
+        (r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:\d\d)$", "2030-01-02T03:04:05Z", 500),
+        (r"^[^@\s]+@[^@\s]+$", "zoë@example.com", 100),
+        (r"^[(]\((a)\)[)]$", "((a))", 1000),
+    ],
+)
+def test_ordinary_patterns_are_permitted(pattern: str, text: str, count: int):
+    schema = schema_with(array(matching(pattern, maxLength=255), count))
+    kind = compile_kind(check_tenant_schema(json.dumps(schema).encode()), schema)
+    assert kind.fault({"kind": kind.name, "x": [text]}) is None
+    assert kind.fault({"kind": kind.name, "x": ["?" + text + " "]})
+
+
+def test_groups_do_not_capture_even_in_a_schema_beyond_the_limits():
+    """The engine copied the positions of all groups at every step. A stored kind is not checked again."""
+
+    def measure_s(group: str) -> float:
+        kind = compile_kind("a.b", schema := schema_with(matching(group * 400 + "[bc]", maxLength=50)))
+        started_s = time.thread_time()
+        assert kind.fault({"kind": schema["properties"]["kind"]["const"], "x": "\U0001f600" * 50})
+        return time.thread_time() - started_s
+
+    assert measure_s("(.?)") < 4 * measure_s("(?:.?)")
+
+
 def test_permitted_schemas_refuse_hostile_data_quickly():
     noise = "".join(Random(1).choices("ab", k=250_000))
     cases: list[tuple[Schema, object]] = [
-        (matching("a[ab]{3900}c", maxLength=500), noise),
-        (matching("[ab]*a[ab]{90}[cd]", maxLength=20_000), noise[:20_000]),
+        (matching("a[ab]{290}c", maxLength=500), noise),
+        (matching("^[ab]*a[ab]{90}[cd]", maxLength=20_000), noise[:20_000]),
         (matching("^(a+)+$"), "a" * 250_000 + "b"),
         (array(matching("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), 1000), [noise]),
         (array(WIDE, 25), [899] * 60_000),
@@ -81,7 +121,7 @@ NUMBER: Schema = {"type": "number"}
         (array({"anyOf": [{"enum": list(range(6000))}, NUMBER]}, 300), "maxItems"),
         (array(NUMBER | {"minimum": -273.15}, 30_000), "maxItems"),
         (array({"anyOf": [NUMBER | {"maximum": 0}] * 5 + [NUMBER]}, 30_000), "maxItems"),
-        (matching(r"\S" * 1000, maxLength=1), "classes"),
+        (matching(r"\d" * 100, maxLength=1), "classes"),
     ],
 )
 def test_a_schema_that_is_slow_in_the_validator_is_refused(member: Schema, advice: str):

@@ -86,10 +86,8 @@ async def test_a_running_service_follows_changes_of_a_tenants_kind(access: Acces
 
 def large_kind(name: str) -> NewKind:
     """A kind whose estimated size is between a seventh and a sixth of a tenant's limit."""
-    return NewKind(
-        SCHEMA
-        | {"properties": {"kind": {"const": name}, "note": {"type": "string", "pattern": "^a{3900}$", "maxLength": 9}}}
-    )
+    note = {"anyOf": [{"type": "string", "pattern": "^a{42}$"}] * 40}
+    return NewKind(SCHEMA | {"properties": {"kind": {"const": name}, "note": note}})
 
 
 async def test_a_tenants_kinds_have_a_total_size(access: Access, device: Device):

@@ -36,8 +36,12 @@ FRACTION_STEPS: Final = 1_000
 MAX_PATTERNS: Final = 50
 MAX_CLASSES: Final = 80
 """For all patterns together. The validator translates `\\S` and its relatives in quadratic time."""
-MAX_PATTERN_SIZE: Final = 4_000
-"""For all patterns of a schema together, with repetitions written out."""
+MAX_PATTERN_CHARS: Final = 256
+MAX_PATTERN_SIZE: Final = 300
+"""With repetitions written out. Small patterns limit the harm if the count of steps is too low."""
+MAX_TOTAL_PATTERN_SIZE: Final = 2_000
+UTF8_BYTES: Final = 4
+"""The longest character. The regex engine works on bytes."""
 REGEX_CACHE_BYTES: Final = 65_536
 MAX_COMPILED_BYTES: Final = 16_000_000
 ANNOTATIONS: Final = ("title", "description", "$comment")
@@ -63,6 +67,7 @@ _PORTABLE_PATTERN = re.compile(
     re.VERBOSE,
 )
 _PATTERN_TOKEN = re.compile(r"\\.|\[(?:\\.|[^]\\])*\]|\(\?:|\{[0-9,]+\}|.")
+_UNICODE_CLASS = re.compile(r"\.|\[\^|.*\\[DWsS]")  # Matches a token that accepts characters beyond ASCII.
 
 _Pointer = tuple[str | int, ...]
 
@@ -232,10 +237,14 @@ def _check_cost(root: dict[str, Any]) -> None:
             classes[path] = sum(token[1] in "dDwWsS" for token in re.findall(r"\\.", schema["pattern"]))
             if sum(classes.values()) > MAX_CLASSES:
                 raise SchemaError((*path, "pattern"), r"too many classes such as \d: use {n} or [0-9] instead")
-            size, reach = _measure_pattern(schema["pattern"])
+            size, reach_bytes = _measure_pattern(schema)
+            if len(schema["pattern"]) > MAX_PATTERN_CHARS or size > MAX_PATTERN_SIZE:
+                raise SchemaError(
+                    (*path, "pattern"), "the pattern is too large: shorten it, or use + and maxLength instead of {n}"
+                )
             pattern_sizes[path] = size
-            steps += size * min(values * (1 + min(schema.get("maxLength", reach), reach)), MAX_PAYLOAD_BYTES)
-            if len(pattern_sizes) > MAX_PATTERNS or sum(pattern_sizes.values()) > MAX_PATTERN_SIZE:
+            steps += size * min(values * (1 + reach_bytes), MAX_PAYLOAD_BYTES)
+            if len(pattern_sizes) > MAX_PATTERNS or sum(pattern_sizes.values()) > MAX_TOTAL_PATTERN_SIZE:
                 raise SchemaError((*path, "pattern"), "too many or too large patterns: use maxLength instead of {n}")
         if steps > MAX_STEPS:
             raise SchemaError(path, "validation could take too long: set a lower maxLength or maxItems")
@@ -252,7 +261,7 @@ def estimate_bytes(root: dict[str, Any]) -> int:
 
     def visit(schema: dict[str, Any], path: _Pointer) -> int:
         if "pattern" in schema:
-            patterns[path] = 2 * REGEX_CACHE_BYTES + 2_500 * _measure_pattern(schema["pattern"])[0]
+            patterns[path] = 2 * REGEX_CACHE_BYTES + 2_500 * _measure_pattern(schema)[0]
         # The validator stores the whole path of every keyword.
         own = 2_000 + 16 * sum(len(str(part)) + 8 for part in path)
         return own + sum(visit(*child) for child in _children(schema, path, root.get("$defs", {})))
@@ -273,16 +282,17 @@ def _list_allowed(schema: dict[str, Any]) -> list[Any]:
     return [schema["const"]] if "const" in schema else schema.get("enum", [])
 
 
-def _measure_pattern(pattern: str) -> tuple[int, int]:
-    """Return a pattern's size with repetitions written out, and the number of characters that a search can read.
+def _measure_pattern(schema: dict[str, Any]) -> tuple[int, int]:
+    """Return the size of a string's pattern with repetitions written out, and how many bytes a search can read.
 
     The regex engine does not backtrack, but its time can grow with the product of the two.
     """
     groups = [[0]]  # The sizes of the parts of each open group.
-    is_bounded = pattern.startswith("^") and not pattern.startswith(("^?", "^{"))
-    for token in _PATTERN_TOKEN.findall(pattern):
-        if token in ("*", "+") or token.endswith(",}") or (token == "|" and len(groups) == 1):  # noqa: S105 - syntax
-            is_bounded = False
+    tokens: list[str] = _PATTERN_TOKEN.findall(schema["pattern"])
+    is_anchored = re.match(r"\^(?![?*{])", schema["pattern"]) is not None
+    for token in tokens:
+        if token == "|" and len(groups) == 1:  # noqa: S105 - syntax
+            is_anchored = False
         if token.startswith("("):
             groups.append([1])
         elif token.startswith(")") and len(groups) > 1:
@@ -292,9 +302,12 @@ def _measure_pattern(pattern: str) -> tuple[int, int]:
             repeats = max(1, *(int(count or 0) for count in token[1:-1].split(",")))
             groups[-1][-1] = min(groups[-1][-1] * repeats, MAX_STEPS)
         else:
-            groups[-1].append(1 + len(token) // 32)
+            groups[-1].append((UTF8_BYTES if _UNICODE_CLASS.match(token) else 1) + len(token) // 32)
     size = sum(map(sum, groups))
-    return size, size if is_bounded else MAX_PAYLOAD_BYTES
+    is_ascii = is_anchored and not any(map(_UNICODE_CLASS.match, tokens))  # The search ends at any other character.
+    is_bounded = is_anchored and not any(token in ("*", "+") or token.endswith(",}") for token in tokens)
+    length_bytes = schema.get("maxLength", MAX_PAYLOAD_BYTES) * (1 if is_ascii else UTF8_BYTES)
+    return size, min(length_bytes, size) if is_bounded else length_bytes
 
 
 @cache
@@ -357,8 +370,11 @@ def _describe_violation(error: ValidationError) -> str:
 
 
 def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
-    """Return an equivalent schema that runs its cheap checks first, and collects no errors from branches."""
+    """Return an equivalent schema that runs its cheap checks first, and collects no captures or errors of branches."""
     schema = schema.copy()
+    if "pattern" in schema:  # Capturing groups multiply the time and the memory of a search.
+        tokens = _PATTERN_TOKEN.findall(schema["pattern"])
+        schema["pattern"] = "".join("(?:" if each == "(" else each for each in tokens)
     for keyword in schema.keys() & {"properties", "$defs"}:
         schema[keyword] = {name: _fail_early(member) for name, member in schema[keyword].items()}
     for keyword in schema.keys() & {"anyOf", "oneOf"}:
