@@ -1,9 +1,11 @@
 """`postseal.consumer` reads a real service."""
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 from uuid import uuid4
@@ -17,6 +19,7 @@ from fleet import add_key, payload_of
 from ports import free_port
 from postseal.consumer import AsyncFeed, Closed, Commands, Event, Expired, Feed, Missing, Refused, Trimmed, Unavailable
 from postseal.consumer import feed as feed_module
+from postseal.consumer.transport import Transport
 from postseal.device import http
 from postseal.device.http import HttpClient, Response
 from postseal.errors import RequestLost
@@ -218,6 +221,36 @@ def test_lost_responses_and_outages_are_retried(project: Project, monkeypatch: p
         feed.ack(next(feed))
         assert names(feed) == "a2"
     assert cursors(project) == [1]
+
+
+@pytest.mark.parametrize(
+    ("faults", "quick_s", "expected"),
+    [
+        ("x.xx.x.", 60, [1000] * 7),
+        ("xxxx..", 60, [1000, 1000, 1000, 500, 250, 282]),
+        ("xx.", 0, [1000, 500, 250]),
+    ],
+    ids=["flaky gateway", "size limit", "timeouts"],
+)
+def test_pages_shrink_only_after_slow_or_repeated_losses(
+    project: Project, monkeypatch: pytest.MonkeyPatch, faults: str, quick_s: int, expected: list[int]
+):
+    limits, script = list[int](), itertools.cycle(faults)
+
+    def lose(path: str, response: Response) -> Response:
+        limits.append(int(path.partition("limit=")[2]))
+        if next(script) == "x":
+            raise RequestLost("lost")
+        return response
+
+    monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.001)
+    monkeypatch.setattr("postseal.consumer.transport.QUICK_LOSS_S", quick_s)
+    intercept(monkeypatch, lose)
+    url = f"http://127.0.0.1:{project.site.port}"
+    with closing(Transport(url, project.consumer, "apollo", retry_for_s=60, allow_http=True)) as client:
+        for _ in range(faults.count(".")):
+            client.call("GET", "/events", object, limit=1000)
+    assert limits == expected
 
 
 def test_errors_name_the_problem_and_hide_the_credential(project: Project, caplog: pytest.LogCaptureFixture):

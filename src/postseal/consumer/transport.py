@@ -24,6 +24,8 @@ from postseal.wire.payload import ID
 
 T = TypeVar("T")
 MIN_SCALE: Final = 0.001
+QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run into a timeout.
+QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses are blamed on the size.
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
 log: Final = logging.getLogger("postseal.consumer")
 
@@ -64,6 +66,7 @@ class Transport:
         self._prefix = "" if project is None else f"/v1/projects/{project}"
         self._retry_for_s = retry_for_s
         self._scale = 1.0  # Shortens pages for slow links, and long polls for proxies that end them.
+        self._losses = 0  # Scaled requests that were lost in a row.
 
     def close(self) -> None:
         """Close the connection permanently. A call in another thread raises Unavailable."""
@@ -88,7 +91,8 @@ class Transport:
         """Send a request, and decode the response. `path` is relative to the project, if there is one.
 
         Parameters that are None are left out of `query`. `limit` is the size of a page, and `wait_s` the duration
-        of a long poll. Both shrink after a lost request, and grow again. `work_s` extends the response's deadline.
+        of a long poll. Both shrink after a slow loss or repeated losses, and grow again.
+        `work_s` extends the response's deadline.
         Without `retries`, the request is repeated only after the service's rate limit, which applies before any effect.
 
         Raises Refused if a retry cannot help, and Unavailable once the request has failed for `retry_for_s` seconds.
@@ -105,12 +109,13 @@ class Transport:
             }
             parameters = urlencode({name: value for name, value in (query or {}).items() if value is not None} | scaled)
             target = self._prefix + quote(path) + (parameters and f"?{parameters}")
-            reason = ""
+            reason, started_s = "", time.monotonic()
             try:
                 response = self._client.request(method, target, body, fields, scaled.get("wait", 0) + work_s)
                 if (problem := response.problem) is None:
                     result = response.read(schema)
-                    self._scale = min(self._scale * 9 / 8, 1.0) if scaled else self._scale
+                    if scaled:
+                        self._scale, self._losses = min(self._scale * 9 / 8, 1.0), 0
                     return result
                 if not problem.retryable:
                     raise _refusal(problem.reason, problem.detail, doubt)
@@ -122,7 +127,7 @@ class Transport:
                 if self.closed.is_set():
                     break
                 if scaled and isinstance(error, RequestLost):
-                    self._scale = max(self._scale / 2, MIN_SCALE)
+                    self._on_lost(time.monotonic() - started_s)
                 advice = error.advice.replace(RETRIES, "If this persists,") or "If this persists, check the service."
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
@@ -135,6 +140,11 @@ class Transport:
                 if self.closed.is_set():
                     self._client.close()  # `close` leaves the socket open while a request is using it.
         raise Unavailable(f"The client is closed. Create a new one. {doubt}".rstrip())
+
+    def _on_lost(self, elapsed_s: float) -> None:
+        self._losses += 1
+        if elapsed_s >= QUICK_LOSS_S or self._losses > QUICK_REPEATS:  # A flaky gateway loses requests of any size.
+            self._scale = max(self._scale / 2, MIN_SCALE)
 
 
 def require_names(**names: str | None) -> None:
