@@ -72,6 +72,16 @@ def test_oversized_batch_is_split(plane: Plane, device: Device, response: bytes,
     assert plane.cursor("sensor") == (100, 100)
 
 
+@pytest.mark.parametrize("pattern", ["x..", ".x.xx."])
+def test_batches_keep_their_size_behind_a_flaky_gateway(plane: Plane, device: Device, pattern: str):
+    """Regression: each 502 halved the size, until the device sent single events."""
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 301)])
+    faults = itertools.cycle(pattern)
+    with through(device, plane, lambda _: answer("502 X", PAGE) if next(faults) == "x" else None) as sizes:
+        assert device.sync(retry_for_s=0).acknowledged == 300
+    assert min(sizes[:-3]) > batches.FIRST_BATCH_BYTES // 2
+
+
 def test_batches_shrink_on_a_slow_link(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Large batches time out. Small ones have the full timeout, whatever the machine's speed."""
     [connection] = device._workers.syncer._idle

@@ -21,6 +21,7 @@ FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the servi
 MAX_BATCH_BYTES: Final = 1 << 20
 FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
 CEILING_FACTOR: Final = 10  # After a timeout, batches keep a size that worked for this many times as long.
+QUICK_REPEATS: Final = 2  # How often a batch that is lost without a timeout is repeated at the same size.
 MAX_EVENT_PAUSE_S: Final = 600.0
 SMALLEST_BATCH_BYTES: Final = 512
 MAX_DETAIL_CHARS: Final = 200
@@ -86,8 +87,8 @@ class Pause:
 class Batcher:
     """Chooses the events of one project for the next request.
 
-    A batch that is lost in transit is resent in smaller parts. If a single event is lost, the smallest other event is
-    sent as a probe. If the probe arrives, the first event is paused with backoff and the others continue.
+    A batch that times out or is lost repeatedly is resent in smaller parts. If a single event is lost, the smallest
+    other event is sent as a probe. If the probe arrives, the first event is paused with backoff and others continue.
     Otherwise no further event is paused, because the cause may be an outage.
     """
 
@@ -101,6 +102,7 @@ class Batcher:
         self.is_probing = False
         self._outbox = outbox
         self._lost_probes = 0
+        self._repeats = 0  # Since the last batch that arrived.
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
         self._worked_bytes = 0  # The largest batch that arrived since the last timeout.
@@ -157,7 +159,7 @@ class Batcher:
         if elapsed_s < FAST_BATCH_S and self.may_time_out(events):
             self._timed_out_bytes = math.inf
         self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
-        self.failure, self.is_probing = None, False
+        self.failure, self.is_probing, self._repeats = None, False, 0
         self.forget(events)
         for number in self.suspects.keys() & self.paused.keys():  # Their limit grows only here, not in an outage.
             backoff = self.paused[number].backoff
@@ -165,11 +167,15 @@ class Batcher:
         self.pause_suspects()
 
     def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost) -> None:
-        """Shrink the batch size, or suspect a single event. Raises `error` if the lost request was a probe."""
+        """Repeat or shrink a batch, or suspect a single event. Raises `error` if the lost request was a probe."""
         self.failure = error
         if elapsed_s >= FAST_BATCH_S:
             self._timed_out_bytes = _size_bytes(events)
         if len(events) > 1:
+            is_at_limit = self._threshold_bytes < MAX_BATCH_BYTES and _size_bytes(events) > self._worked_bytes
+            if elapsed_s < FAST_BATCH_S and not is_at_limit and self._repeats < QUICK_REPEATS:
+                self._repeats += 1  # A flaky gateway loses requests of any size.
+                return
             self._threshold_bytes, self._max_bytes = _size_bytes(events) // 2, _size_bytes(events) // 4
             if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
                 self._max_bytes = min(self._max_bytes, SMALLEST_BATCH_BYTES)
