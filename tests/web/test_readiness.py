@@ -88,7 +88,13 @@ async def test_a_full_data_volume_fails_readiness_until_it_has_space(monkeypatch
                 with pytest.raises(Unavailable, match="volume is full"):
                     await service.readiness.require()
             (disk / "filler").unlink()
+            monkeypatch.setattr(status, "SPACE_EVERY_S", 0.0)
             await old.readiness.require()
+            with pytest.raises(OSError, match="No space"):
+                (disk / "filler").write_bytes(bytes(32 * 2**20))
+            with pytest.raises(Unavailable, match="volume is full"):  # The process was ready, and had no request.
+                await old.readiness.require()
+            (disk / "filler").unlink()
         server.stop()
 
 

@@ -332,6 +332,8 @@ async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
 
 PROBE_DEADLINE_S = 3.0
 PROBE_CACHE_S = 1.0
+SPACE_EVERY_S = 60.0
+"""How often a ready process checks for a full volume. Many servers log each temporary file."""
 
 # Each role locks the tables that requests read or write. These modes conflict with no lock that a request takes.
 # The exception releases each lock at once, so the probe cannot deadlock with a migration.
@@ -402,6 +404,7 @@ class Readiness:
         self._clock = clock
         self._probing = SharedTask(self._refresh)
         self._valid_until_s: float = -math.inf
+        self._had_space_s: float = -math.inf
         self._fault: str | None = None
 
     def watch(self, database: Database) -> None:
@@ -433,9 +436,9 @@ class Readiness:
                 await asyncio.gather(*(each.transact(_probe_writes, tenant=None) for each in self._databases))
                 for database in self._databases[:1]:  # Every role can read the grants of all roles.
                     await database.transact(_probe_grants, tenant=None)
-                    # A ready process learns of a full volume from its requests. Many servers log each temporary file.
-                    if self._fault or self._valid_until_s == -math.inf:
+                    if self._fault or self._clock() - self._had_space_s >= SPACE_EVERY_S:
                         await database.transact(_probe_space, tenant=None)
+                        self._had_space_s = self._clock()
                 await self._committer.probe()
                 if self._check_keys is not None:
                     await self._check_keys()
