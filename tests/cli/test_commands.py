@@ -13,9 +13,11 @@ import pytest
 from ran import Cli
 
 from fleet import Device, as_owner, enrol
+from postseal.cli.output import one_line_errors
 from postseal.database.access import Access
 from postseal.database.embedded import open_home
 from postseal.database.migrate import migrations
+from postseal.errors import Unavailable
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -107,6 +109,12 @@ def test_existing_key_file_is_kept_and_prevents_enrolment(on_database: Cli, acce
     assert "d1" not in on_database("device", "list", "acme").text
     missing = tmp_path / "no" / "key.pem"
     assert on_database(*words, missing).why == f"postseal: {missing}: No such file or directory\n"
+
+
+def test_a_cause_that_is_a_sentence_gets_no_second_full_stop(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit), one_line_errors():
+        raise Unavailable("See the log.")
+    assert "See the log. The outcome is unknown" in capsys.readouterr().err
 
 
 def test_key_file_is_kept_when_the_enrolment_outcome_is_unknown(

@@ -118,7 +118,7 @@ def one_line_errors() -> Generator[None]:
         fail(f"{error}: see `postseal tenant list`")
     except Unavailable as error:
         # A command prints no log, so it names the cause itself.
-        fail(_explain_database_error(error.__context__) or f"{error}. {OUTCOME_UNKNOWN}")
+        fail(_explain_database_error(error.__context__) or f"{str(error).rstrip('.')}. {OUTCOME_UNKNOWN}")
     except PostsealError as error:
         fail(str(error))
     except OSError as error:

@@ -136,7 +136,7 @@ SELECT EXISTS (
     SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '1 second'
 )
 """
-NO_STANDBY = "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names."
+NO_STANDBY = "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names"
 HAS_STANDBY: LiteralString = "SELECT current_setting('synchronous_standby_names') <> ''"
 WRITE_AHEAD: LiteralString = "SELECT pg_logical_emit_message(true, 'postseal', '')"
 """Writes to the log without changing a row. Only a transaction that has written waits for the disk and the standby."""
