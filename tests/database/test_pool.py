@@ -81,7 +81,7 @@ async def test_calls_succeed_after_a_restart_closes_connections(
 
 async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
     """PgBouncer reports a process id that differs from the backend's."""
-    monkeypatch.setattr(transaction, "SET_UP", "SELECT 0, 0, NULL")
+    monkeypatch.setattr(transaction, "SET_UP", transaction.SET_UP.replace("pg_backend_pid()", "0"))
     async with await connect(shared_access.of(Part.DELIVERY), prepare=True) as connection:
         assert connection.prepare_threshold is None
 

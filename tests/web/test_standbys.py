@@ -5,11 +5,14 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
+from unittest.mock import Mock
 
 import psycopg
 import pytest
+import structlog
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from served import running_site
 from structlog.testing import capture_logs
@@ -17,10 +20,11 @@ from wire import get
 
 from own_server import OwnServer, own_server
 from postseal.database import transaction
-from postseal.database.access import Access
+from postseal.database.access import Access, Reaper, connect_at_startup
 from postseal.database.migrate import find_failover_risk
 from postseal.database.pool import Database, Part, connect
 from postseal.delivery import failover
+from postseal.errors import StartupError
 from postseal.settings import Settings
 from until import until
 
@@ -128,6 +132,56 @@ async def test_connections_follow_a_promotion_while_the_old_primary_is_frozen(
                 assert [transaction.is_discarded(each) for each in (old, new, unrelated)] == [True, False, False]
 
 
+@asynccontextmanager
+async def stale_pooler(server: OwnServer) -> AsyncGenerator[str]:
+    """Yield the port of a proxy that reports the server's role from before a switchover, as PgBouncer does."""
+    on, off = b"S\0\0\0\x16in_hot_standby\0on\0", b"S\0\0\0\x17in_hot_standby\0off\0"
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            while data := await reader.read(2**16):
+                writer.write(data.replace(on, off) if on in data else data.replace(off, on))
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        from_server, to_server = await asyncio.open_unix_connection(server.home.run / ".s.PGSQL.5432")
+        await asyncio.gather(copy(reader, to_server), copy(from_server, writer))
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
+        yield str(proxy.sockets[0].getsockname()[1])
+
+
+async def check_roles_behind_poolers(pair: Pair) -> None:
+    """After a failover, libpq refused the new primary and accepted the standby. Open connections stayed there."""
+
+    def port_at_startup(conninfo: str) -> str:
+        with connect_at_startup(conninfo) as connection:
+            return str(connection.info.port)
+
+    async with stale_pooler(pair[0]) as primary, stale_pooler(pair[1]) as standby:
+        both = make_conninfo(pair[0].access.owner, host="127.0.0.1,127.0.0.1", port=f"{standby},{primary}")
+        for target, port in ("read-write", primary), ("standby", standby), ("primary", primary), ("read-only", standby):
+            conninfo = make_conninfo(both, target_session_attrs=target)
+            async with await connect(conninfo, prepare=False) as connection:
+                assert str(connection.info.port) == port
+            assert await asyncio.to_thread(port_at_startup, conninfo) == port
+        assert await asyncio.to_thread(port_at_startup, make_conninfo(both, host="127.0.0.1", port=primary)) == primary
+        demoted = make_conninfo(both, host="127.0.0.1", port=standby)
+        with pytest.raises(StartupError, match="is a standby"):
+            await asyncio.to_thread(port_at_startup, demoted)
+
+        # These connections stand for those that a pooler kept open while its server became a standby.
+        demoted = make_conninfo(demoted, target_session_attrs="any")
+        for transact in (
+            partial(transaction.in_transaction, work=find_failover_risk),
+            partial(transaction.in_one_exchange, calls=[]),
+        ):
+            async with await connect(demoted, prepare=False) as connection:
+                with pytest.raises(transaction.NotBegun):
+                    await transact(connection)
+                assert connection.closed
+        await Reaper(pair[0].access, structlog.get_logger())._watch(demoted, Mock(is_set=Mock(side_effect=[False])))
+
+
 # The loop's clock stands still until two servers have answered. Then the time for the comparison is over.
 STARTS = """
 import asyncio, sys, time
@@ -144,8 +198,9 @@ with connect_at_startup(sys.argv[1]) as connection:
 
 
 @pytest.mark.anyio
-async def test_a_process_never_returns_to_a_superseded_primary(pair: Pair):
+async def test_a_process_chooses_neither_a_standby_nor_a_superseded_primary(pair: Pair):
     """While the new primary restarted, all sessions moved to the old one, where a revoked credential still worked."""
+    await check_roles_behind_poolers(pair)  # A pair of its own would take two seconds to start.
     primary, standby = pair
     hosts = [conninfo_to_dict(server.access.owner)["host"] for server in pair]
     conninfo = make_conninfo(primary.access.of(Part.INGEST), host=",".join(hosts))

@@ -5,7 +5,7 @@ import threading
 import time
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, LiteralString
@@ -16,7 +16,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
 from postseal.database.migrate import Migration, check_durability, migrate, read_passwords, require_current_schema
 from postseal.database.pool import Part, connect, conninfo_for
-from postseal.database.transaction import SET_UP, Connection, Session, first_line, within_deadline
+from postseal.database.transaction import SET_UP, Connection, Session, first_line, require_target, within_deadline
 from postseal.errors import StartupError, Unavailable
 from postseal.logs import logging_errors
 from postseal.settings import Settings
@@ -108,15 +108,16 @@ def open_access(
 @contextmanager
 def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
     """Open a blocking connection. Raises StartupError with a one-line message that contains no secret."""
-    try:
-        # In a thread, because the caller may be in an event loop.
-        with ThreadPoolExecutor(1) as thread:
-            conninfo = thread.submit(lambda: asyncio.run(Session.locate(conninfo))).result()
-        connection = psycopg.connect(conninfo, autocommit=True)
-        connection.execute(SET_UP)
-    except psycopg.OperationalError as error:
-        raise StartupError(f"cannot reach the database: {first_line(error)}") from None
-    with connection:
+    with ExitStack() as stack:
+        try:
+            # In a thread, because the caller may be in an event loop.
+            with ThreadPoolExecutor(1) as thread:
+                located = thread.submit(lambda: asyncio.run(Session.locate(conninfo))).result()
+            connection = stack.enter_context(psycopg.connect(located, autocommit=True))
+            [row] = connection.execute(SET_UP)
+            require_target(conninfo, connection.info, row)
+        except psycopg.OperationalError as error:
+            raise StartupError(f"cannot reach the database: {first_line(error)}") from None
         yield connection
 
 
@@ -203,6 +204,8 @@ class Reaper:
         async with await connect(conninfo, prepare=False) as connection:
             while not stop.is_set():
                 await self.check(connection, time.monotonic())
+                if await _fetch(connection, "SELECT true WHERE pg_is_in_recovery()", {}):
+                    return  # A pooler keeps the connection open while its server becomes a standby.
                 stop.wait(CHECK_EVERY_S)  # This event loop has no other work.
 
     async def check(self, connection: Connection, now_s: float) -> None:

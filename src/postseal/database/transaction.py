@@ -116,18 +116,26 @@ _abandoned: WeakSet[asyncio.Task[Any]] = WeakSet()
 
 
 class NotBegun(psycopg.OperationalError):
-    """The connection was lost before the transaction changed anything. Run it again on another connection."""
+    """The connection became unusable before the transaction changed anything. Run it again on another connection."""
 
 
 @asynccontextmanager
 async def beginning(connection: Connection) -> AsyncGenerator[None]:
-    """Wrap a transaction's first round trip, which must not write. Raises NotBegun if the connection is lost."""
+    """Wrap a transaction's first round trip, which must not write. Raises NotBegun if the primary is lost."""
     try:
         yield
-    except psycopg.OperationalError as error:
-        if connection.closed:
+    except psycopg.Error as error:
+        if _is_from_standby(error) or (isinstance(error, psycopg.OperationalError) and connection.closed):
+            await abort(connection)
             raise NotBegun(str(error)) from None
         raise
+
+
+def _is_from_standby(error: BaseException) -> bool:
+    """Whether BEGIN READ WRITE was refused. A pooler keeps a connection open while its server becomes a standby."""
+    # Other errors have the same SQLSTATE, and the message is translated.
+    is_unsupported = isinstance(error, psycopg.errors.FeatureNotSupported)
+    return is_unsupported and error.diag.source_function == "call_bool_check_hook"
 
 
 # A role sees the wait events of its own sessions. A session keeps waiting after its client has given up.
@@ -215,6 +223,8 @@ async def in_one_exchange(connection: Connection, calls: Sequence[Call], tenant:
             await abort(connection)
             if isinstance(error, psycopg.errors.ObjectInUse):
                 raise TenantFenced from None
+            if _is_from_standby(error):
+                raise NotBegun(str(error)) from None
             raise
     return results[len(begin) :]
 
@@ -341,6 +351,7 @@ COMPARE_HOSTS_S = 1.0
 SET_UP: LiteralString = """
 SELECT pg_backend_pid(), (pg_control_system()).system_identifier,
        CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
+       current_setting('transaction_read_only')::boolean,
        set_config('tcp_keepalives_idle', '4', false), set_config('tcp_keepalives_interval', '2', false),
        set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '6000', false),
        CASE WHEN version() ~ 'linux|darwin|bsd' THEN set_config('client_connection_check_interval', '100', false) END,
@@ -354,6 +365,27 @@ SELECT pg_backend_pid(), (pg_control_system()).system_identifier,
        set_config('default_transaction_deferrable', 'off', false)
 """
 
+TARGETS: Final = {
+    "read-write": {"writable"},
+    "primary": {"writable", "read-only"},
+    "read-only": {"read-only", "a standby"},
+    "standby": {"a standby"},
+}
+"""The servers that each value of `target_session_attrs` accepts.
+
+libpq would decide by the parameters that it receives at login. PgBouncer caches those, even across a failover.
+"""
+
+
+def require_target(conninfo: str, info: psycopg.ConnectionInfo, set_up: TupleRow) -> None:
+    """Raise psycopg.OperationalError unless the server that returned this row of SET_UP suits `conninfo`."""
+    _, _, timeline, is_read_only, *_ = set_up
+    state = "a standby" if timeline is None else "read-only" if is_read_only else "writable"
+    if (target := _target_of(conninfo)) in TARGETS and state not in TARGETS[target]:
+        raise psycopg.OperationalError(
+            f"the server at {info.host}, port {info.port} is {state}, but target_session_attrs is {target}"
+        )
+
 
 class Session(psycopg.AsyncConnection[TupleRow]):
     """A connection to the primary. Behind a pooler `prepare_threshold` is None, and no session state may be kept."""
@@ -362,6 +394,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     _by_loop: ClassVar = WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet["Session"]]()
     _newest_timelines: ClassVar = dict[tuple[frozenset[Endpoint], int], int]()  # By hosts and system identifier.
     _compared: ClassVar = set[frozenset[Endpoint]]()
+    _endpoint: Endpoint
     _hosts: frozenset[Endpoint]
     _timeline: int
     last_failure: ClassVar[str | None] = None
@@ -384,19 +417,22 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         cls._compared.add(frozenset(hosts))
         return connection
 
-    async def _set_up(self, hosts: frozenset[Endpoint]) -> None:
+    async def _set_up(self, conninfo: str) -> None:
         """Apply the settings, and discard the sessions of earlier primaries. Each promotion raises the timeline.
 
         A frozen primary keeps its connections open, so each of them would delay a request until its deadline.
-        Raises psycopg.OperationalError if this server is itself an earlier primary, which lacks the latest commits.
+        Raises psycopg.OperationalError if this server has the wrong role or is itself an earlier primary.
         """
         arrays.register(self)
-        [[pid, system, timeline, *_]] = await (await self.execute(SET_UP, prepare=False)).fetchall()
+        [row] = await (await self.execute(SET_UP, prepare=False)).fetchall()
+        require_target(conninfo, self.info, row)
+        pid, system, timeline, *_ = row
         # A pooler reports a made-up backend pid, because the real one changes.
         if pid != self.info.backend_pid:
             self.prepare_threshold = None
         if timeline is None:
             return
+        hosts = frozenset(_hosts(conninfo))
         self._hosts, self._timeline = hosts, int(timeline, 16)
         if self._timeline < self._newest_timelines.get((hosts, system), 0):
             advice = "stop it, or restart postseal if you went back to it on purpose"
@@ -419,22 +455,24 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         connection = await super().connect(_conninfo_of(endpoint, conninfo), **options)
         timeout = asyncio.get_running_loop().call_later(SET_UP_TIMEOUT_S, discard, connection)
         try:
-            await connection._set_up(frozenset(_hosts(conninfo)))  # noqa: SLF001 - the same class
+            await connection._set_up(conninfo)  # noqa: SLF001 - the same class
         except BaseException:
             await connection.close()
             raise
         finally:
             timeout.cancel()
-        cls._last_endpoint = endpoint
+        cls._last_endpoint = connection._endpoint = endpoint  # noqa: SLF001 - the same class
         return connection
 
     @classmethod
     async def locate(cls, conninfo: str) -> str:
-        """Narrow a connection string to the host that accepts connections now. Raises psycopg.OperationalError."""
-        if len(_hosts(conninfo)) == 1:
-            return conninfo
-        await (await cls.connect(conninfo)).close()
-        return _conninfo_of(cls._last_endpoint, conninfo)
+        """Narrow a connection string to one server. Check it with `require_target`. Raises psycopg.OperationalError."""
+        hosts = _hosts(conninfo)
+        if len(hosts) == 1 and len(endpoints := await _resolve(hosts[0])) == 1:
+            return _conninfo_of(endpoints[0], conninfo)
+        connection = await cls.connect(conninfo)
+        await connection.close()
+        return _conninfo_of(connection._endpoint, conninfo)  # noqa: SLF001 - the same class
 
     @asynccontextmanager
     async def pipeline(self) -> AsyncGenerator[psycopg.AsyncPipeline]:
@@ -524,7 +562,13 @@ async def _keep_trying(
 
 def _conninfo_of(endpoint: Endpoint, conninfo: str) -> str:
     chosen = {name: value for name, value in zip(("host", "port", "hostaddr"), endpoint, strict=True) if value}
+    if chosen and _target_of(conninfo) in TARGETS:  # Without an endpoint, libpq must choose among a service's hosts.
+        chosen["target_session_attrs"] = "any"
     return make_conninfo(conninfo, **chosen)
+
+
+def _target_of(conninfo: str) -> str:
+    return str(conninfo_to_dict(conninfo).get("target_session_attrs", "any"))
 
 
 def _hosts(conninfo: str) -> list[Endpoint]:
