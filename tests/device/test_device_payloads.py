@@ -68,7 +68,7 @@ def test_only_the_newest_acknowledged_events_of_all_projects_are_kept(
         device.send(KIND, {"log": "x" * 20_000}, project=project)
     device.sync()
     monkeypatch.setattr(outbox, "RETAINED_BYTES", 1_000_000)
-    device.sync()
+    opened(tmp_path / "home").sync()
     kept = [entry.number for entry in device.outbox.entries("acknowledged")]
     assert 30 <= len(kept) < 50
     assert kept == list(range(61 - len(kept), 61))

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
-from postseal.delivery.pull import PullQueue, PullSettlement, PullVerdict
+from postseal.delivery.pull import ClaimNumber, PullQueue, PullSettlement, PullVerdict
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
 from postseal.errors import Reason
 from postseal.limits import Rate
@@ -20,6 +20,7 @@ from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
 from until import until_async
 
 pytestmark = pytest.mark.anyio
+NUMBER = ClaimNumber("acme", "device-01", "keyid", 1)  # No newer claim is recorded.
 
 
 def pulling_on(database: Database, *, rate: Rate | None = None, max_waiting: int = 10) -> PullQueue:
@@ -58,13 +59,13 @@ async def test_a_device_claims_and_settles_only_its_own_deliveries(access: Acces
         fill(access, destination, 3)
     pulling = pulling_on(database)
     device = caller(mine[0], "apollo", "gemini")
-    leases = await pulling.claim(device)
+    leases = await pulling.claim(device, NUMBER)
     assert {(lease.project, lease.destination) for lease in leases} == {
         ("apollo", "device-01"),
         ("gemini", "device-01"),
     }
     assert len(leases) == 6
-    assert await pulling.claim(device) == []
+    assert await pulling.claim(device, NUMBER) == []
     assert await pulling.settle(device, [settlement(lease) for lease in leases]) == [True] * 6
     assert stages(access, *mine) == {"delivered": 6}
     assert stages(access, *foreign) == {"fresh": 12}
@@ -74,7 +75,7 @@ async def test_a_device_claims_and_settles_only_its_own_deliveries(access: Acces
 async def test_both_parts_of_a_claim_share_one_byte_limit(access: Access, database: Database, limit: int):
     device = caller(pull_destination(access, queued=10))
     sql(access, "UPDATE payloads SET payload = repeat('x', 250000)::bytea")
-    assert len(await pulling_on(database).claim(device, limit=limit)) == 3
+    assert len(await pulling_on(database).claim(device, NUMBER, limit=limit)) == 3
 
 
 async def test_a_failing_device_and_its_recovery_are_logged(access: Access, database: Database):
@@ -82,7 +83,7 @@ async def test_a_failing_device_and_its_recovery_are_logged(access: Access, data
     with capture_logs() as logs:
         for verdict in (PullVerdict.RETRY, PullVerdict.DELIVERED):
             make_all_due(access)
-            await pulling.settle(device, [settlement(lease, verdict) for lease in await pulling.claim(device)])
+            await pulling.settle(device, [settlement(lease, verdict) for lease in await pulling.claim(device, NUMBER)])
         pulling.end()
     assert [(entry["event"], entry.get("codes")) for entry in logs] == [
         ("destinations_failing", {"deferred": 1}),
@@ -94,7 +95,7 @@ async def test_a_device_can_acknowledge_retry_or_reject(access: Access, database
     destination = pull_destination(access, queued=3)
     pulling = pulling_on(database)
     device = caller(destination)
-    leases = await pulling.claim(device)
+    leases = await pulling.claim(device, NUMBER)
     verdicts = (PullVerdict.DELIVERED, PullVerdict.RETRY, PullVerdict.REJECT)
     settles = [settlement(lease, verdict) for lease, verdict in zip(leases, verdicts, strict=True)]
     with capture_logs() as logs:
@@ -111,7 +112,7 @@ async def test_a_device_can_acknowledge_retry_or_reject(access: Access, database
 async def test_a_device_can_only_lengthen_the_backoff_up_to_the_cap(access: Access, database: Database):
     destination = pull_destination(access, queued=3)
     pulling = pulling_on(database)
-    leases = await pulling.claim(caller(destination))
+    leases = await pulling.claim(caller(destination), NUMBER)
     [(before,)] = sql(access, "SELECT now()")
     asked = (0.0, 600.0, 1e9)
     settles = [settlement(lease, PullVerdict.RETRY, wait_s) for lease, wait_s in zip(leases, asked, strict=True)]
@@ -126,9 +127,9 @@ async def test_a_stale_settlement_of_a_device_changes_nothing(access: Access, da
     destination = pull_destination(access, queued=3)
     pulling = pulling_on(database)
     device = caller(destination)
-    stale = await pulling.claim(device)
+    stale = await pulling.claim(device, NUMBER)
     make_all_due(access)
-    fresh = await pulling_on(database).claim(device, limit=1)
+    fresh = await pulling_on(database).claim(device, NUMBER, limit=1)
     assert [lease.attempt for lease in fresh] == [2]
     lost = next(lease for lease in stale if lease.sequence == fresh[0].sequence)
     kept = [lease for lease in stale if lease is not lost]
@@ -154,7 +155,7 @@ async def test_a_device_cannot_settle_another_devices_lease(access: Access, data
     )
     fill(access, destination, 1)
     pulling = pulling_on(database)
-    [lease] = await pulling.claim(caller(destination))
+    [lease] = await pulling.claim(caller(destination), NUMBER)
     for thief in (other, foreign):
         assert await pulling.settle(caller(thief), [settlement(lease)]) == [False]
     assert stages(access, destination) == {"leased": 1}
@@ -163,10 +164,10 @@ async def test_a_device_cannot_settle_another_devices_lease(access: Access, data
 async def test_unsettled_deliveries_return_until_attempts_run_out(access: Access, database: Database):
     destination = pull_destination(access, queued=1, limit=2)
     for attempt in (1, 2):
-        [lease] = await pulling_on(database).claim(caller(destination))
+        [lease] = await pulling_on(database).claim(caller(destination), NUMBER)
         assert lease.attempt == attempt
         make_all_due(access)
-    assert await pulling_on(database).claim(caller(destination)) == []
+    assert await pulling_on(database).claim(caller(destination), NUMBER) == []
     assert sql(access, "SELECT state, code FROM settlements") == [("dead", "attempts_exhausted")]
 
 
@@ -176,12 +177,12 @@ async def test_claims_are_rate_limited_per_device(access: Access, database: Data
     fill(access, destination, 150)
     fill(access, other, 1)
     pulling = pulling_on(database, rate=Rate(0.001, 1))
-    assert len(await pulling.claim(caller(destination))) == 100
+    assert len(await pulling.claim(caller(destination), NUMBER)) == 100
     with pytest.raises(RateLimited) as limited:
-        await pulling.claim(caller(destination), wait_s=5)
+        await pulling.claim(caller(destination), NUMBER, wait_s=5)
     assert limited.value.reason is Reason.SYNC_RATE_LIMITED
     assert limited.value.quota.retry_after_s > 100
-    assert len(await pulling.claim(caller(other))) == 1
+    assert len(await pulling.claim(caller(other), NUMBER)) == 1
     assert stages(access, destination) == {"leased": 100, "fresh": 50}
 
 
@@ -193,7 +194,7 @@ async def test_a_claim_is_filled_from_first_attempts_and_retries(access: Access,
     pulling = pulling_on(database)
     leases: list[Lease] = []
     while len(leases) < 50:
-        some = await pulling.claim(caller(destination), limit=most)
+        some = await pulling.claim(caller(destination), NUMBER, limit=most)
         assert len(some) == min(most, 50 - len(leases))
         first_left = 20 - sum(lease.attempt == 1 for lease in leases)
         if most > 1:
@@ -210,7 +211,7 @@ async def test_a_long_poll_returns_when_a_delivery_arrives(
     pulling = pulling_on(database)
 
     async def comes(*, woken: bool) -> None:
-        waiting = asyncio.create_task(pulling.claim(caller(destination), wait_s=LONG_S))
+        waiting = asyncio.create_task(pulling.claim(caller(destination), NUMBER, wait_s=LONG_S))
         await until_async(lambda: pulling.waiting == 1)
         fill(access, destination, 1)
         if woken:
@@ -226,13 +227,13 @@ async def test_long_polls_are_limited_per_device_and_tenant_and_end_on_shutdown(
     greedy, other = caller(pull_destination(access)), caller(pull_destination(access, "device-02"))
     foreign = caller(pull_destination(access, tenant="globex"))
     pulling = pulling_on(database, max_waiting=10)
-    assert await pulling.claim(greedy, wait_s=0.05) == []
+    assert await pulling.claim(greedy, NUMBER, wait_s=0.05) == []
     devices = [greedy] * 5 + [other, other, foreign]
-    claims = [asyncio.create_task(pulling.claim(device, wait_s=60)) for device in devices]
+    claims = [asyncio.create_task(pulling.claim(device, NUMBER, wait_s=60)) for device in devices]
     async with asyncio.timeout(50):
         assert (await claims[4], await claims[6], pulling.waiting) == ([], [], 6)
         pulling.end()
-        assert not any(await asyncio.gather(*claims, pulling.claim(other, wait_s=60)))
+        assert not any(await asyncio.gather(*claims, pulling.claim(other, NUMBER, wait_s=60)))
 
 
 async def test_a_cancelled_long_poll_frees_its_capacity(access: Access, database: Database):
@@ -240,7 +241,7 @@ async def test_a_cancelled_long_poll_frees_its_capacity(access: Access, database
     device = caller(pull_destination(access))
     pulling = pulling_on(database)
     for steps in range(60):
-        waiting = asyncio.create_task(pulling.claim(device, wait_s=30))
+        waiting = asyncio.create_task(pulling.claim(device, NUMBER, wait_s=30))
         for _ in range(steps):
             await asyncio.sleep(0)
         waiting.cancel()
@@ -268,18 +269,18 @@ async def test_a_claim_whose_caller_leaves_leases_nothing_and_keeps_its_connecti
 
     with monkeypatch.context() as patch:
         patch.setattr("postseal.delivery.queue.claim", claim_and_leave)
-        leaving = asyncio.create_task(pulling.claim(device, limit=1))
+        leaving = asyncio.create_task(pulling.claim(device, NUMBER, limit=1))
         await asyncio.wait([leaving])
     assert leaving.cancelled()
     assert not used[0].closed
-    assert [lease.attempt for lease in await pulling.claim(device)] == [1]
+    assert [lease.attempt for lease in await pulling.claim(device, NUMBER)] == [1]
 
 
 async def test_deferring_the_last_attempt_dead_letters_immediately_with_its_code(access: Access, database: Database):
     destination = pull_destination(access, queued=1, limit=2)
     pulling = pulling_on(database)
     for _ in range(2):
-        [lease] = await pulling.claim(caller(destination))
+        [lease] = await pulling.claim(caller(destination), NUMBER)
         assert await pulling.settle(caller(destination), [settlement(lease, PullVerdict.RETRY)]) == [True]
         make_all_due(access)
         pulling = pulling_on(database)
@@ -304,7 +305,7 @@ async def test_expired_deliveries_do_not_delay_live_deliveries(
     destination = pull_destination(access, queued=expired)
     expire(access)
     fill(access, destination, 1)
-    assert len(await pulling_on(database).claim(caller(destination), limit=most)) == 1
+    assert len(await pulling_on(database).claim(caller(destination), NUMBER, limit=most)) == 1
     assert stages(access) == {"expired": expired, "leased": 1}
 
 
@@ -317,7 +318,7 @@ async def test_a_claim_spends_bounded_time_on_expired_deliveries(
     expire(access)
     pulling = pulling_on(database)
     for ended in (150, 250, 250):
-        assert await pulling.claim(caller(destination)) == []
+        assert await pulling.claim(caller(destination), NUMBER) == []
         assert stages(access)["expired"] == ended
 
 
@@ -334,11 +335,11 @@ async def test_polling_many_projects_takes_one_statement(
     destinations = [pull_destination(access, project=f"project-{n:02}") for n in range(40)]
     device = caller(destinations[0], *(destination.project for destination in destinations))
     pulling = pulling_on(database)
-    assert await pulling.claim(device) == []
+    assert await pulling.claim(device, NUMBER) == []
     assert asked == [40]
     for destination in destinations:
         fill(access, destination, 2)
-    leases = [await pulling.claim(device, limit=most) for most in (1, 7, 30, 100)]
+    leases = [await pulling.claim(device, NUMBER, limit=most) for most in (1, 7, 30, 100)]
     assert [len(some) for some in leases] == [1, 7, 30, 42]
     assert len({(lease.project, lease.sequence) for some in leases for lease in some}) == 80
     assert len(asked) <= 1 + 2 * 4
@@ -350,4 +351,4 @@ async def test_a_cached_stream_id_that_now_belongs_to_another_device_yields_noth
     fill(access, destination, 1)
     await pulling.find_destinations(caller(destination))
     sql(access, "UPDATE destinations SET destination = 'device-02'")
-    assert await pulling.claim(caller(destination)) == []
+    assert await pulling.claim(caller(destination), NUMBER) == []
