@@ -246,6 +246,8 @@ def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Pla
             with pytest.raises(Unreachable):
                 device.receive(print)
         is_down = False
+        if failure == UNAVAILABLE:  # The service's own outage may outlast the lease.
+            plane.make_due()
         assert device.receive(print).handled == 1
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
     assert device.status().conditions == []

@@ -167,6 +167,7 @@ class Receiver:
         self._claim_number, self._claim_token = 0, ""  # A repeat of the latest claim sends both again.
         self._later_numbers = 0  # Renewals and listings of the latest claim take numbers that may never arrive.
         self._is_claim_lost = False  # The latest claim may have leases that this device has not seen.
+        self._is_claim_unconfirmed = False  # The latest claim got `unavailable`, and may still commit.
         self._lease_s = 60.0  # The service's lease duration.
         self._leases_end_s = 0.0  # The leases of the latest claim end by this time.
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
@@ -335,7 +336,7 @@ class Receiver:
                 if uptime_s() - started_s < wait_s:
                     self._is_claim_lost, self._max_wait_s = True, max(1, wait_s // 2)
                 return _Claim([], math.inf)
-            self._is_claim_lost = response.reason == Reason.UNAVAILABLE
+            self._is_claim_lost = self._is_claim_unconfirmed = response.reason == Reason.UNAVAILABLE
             claim = _read_claim(response)
         except RequestLost:
             self._is_claim_lost = True
@@ -425,6 +426,10 @@ class Receiver:
                 return None
             return claim if claim and claim.items else None
 
+        if self._is_claim_unconfirmed:  # The outage may outlast the leases, and a new claim would count their attempts.
+            with suppress(RequestLost):
+                self._renew_claim(self._claim_token)
+            self._is_claim_unconfirmed, self._leases_end_s = False, uptime_s() + self._lease_s
         lost = self._describe_claim()
         self._is_claim_lost &= uptime_s() < self._leases_end_s
         listing = repeat(self._describe_listing(self._claim_token), self._http)
