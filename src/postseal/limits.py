@@ -71,7 +71,7 @@ class _Steps:
     """The running step, and the latest light steps. A step is light if its tenant is not busy."""
 
     began_s: float = math.inf
-    """The start of the running step's uncharged part. Infinite outside `metered`."""
+    """The start of the running step's uncharged part. Infinite while nothing is charged."""
     light_tenant: str = ""
     light_s: float = -math.inf
     other_light_s: float = -math.inf
@@ -90,7 +90,7 @@ _steps = _Steps()
 
 
 class LoopShare:
-    """A tenant's share of the event loop. Only code that `metered` runs is charged.
+    """A tenant's share of the event loop. Only code that `metered` or `run_charged` runs is charged.
 
     A busy tenant runs for one time slice in each pass. That alone would still delay other tenants, because a request
     needs dozens of passes. So while they have work, a busy tenant pauses for as long as it has run.
@@ -170,6 +170,19 @@ def metered(work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generat
         except BaseException as error:  # noqa: BLE001 - the next step raises it in `work`
             thrown.append(error)
         del awaited  # A failed future would form a reference cycle with this frame.
+
+
+def run_charged(tenant: str, callback: Callable[..., None], *arguments: object) -> None:
+    """Run a callback of the event loop, and charge its time to `tenant`, unless an outer call is being charged."""
+    if not tenant or _steps.began_s < math.inf:
+        callback(*arguments)
+        return
+    _steps.began_s = time.monotonic()
+    try:
+        callback(*arguments)
+    finally:
+        share_of(tenant).charge()
+        _steps.began_s = math.inf
 
 
 async def pause_if_busy(tenant: str | None) -> None:

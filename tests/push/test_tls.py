@@ -1,6 +1,7 @@
 """TLS verification and egress proxies."""
 
 import asyncio
+import math
 import ssl
 import threading
 import time
@@ -30,6 +31,7 @@ from certificates import Authority, make_authority
 from postseal.delivery.push import connections
 from postseal.delivery.push.http import classify_error
 from postseal.errors import StartupError
+from postseal.limits import LoopShare, _steps
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from until import LoopClock, until_async
 
@@ -123,7 +125,7 @@ async def test_session_tickets_are_limited(authority: Authority, tickets: int, c
 @pytest.mark.parametrize("by_proxy", [False, True])
 async def test_tls_limits_allow_large_certificates_and_reuse(authority: Authority, by_proxy: bool):
     async def bytewise(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        for byte in response(200, body=bytes(100)):
+        for byte in response(200, body=bytes(50)):
             writer.write(bytes([byte]))
 
     names = "".join(f",DNS:{number:060}.example" for number in range(400))  # 28 kB
@@ -135,6 +137,40 @@ async def test_tls_limits_allow_large_certificates_and_reuse(authority: Authorit
         for _ in range(20):
             assert await sender.send(to(f"https://a.example:{receiver.port}/")) == DELIVERED
             await until_async(lambda: not sender._pool._draining)
+    assert receiver.connections == 1
+
+
+async def test_a_head_in_many_tiny_records_is_refused(authority: Authority):
+    """500 responses of 1,000 records each, sent at once, blocked the event loop for 3 s."""
+
+    async def bytewise(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for byte in response(200, "X: " + "x" * 150):
+            writer.write(bytes([byte]))
+
+    async with receiving(bytewise, tls=authority.serving("DNS:a.example")) as receiver:
+        result = await push(f"https://a.example:{receiver.port}/", ca_file=authority.file)
+    assert "too many TLS records" in str(result.advice)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_reading_a_response_is_charged_to_the_requests_tenant(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, scheme: str
+):
+    charged: list[str] = []
+
+    def charge(share: LoopShare) -> None:
+        if _steps.began_s < math.inf:
+            charged.append(share._tenant)
+
+    monkeypatch.setattr(LoopShare, "charge", charge)
+    async with (
+        receiving(NO_CONTENT, tls=authority.serving("DNS:a.example") if scheme == "https" else None) as receiver,
+        local_sender(ca_file=authority.file) as sender,
+    ):
+        for tenant in ("acme", "other"):
+            charged.clear()
+            assert await sender.send(to(f"{scheme}://a.example:{receiver.port}/", tenant=tenant)) == DELIVERED
+            assert set(charged) == {tenant}
     assert receiver.connections == 1
 
 
@@ -501,3 +537,18 @@ async def test_hanging_or_absent_proxy_is_our_fault_but_a_hanging_receiver_is_no
     async with receiving(hang) as proxy:
         assert (await push(url, proxy=proxy.url, timeout_s=0.3, connect_timeout_s=0.2)).ours
     assert (await push(url, proxy="http://127.0.0.1:9")).ours
+
+
+@pytest.mark.parametrize("is_proxy_down", [False, True])
+async def test_a_tunnel_that_closes_during_the_handshake_is_our_fault_if_the_proxy_is_down(is_proxy_down: bool):
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(response(200))
+            await reader.read(1)
+            if is_proxy_down:
+                proxy.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
+        result = await push("https://a.example/", proxy=f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+    assert (result.code, result.ours) == (Code.CONNECT_FAILED, is_proxy_down)

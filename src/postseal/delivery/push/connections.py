@@ -22,7 +22,7 @@ import httptools
 from postseal.delivery.push.addresses import alternate_families
 from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
 from postseal.errors import StartupError
-from postseal.limits import Cache
+from postseal.limits import Cache, run_charged
 
 MAX_HEAD_BYTES = 32_768
 MAX_BODY_BYTES = 65_536
@@ -117,16 +117,17 @@ class Connection(asyncio.Protocol):
     def __init__(self, pool: "Pool", origin: Origin) -> None:
         self.origin = origin
         self.opened_s = time.monotonic()
+        self.tenant = ""  # Of the latest request. Reading the response counts against its share of the event loop.
         self._pool = pool
         self._reader: _ResponseReader | None = None
         self._is_connect = False
 
-    async def request(self, request: bytes) -> Response:
+    async def request(self, request: bytes, tenant: str) -> Response:
         """Send a serialized request and return the response head. Raises OSError."""
         if self.transport.is_closing():
             raise NoResponse
         reader = self._reader = _ResponseReader()
-        self._is_connect = request.startswith(b"CONNECT ")
+        self._is_connect, self.tenant = request.startswith(b"CONNECT "), tenant
         self.transport.write(request)
         try:
             return await reader.head
@@ -154,6 +155,9 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse response data. Invalid, excessive or unsolicited data closes the connection."""
+        run_charged(self.tenant, self._parse, data)
+
+    def _parse(self, data: bytes) -> None:
         reader = self._reader
         if reader is None or reader.head.cancelled():
             self.close()
@@ -294,13 +298,13 @@ class Pool:
 
     async def is_proxy_silent(self, failure: Exception) -> bool:
         """Whether the proxy also times out or closes the connection for a request that involves no receiver."""
-        if self.proxy is None or not isinstance(failure, TimeoutError | NoResponse):
+        if self.proxy is None or not isinstance(failure, TimeoutError | NoResponse | ConnectionResetError):
             return False
         request = f"OPTIONS * HTTP/1.1\r\nHost: {self.proxy.authority()}\r\nMax-Forwards: 0\r\n\r\n"
         try:
             async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
                 connection = await self.connect_by_proxy(Origin(tls=False, host="", port=0), self.proxy, Caller(""))
-                await connection.request(request.encode())
+                await connection.request(request.encode(), "")
                 connection.close()
         except OSError as error:
             # A working proxy may close on this request, which does not explain a timeout.
@@ -384,7 +388,7 @@ class Pool:
         target = connection.origin.authority(default_port=True)
         request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{self.proxy_header}\r\n"
         try:
-            response = await connection.request(request.encode())
+            response = await connection.request(request.encode(), caller.tenant)
         except OSError:
             raise ProxyFailed(PROXY_SILENT) from None
         if response.status != HTTPStatus.OK:

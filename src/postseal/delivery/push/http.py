@@ -248,7 +248,7 @@ class HttpSender:
             path = f"http://{connection.origin.authority()}{path}"
             headers += self._pool.proxy_header
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
-        response = await connection.request(head.encode() + request.body)
+        response = await connection.request(head.encode() + request.body, request.tenant)
         if is_relayed:
             connections.check_proxy_response(response, connection.origin, host)
         result = classify_response(response.status, response.headers, self._now())

@@ -19,14 +19,14 @@ from typing import NamedTuple, cast
 from weakref import WeakValueDictionary
 
 from postseal.errors import StartupError
-from postseal.limits import Rate, RateLimiter, paused
+from postseal.limits import Rate, RateLimiter, paused, run_charged
 
 MAX_HANDSHAKE_BYTES = 32_768
 MAX_CONTROL_BYTES = 32_768
 """Records without data after the handshake. Each request restores the allowance for one small record."""
 MIN_RECORD_BYTES = 512
 """A smaller record counts as this size, because each record costs event loop time."""
-MAX_READS = 1_024
+MAX_READS = 128
 """Records, or parts of a record that arrive separately, between two requests."""
 
 MAX_THREADS = 64
@@ -165,6 +165,11 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         self._is_established = False
         self._has_news = asyncio.Event()
 
+    @property
+    def tenant(self) -> str:
+        """The tenant of the latest request."""
+        return getattr(self._protocol, "tenant", "")
+
     async def shake_hands(self, threads: HandshakeThreads, caller: Caller) -> None:
         """Complete the handshake, which verifies the peer. Raises OSError. After an exception, only `abort` is safe."""
         threads.check_budgets(caller.tenant, self._origin)
@@ -212,6 +217,9 @@ class Layer(asyncio.Protocol, asyncio.Transport):
             if self._received.pending > 2 * MAX_HANDSHAKE_BYTES:  # The handshake will fail on these records.
                 self.abort()
             return
+        run_charged(self.tenant, self._decrypt)
+
+    def _decrypt(self) -> None:
         try:
             while not self.is_closing():
                 try:
