@@ -42,6 +42,15 @@ def test_slow_head_times_out(site: Site) -> None:
                 assert time.monotonic() - began_s >= DEADLINE_S / 2
 
 
+def test_deadline_applies_until_a_handler_starts(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A head that never reached a handler left its connection open forever."""
+    with running_site(site.access, Settings(receive_deadline_s=DEADLINE_S), device=site.device) as impatient:
+        monkeypatch.setattr("postseal.http.server.AutoHTTPProtocol.data_received", lambda *_: None)
+        with impatient.client() as client:
+            client.send(request("GET", "/healthz", content_length="10"))
+            assert client.is_closed()
+
+
 def test_response_before_end_of_body_closes_connection(site: Site) -> None:
     with site.client() as client:
         answer = client.ask(request("GET", "/healthz", content_length="10"))
@@ -206,6 +215,9 @@ CHUNKED = HEAD + b"transfer-encoding: chunked\r\n"
         b"GET /health\xffz HTTP/1.1\r\n\r\n",
         b"GET /health\0z HTTP/1.1\r\n\r\n",
         b"CONNECT a:1 HTTP/1.1\r\nhost: a:1\r\n\r\n",
+        b"GET http://a HTTP/1.1\r\nhost: a\r\n\r\n",
+        b"GET http://a:99999/ HTTP/1.1\r\nhost: a\r\n\r\n",
+        HEAD + b"content-length: " + b"0" * 4300 + b"2\r\n\r\n{}",  # More digits than `int` accepts.
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
         HEAD + b"connection: upgrade\r\nupgrade: h2c\r\ncontent-length: 2\r\n\r\n{}",

@@ -53,6 +53,7 @@ ACCEPT_PAUSE_S = 0.002
 MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
 MAX_HEADERS = 64
 MAX_PATH_ESCAPES = 16  # No route has any, and uvicorn takes long to decode them.
+MAX_LENGTH_DIGITS = 20  # httptools allows any number of leading zeros, but `int` does not.
 MAX_CHUNKS = 2048
 STEPS_PER_ROUND = 32  # A read, a chunk's size and its data are one step each. Even a small step costs time.
 HEAD_BYTES_PER_STEP = 64  # Decoding a path, cookies or proxy hops takes long for their size.
@@ -73,7 +74,7 @@ LINGER_S = 2.0
 DISCARD_PAUSE_S = 0.05
 
 _CONNECTION = "postseal.connection"
-_REQUEST_LINE = re.compile(rb"(?:\r\n)?([a-z_-]+) [!-~]+ http/1\.([01])\r\n")
+_REQUEST_LINE = re.compile(rb"(?:\r\n)?([a-z_-]+) ([!-~]+) http/1\.([01])\r\n")
 _CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*([0-9]+)")
 _log = structlog.get_logger()
 
@@ -382,18 +383,22 @@ class _Framing:
         line, length = _REQUEST_LINE.match(head), _CONTENT_LENGTH.search(head)
         if line is None:
             raise InvalidRequest("The request line is not valid HTTP/1.0 or HTTP/1.1.")
-        if line[0].partition(b"?")[0].count(b"%") > MAX_PATH_ESCAPES:
+        if not httptools.parse_url(line[2]).path:  # uvicorn would refuse the request in plain text.
+            raise InvalidRequest("The URL has no path. Send a path that begins with a slash.")
+        if line[2].partition(b"?")[0].count(b"%") > MAX_PATH_ESCAPES:
             raise InvalidRequest("The path has percent signs. Send it without escapes.")
         # A proxy could interpret these requests differently (RFC 9112).
-        is_http_1_0, hosts = line[2] == b"0", head.count(b"\nhost:")
+        is_http_1_0, hosts = line[3] == b"0", head.count(b"\nhost:")
         if hosts > 1 or not (hosts or is_http_1_0):
             raise InvalidRequest("Send exactly one Host header.")
         if b"\ntransfer-encoding:" in head and (length or is_http_1_0 or self.is_complete):
             raise InvalidRequest("The length of the body is ambiguous.")
-        self.has_head, self._overhead_bytes = True, len(head)
-        self.is_body_ignored = line[1] in {b"get", b"head"}
         if length:
+            if len(length[1]) > MAX_LENGTH_DIGITS:
+                raise InvalidRequest("Content-Length has too many digits. Send it without leading zeros.")
             self._data_bytes, self._is_last_part = int(length[1]), True
+        self.is_body_ignored = line[1] in {b"get", b"head"}
+        self.has_head, self._overhead_bytes = True, len(head)  # Last, because a later error is left to the handler.
 
     def _start_chunk(self, line: bytes) -> None:
         self._chunks += 1
@@ -535,8 +540,6 @@ class Connection(asyncio.BufferedProtocol):
             self._guard.idle_since.move_to_end(self)
             self._cancel_timer()
             self._timer = self._loop.call_at(self._deadline, self.close)
-        if self._framing.has_head:
-            self._cancel_timer()  # The handler enforces the deadline from here, so that it can respond with 408.
         data, self._buffer = self._buffer[:size], self._buffer[size:]
         self._http.data_received(data)
 
@@ -550,6 +553,7 @@ class Connection(asyncio.BufferedProtocol):
             receive = partial(self._receive, receive)
         request = Request(scope, receive, app.proxies, app.budget, self._deadline)
         request.on_tenant = self._set_tenant
+        self._cancel_timer()  # The handler enforces the deadline from here, so that it can respond with 408.
         self._handler = cast("asyncio.Task[Any]", asyncio.current_task(self._loop)), request
         try:
             response = await (app.respond_invalid(request, error) if error else app.respond(request))
