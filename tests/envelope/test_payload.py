@@ -12,6 +12,7 @@ from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, open_payl
 
 from postseal.errors import Reason, Refused
 from postseal.wire.payload import (
+    SMALL_PAYLOAD_BYTES,
     Heartbeat,
     Route,
     encode_payload,
@@ -121,6 +122,17 @@ def test_2d_invalid_identities_are_out_of_bounds(name: str, value: object):
     assert reason_of(claims.route) is None
     assert reason_of(claims.identities) is Reason.IDENTITY_OUT_OF_BOUNDS
     assert reason_of(lambda: open_payload(raw)) is Reason.PAYLOAD_INVALID
+
+
+def test_large_payload_is_refused_at_the_same_steps():
+    """Its canonical form is checked late, and a decoder accepts other spellings of a UUID."""
+    payload = sample() | {"data": {"kind": "acme.note", "text": "x" * SMALL_PAYLOAD_BYTES}}
+    misspelled = canonical(payload | {"eventId": payload["eventId"].replace("-", "")})
+    assert reason_of(read_claims(misspelled).identities) is Reason.IDENTITY_OUT_OF_BOUNDS
+    assert reason_of(lambda: open_payload(canonical(payload))) is Reason.KIND_UNKNOWN
+    spaced = b" " + canonical(payload)
+    assert reason_of(read_claims(spaced).identities) is None
+    assert reason_of(lambda: open_payload(spaced)) is Reason.PAYLOAD_INVALID
 
 
 def test_claims_ignore_everything_else():

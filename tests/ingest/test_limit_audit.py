@@ -1,6 +1,7 @@
 """The audit of limited callers, off the request path."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +15,7 @@ from postseal.registry.authentication import RateLimited
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.envelope import sign_payload, unwrap, wrap
+from postseal.wire.envelope import canonical_json, sign_payload, unwrap, wrap
 
 pytestmark = pytest.mark.anyio
 
@@ -76,5 +77,24 @@ async def test_envelopes_with_an_unknown_key_cost_more(access: Access, device: D
     line = wrap(unknown.payload, unknown.keyid, unknown.signature)
     async with running_service(Settings(sync_burst=100, sync_permits_per_s=0.001), access) as service:
         await service.inbox.receive_batch(device.inbound(b"\n".join([line] * 25)))
+        with pytest.raises(RateLimited):
+            await service.inbox.receive(device.inbound(device.envelope(1)))
+
+
+async def test_slow_checks_follow_the_signature_and_cost_permits(
+    access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """A thief without the key made the service encode thousands of slow numbers for a few permits."""
+    payload = canonical_json(device.payload(1, data={"kind": "acme.reading", "values": [1e-7] * 500}))
+    signed = sign_payload(payload, device.seed)
+    encode = Mock(wraps=canonical_json)
+    monkeypatch.setattr("postseal.wire.payload.canonical_json", encode)
+    async with running_service(Settings(sync_burst=100, sync_permits_per_s=0.001), access) as service:
+        forged = await service.inbox.receive(device.inbound(wrap(payload, signed.keyid, bytes(64))))
+        assert isinstance(forged, Refusal)
+        assert (forged.reason, encode.called) == (Reason.SIGNATURE_INVALID, False)
+        monkeypatch.setattr("postseal.ingest.receive.PERMIT_S", 1e-9)
+        await service.inbox.receive(device.inbound(wrap(payload, signed.keyid, signed.signature)))
+        assert encode.called
         with pytest.raises(RateLimited):
             await service.inbox.receive(device.inbound(device.envelope(1)))

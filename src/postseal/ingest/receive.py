@@ -15,12 +15,14 @@ A refusal is returned after its audit event is committed, except for the refusal
 import asyncio
 import dataclasses
 import hashlib
+import operator
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from io import BytesIO
 from itertools import islice
+from typing import TypeVar
 
 import structlog
 from msgspec.structs import replace
@@ -40,11 +42,20 @@ from postseal.registry.operation import record_event
 from postseal.registry.presence import Presence
 from postseal.wire import ed25519
 from postseal.wire.envelope import Envelope, undecodable_identity, unwrap
-from postseal.wire.payload import NO_KINDS, RESULT_KEY_PREFIX, CommandResult, Kinds, open_claims, read_claims
+from postseal.wire.payload import (
+    NO_KINDS,
+    RESULT_KEY_PREFIX,
+    SMALL_PAYLOAD_BYTES,
+    CommandResult,
+    Kinds,
+    open_claims,
+    read_claims,
+)
 
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
 BYTES_PER_EXTRA_PERMIT = 8192
+PERMIT_S = 0.000_5  # Processor time for checking a large payload. The default rate then allows a quarter of a core.
 RESULT_PERMITS = 4  # A command's result needs a query of its own.
 UNKNOWN_KEY_PERMITS = 3
 """Extra cost of an envelope with an unknown key or kind: each one needs a query."""
@@ -54,6 +65,7 @@ SIGNER_CACHE_TTL_S = 60.0
 WINDOW_S = 60.0
 """Repeated refusals within this time share one audit event."""
 
+T = TypeVar("T")
 _log: FilteringBoundLogger = structlog.get_logger("postseal.audit")
 
 
@@ -190,8 +202,9 @@ class Inbox:
         except Refused as refused:
             return _undecodable(caller, body, refused)
         project = None
+        run = partial(self._run_charged, caller) if len(envelope.payload) > SMALL_PAYLOAD_BYTES else operator.call
         try:
-            claims = read_claims(envelope.payload)
+            claims = run(read_claims, envelope.payload)
             route = claims.route()
             if route.tenant != caller.tenant or route.producer != caller.device or route.project not in caller.projects:
                 raise Refused(Reason.ROUTE_MISMATCH, "the route does not match the credential")
@@ -200,8 +213,8 @@ class Inbox:
             signer = await self._find_signer(caller, project, envelope.keyid)  # 3
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
-            kind = claims.custom_kind  # 4
-            event = open_claims(claims, await self._find_kind(caller, kind, unknown_kinds) if kind else NO_KINDS)
+            kind = run(lambda: claims.custom_kind)  # 4, beginning with the canonical form
+            event = run(open_claims, claims, await self._find_kind(caller, kind, unknown_kinds) if kind else NO_KINDS)
             if isinstance(event.data, CommandResult):
                 await self._require_own_command(caller, project, event.data, names.idempotency_key)
         except Refused as refused:
@@ -221,6 +234,15 @@ class Inbox:
             signature=envelope.signature,
             correlation_id=new_correlation_id(),
         )
+
+    def _run_charged(self, caller: VerifiedIdentity, check: Callable[..., T], *arguments: object) -> T:
+        """Run a check and charge for its time, because some values take far longer than their size suggests."""
+        began_s = time.thread_time()
+        try:
+            return check(*arguments)
+        finally:
+            if permits := int((time.thread_time() - began_s) / PERMIT_S):
+                self.limiter.charge(caller_key(caller), permits)
 
     async def _find_signer(self, caller: VerifiedIdentity, project: str, keyid: str) -> Signer:
         """Look up the key and the stream, only within the caller's tenant and device."""

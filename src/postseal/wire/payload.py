@@ -37,6 +37,7 @@ MAX_RESULT_TEXT: Final = 500
 MAX_VALUE_BYTES: Final = 16 * 1024
 MAX_VALUE_DEPTH: Final = 32
 LATEST_MS: Final = 4_102_444_800_000  # the year 2100
+SMALL_PAYLOAD_BYTES: Final = 1024  # The canonical form of a larger payload can take much longer than its signature.
 
 _MANY_VALUES: Final = 50
 _OMITTED_DIGITS: Final = re.compile(rb"\.0\b|-0\.(?=0\b)|e1[6-9](?<=[0-9]{13}e1.).")
@@ -248,22 +249,36 @@ class _NamedKind(Struct):
     kind: str
 
 
+class _EventIdClaim(Struct, rename="camel"):
+    event_id: str
+
+
 # float() accepts numbers that are too large for msgspec. They are valid JSON, so a later check must refuse them.
 _CLAIMS = msgspec.json.Decoder(dict[str, Any], float_hook=float)
 _KIND = msgspec.json.Decoder(_NamedKind)
+_EVENT_ID = msgspec.json.Decoder(_EventIdClaim)
 _DATA = msgspec.json.Decoder[Data](Data)
 _CUSTOM_DATA = msgspec.json.Decoder(dict[str, Any])
 _PAYLOAD = msgspec.json.Decoder(Payload)
 _CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Claims:
     """A payload whose signature is not verified yet."""
 
     payload: bytes
-    event: Payload | CustomPayload | None
-    """The decoded event if it is valid and canonical. A custom kind's schema has not been applied."""
+    _event: Payload | CustomPayload | None
+    _is_form_checked: bool = True
+
+    @property
+    def event(self) -> Payload | CustomPayload | None:
+        """The event if it is valid and canonical. A custom kind's schema is not applied. The first use can be slow."""
+        if not self._is_form_checked:
+            if self._event is not None and not _is_canonical(self.payload, self._event):
+                self._event = None
+            self._is_form_checked = True
+        return self._event
 
     @property
     def members(self) -> dict[str, Any]:
@@ -273,12 +288,12 @@ class Claims:
     @property
     def custom_kind(self) -> str | None:
         """The name of the kind whose schema `open_claims` needs, if any."""
-        return self.event.data["kind"] if isinstance(self.event, CustomPayload) else None
+        return event.data["kind"] if isinstance(event := self.event, CustomPayload) else None
 
     def route(self) -> Route:
         """Return the claimed route. Raises Refused (`identity_out_of_bounds`) unless it has three strings."""
-        if self.event is not None:
-            return self.event.route
+        if self._event is not None:
+            return self._event.route
         try:
             claim = msgspec.convert(self.members.get("route"), _RouteClaim)
         except msgspec.ValidationError:
@@ -288,7 +303,7 @@ class Claims:
 
     def identities(self) -> Identities:
         """Return the claimed identifiers. Raises Refused (`identity_out_of_bounds`) if any is missing or invalid."""
-        if (event := self.event) is not None:
+        if (event := self._event) is not None:
             return Identities(event_id=event.event_id, idempotency_key=event.idempotency_key, sequence=event.sequence)
         members = self.members
         try:
@@ -305,8 +320,12 @@ def read_claims(payload: bytes) -> Claims:
     """Read an unverified payload. Raises Refused (`envelope_malformed`) unless it is a JSON object."""
     try:
         event = _decode(payload)
-        if _is_canonical(payload, event):
-            return Claims(payload, event)
+        if len(payload) <= SMALL_PAYLOAD_BYTES:
+            if _is_canonical(payload, event):
+                return Claims(payload, event)
+        # Of the canonical form, `identities` needs only the spelling of the UUID. The rest can wait for the signature.
+        elif _EVENT_ID.decode(payload).event_id == str(event.event_id):
+            return Claims(payload, event, _is_form_checked=False)
     except (ValueError, RecursionError):
         pass
     _members(payload)
