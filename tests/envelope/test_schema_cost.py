@@ -2,6 +2,8 @@
 
 import json
 import time
+import timeit
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -72,13 +74,13 @@ def test_ordinary_patterns_are_permitted(pattern: str, text: str, count: int):
 def test_groups_do_not_capture_even_in_a_schema_beyond_the_limits():
     """The engine copied the positions of all groups at every step. A stored kind is not checked again."""
 
-    def measure_s(group: str) -> float:
+    def measure_group_s(group: str) -> float:
         kind = compile_kind("a.b", schema := schema_with(matching(group * 400 + "[bc]", maxLength=50)))
         started_s = time.thread_time()
         assert kind.fault({"kind": schema["properties"]["kind"]["const"], "x": "\U0001f600" * 50})
         return time.thread_time() - started_s
 
-    assert measure_s("(.?)") < 4 * measure_s("(?:.?)")
+    assert measure_group_s("(.?)") < 4 * measure_group_s("(?:.?)")
 
 
 def test_permitted_schemas_refuse_hostile_data_quickly():
@@ -88,8 +90,8 @@ def test_permitted_schemas_refuse_hostile_data_quickly():
         (matching("^[ab]*a[ab]{90}[cd]", maxLength=20_000), noise[:20_000]),
         (matching("^(a+)+$"), "a" * 250_000 + "b"),
         (array(matching("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), 1000), [noise]),
-        (array(WIDE, 25), [899] * 60_000),
-        (array(WIDE, 25), [899] * 24 + [-1]),
+        (array(WIDE, 24), [899] * 60_000),
+        (array(WIDE, 24), [899] * 23 + [-1]),
         (WIDE, [0] * 130_000),
         ({"anyOf": [array({"type": "boolean"}, 4000)] * 60}, [0] * 4000),
         ({"anyOf": [{"enum": [1, "a", True]}] * 900}, [0] * 130_000),
@@ -118,8 +120,8 @@ NUMBER: Schema = {"type": "number"}
     ("member", "advice"),
     [
         (array(array(NUMBER, 600), 15) | {"uniqueItems": True}, "uniqueItems"),
-        (array({"anyOf": [{"enum": list(range(6000))}, NUMBER]}, 300), "maxItems"),
-        (array(NUMBER | {"minimum": -273.15}, 30_000), "maxItems"),
+        (array({"anyOf": [{"enum": [1.0] * 10}, NUMBER]}, 190), "enum/0: must be an integer"),
+        ({"anyOf": [{"enum": [1] * 3000}] * 2}, "5000 enum values"),
         (array({"anyOf": [NUMBER | {"maximum": 0}] * 5 + [NUMBER]}, 30_000), "maxItems"),
         (matching(r"\d" * 100, maxLength=1), "classes"),
     ],
@@ -130,19 +132,76 @@ def test_a_schema_that_is_slow_in_the_validator_is_refused(member: Schema, advic
         check_tenant_schema(json.dumps(schema_with(member)).encode())
 
 
-@pytest.mark.parametrize(
-    ("member", "value"),
-    [
-        (array({"type": "boolean"}, 15) | {"uniqueItems": True}, [[1e-300] * 2000 + [n] for n in range(15)]),
-        (array({"anyOf": [{"enum": list(range(1000))}, NUMBER]}, 24), [1e-300] * 23 + [""]),
-    ],
-)
-def test_extreme_floats_are_not_compared_where_they_cannot_match(member: Schema, value: object):
-    schema = schema_with(member)
+def test_extreme_floats_are_not_compared_where_they_cannot_match():
+    schema = schema_with(array({"type": "boolean"}, 15) | {"uniqueItems": True})
+    value = [[1e-300] * 2000 + [n] for n in range(15)]
     kind = compile_kind(check_tenant_schema(json.dumps(schema).encode()), schema)
     data, started_s = json.loads(json.dumps({"kind": kind.name, "x": value})), time.thread_time()
     assert (kind.fault(data) or "").startswith("$.data.x.")
     assert time.thread_time() - started_s < 0.1
+
+
+def measure_s(action: Callable[[], object]) -> float:
+    return min(timeit.repeat(action, timer=time.thread_time, number=1, repeat=5))
+
+
+@pytest.mark.parametrize(
+    "member",
+    [
+        *({"enum": [entry] * 20} for entry in (2, 2.0, 2**53 - 1)),
+        *({"const": entry} for entry in (2, 2.0)),
+        *(NUMBER | {"minimum": bound, "maximum": bound} for bound in (2, 2.0, 0.1, 5e-324, 1e308, 10**308)),
+    ],
+)
+def test_no_spelling_of_a_number_is_slow_to_compare(member: Schema):
+    """An enum of 1.0 stalled the process on 5e-324. The schema is not checked, because a stored kind is not."""
+    kind = compile_kind("a.b", schema_with(array({"anyOf": [member, NUMBER, {"type": "boolean"}]}, 300)))
+
+    def measure_value_s(value: object) -> float:
+        return measure_s(lambda: kind.fault({"kind": "acme.job", "x": [value] * 300}))
+
+    slowest_s = max(map(measure_value_s, (5e-324, -1e-300, 0.3, 1.7e308, 10**20, 3)))
+    assert slowest_s < 5 * measure_value_s(value=True)
+
+
+@pytest.mark.parametrize(
+    ("member", "valid", "invalid"),
+    [
+        ({"enum": [1.0, 0, 0, "2"]}, [1, 0, "2"], [True, False, 2, "1", 5e-324, None, [1], {}]),
+        ({"enum": [True, 0]}, [True, 0], [1, False]),
+        (NUMBER | {"minimum": 5e-324, "maximum": 0.1}, [5e-324, 0.1], [0, 0.10000000000000002, "0.1", None, []]),
+        (NUMBER | {"minimum": 0}, [0, 1.7e308], [-5e-324, True]),
+        (NUMBER | {"minimum": 10**23}, [1e23], [9.999999999999997e22]),
+        (NUMBER | {"maximum": 1.2345678901234568e20}, [123456789012345680000], [123456789012345700000]),
+    ],
+)
+def test_numbers_are_compared_as_doubles(member: Schema, valid: list[object], invalid: list[object]):
+    kind = compile_kind("a.b", schema_with(member))
+    assert [value for value in valid + invalid if not kind.fault({"kind": "acme.job", "x": value})] == valid
+
+
+@pytest.mark.parametrize(
+    ("member", "value", "violation"),
+    [
+        (NUMBER | {"minimum": -273.15}, -300, "is invalid: the schema's minimum is -273.15"),
+        (NUMBER | {"minimum": 0, "maximum": 1}, 1.5, "is invalid: the schema's maximum is 1"),
+        (NUMBER | {"minimum": 0}, "s3cret", "is invalid: expected number"),
+        ({"enum": [1]}, "s3cret", "is not one of the allowed values"),
+    ],
+)
+def test_a_failed_comparison_names_the_rule(member: Schema, value: object, violation: str):
+    assert compile_kind("a.b", schema_with(member)).fault({"kind": "acme.job", "x": value}) == f"$.data.x {violation}"
+
+
+def test_the_check_of_required_does_not_compare_floats():
+    """The meta-schema looked for repeated names before it checked that they are strings."""
+
+    def refuse(number: float) -> None:
+        schema = schema_with(NUMBER, required=[[number] * 100 + [index] for index in range(15)])
+        with pytest.raises(SchemaError, match="distinct names"):
+            check_tenant_schema(json.dumps(schema).encode())
+
+    assert measure_s(lambda: refuse(5e-324)) < 20 * measure_s(lambda: refuse(1))
 
 
 def test_a_schema_that_compiles_to_25_megabytes_is_refused():

@@ -30,9 +30,9 @@ MAX_DEPTH: Final = 32
 MAX_STEPS: Final = 2_000_000
 STEPS_PER_VALUE: Final = 8
 """The cost of applying one subschema to one value. A step takes about 25 ns."""
-WHOLE_NUMBER_STEPS: Final = 80
-FRACTION_STEPS: Final = 1_000
-"""The cost of comparing a float with a whole number, or with a fraction. The validator computes both exactly."""
+COMPARISON_STEPS: Final = 80
+"""The cost of a failed comparison with numbers: a keyword in Python raises, or the validator expands 1e308."""
+MAX_ENUM_VALUES: Final = 5_000
 MAX_PATTERNS: Final = 50
 MAX_CLASSES: Final = 80
 """For all patterns together. The validator translates `\\S` and its relatives in quadratic time."""
@@ -198,6 +198,8 @@ def _check_subschema(schema: Any, path: _Pointer) -> None:
     _validate(form, schema, path)
     if form != "number" and (floats := [keyword for keyword in schema if isinstance(schema[keyword], float)]):
         raise SchemaError((*path, floats[0]), "must be an integer")  # JSON Schema counts 1.0 as one.
+    if floats := [index for index, value in enumerate(schema.get("enum", [])) if isinstance(value, float)]:
+        raise SchemaError((*path, "enum", floats[0]), "must be an integer")
     if not set(schema.get("required", [])) <= set(schema.get("properties", {})):
         raise SchemaError((*path, "required"), "names a member that properties does not define")
     if not _PORTABLE_PATTERN.match(schema.get("pattern", "")):
@@ -223,13 +225,16 @@ def _children(schema: dict[str, Any], path: _Pointer, definitions: dict[str, Any
 
 def _check_cost(root: dict[str, Any]) -> None:
     """Limit the work to compile a valid schema, and to apply it to the worst possible data."""
-    steps = 0
+    steps = enum_values = 0
     pattern_sizes: dict[_Pointer, int] = {}
     classes: dict[_Pointer, int] = {}
 
     def visit(schema: dict[str, Any], path: _Pointer, values: int, keywords: set[str]) -> None:
         """`keywords` are those of the enclosing schemas."""
-        nonlocal steps
+        nonlocal steps, enum_values
+        enum_values += len(schema.get("enum", []))
+        if enum_values > MAX_ENUM_VALUES:
+            raise SchemaError((*path, "enum"), f"more than {MAX_ENUM_VALUES} enum values: use a type with bounds")
         steps += values * _count_steps(schema, is_branch=not keywords.isdisjoint(("anyOf", "oneOf")))
         if "uniqueItems" in keywords and schema.get("type") == "number":
             raise SchemaError(path, "comparing floats could take too long: remove uniqueItems, or use integers")
@@ -271,15 +276,18 @@ def estimate_bytes(root: dict[str, Any]) -> int:
 
 def _count_steps(schema: dict[str, Any], *, is_branch: bool) -> int:
     """Return the cost of applying one subschema, without its children and its pattern, to one value."""
-    steps = STEPS_PER_VALUE + sum(WHOLE_NUMBER_STEPS if type(each) is int else 1 for each in _list_allowed(schema))
-    for bound in (schema[keyword] for keyword in ("minimum", "maximum") if keyword in schema):
-        # Outside a branch, each value is compared once, so the payload's size limits the cost of whole bounds.
-        steps += FRACTION_STEPS if bound != int(bound) else WHOLE_NUMBER_STEPS * is_branch
+    steps = STEPS_PER_VALUE + len(_list_allowed(schema))
+    if is_branch and (_has_numbers(schema) or schema.keys() & {"minimum", "maximum"}):
+        steps += COMPARISON_STEPS  # Outside a branch, the first failure ends the validation.
     return steps + (schema["maxItems"] ** 2 if schema.get("uniqueItems") else 0)
 
 
 def _list_allowed(schema: dict[str, Any]) -> list[Any]:
     return [schema["const"]] if "const" in schema else schema.get("enum", [])
+
+
+def _has_numbers(schema: dict[str, Any]) -> bool:
+    return not all(isinstance(each, str | bool) for each in _list_allowed(schema))
 
 
 def _measure_pattern(schema: dict[str, Any]) -> tuple[int, int]:
@@ -335,8 +343,9 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
     # All references are local, so `$id` is not needed. RegexOptions selects an engine that runs in linear time.
     anonymous = {keyword: value for keyword, value in schema.items() if keyword != "$id"}
     options = RegexOptions(dfa_size_limit=REGEX_CACHE_BYTES)
+    own: dict[str, Any] = {"range": _Range, "among": _Among}
     try:
-        validator = Draft202012Validator(_fail_early(anonymous), pattern_options=options, offline=True)
+        validator = Draft202012Validator(_fail_early(anonymous), pattern_options=options, keywords=own, offline=True)
     except ValidationError as error:
         steps = pairwise(("", *error.instance_path))  # Leave out the parts that `_fail_early` has added.
         path = tuple(part for parent, part in steps if part not in ("if", "then", "allOf") and parent != "allOf")
@@ -363,6 +372,8 @@ def _describe_violation(error: ValidationError) -> str:
             return f"has no {name}"
         case "type", {"types": [expected]}:
             return f"is invalid: expected {expected}"
+        case "range" | "among", {"message": message}:
+            return message
         case keyword, {"limit": limit}:
             return f"is invalid: the schema's {keyword} is {limit}"
         case keyword, _:
@@ -381,13 +392,41 @@ def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
         return {"if": {keyword: [_fail_early(branch) for branch in schema[keyword]]}, "else": False}
     if "items" in schema:
         schema["items"] = _fail_early(schema["items"])
-    if any(type(each) is int for each in _list_allowed(schema)):  # A fraction fails faster against a string.
-        unmatched = {"enum": [""]} if "enum" in schema else {"const": ""}
-        return {"if": {"type": ["integer", "string", "boolean"]}, "then": schema, "else": unmatched}
+    if _has_numbers(schema):
+        return {"among": _list_allowed(schema)}
+    if schema.get("type") == "number" and schema.keys() & {"minimum", "maximum"}:
+        return {"range": {keyword: str(schema[keyword]) for keyword in schema.keys() & {"minimum", "maximum"}}}
     limits = {keyword: schema.pop(keyword) for keyword in ("maxItems", "maxLength") if keyword in schema}
     if schema.pop("uniqueItems", False):  # Only valid items are compared.
         schema = {"allOf": [schema, {"uniqueItems": True}]}
     return {"if": limits, "then": schema, "else": limits} if limits else schema
+
+
+class _Range:
+    """A `number` with bounds. The validator's own keywords use exact fractions, which takes 30 µs for 5e-324."""
+
+    def __init__(self, _schema: dict[str, Any], bounds: dict[str, str], _path: list[str | int], /) -> None:
+        self._bounds = bounds
+        self._minimum, self._maximum = float(bounds.get("minimum", "-inf")), float(bounds.get("maximum", "inf"))
+
+    def validate(self, instance: Any) -> None:
+        if type(instance) is not float and type(instance) is not int:
+            raise ValueError("is invalid: expected number")
+        number = float(instance)  # A large integer is the canonical text of a double, not its exact value.
+        if not self._minimum <= number <= self._maximum:
+            keyword = "minimum" if number < self._minimum else "maximum"
+            raise ValueError(f"is invalid: the schema's {keyword} is {self._bounds[keyword]}")
+
+
+class _Among:
+    """An `enum` or `const` with numbers. The validator's own keywords compare each entry as an exact fraction."""
+
+    def __init__(self, _schema: dict[str, Any], values: list[Any], _path: list[str | int], /) -> None:
+        self._values = {(type(each) is bool, each) for each in values}  # True equals 1 in Python but not in JSON.
+
+    def validate(self, instance: Any) -> None:
+        if isinstance(instance, list | dict) or (type(instance) is bool, instance) not in self._values:
+            raise ValueError(_VIOLATIONS["enum"])
 
 
 def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
