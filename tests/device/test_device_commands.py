@@ -315,7 +315,9 @@ def test_waiting_result_does_not_follow_the_device(plane: Plane, home: Path, dev
         plane.query("INSERT INTO projects VALUES (%s, %s)", project)
         plane.enrol(home, "sensor", project, adds_key=True)
     assert device.sync().settled == 0
-    assert device.status().conditions == []
+    is_kept = project != PROJECT  # The result stays in its own project, in case the device returns.
+    assert [entry.project for entry in device.outbox.entries("pending")] == [PROJECT] * is_kept
+    assert [each.code for each in device.status().conditions] == ["route_mismatch"] * is_kept
 
 
 @pytest.mark.parametrize("change", ["tenant", "name", "service"])

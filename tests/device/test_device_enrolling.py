@@ -4,13 +4,14 @@ import itertools
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, listening, problem, recording
 from plane import Opened, Plane, beat, require_once, send
 
 from fleet import as_owner
-from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment, identity
+from postseal.device import Command, Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment, identity
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
@@ -346,6 +347,33 @@ def test_a_project_that_the_device_left_is_not_blocked(
     plane.enrol(home, "sensor", "apollo", adds_key=True)
     assert "has left project gemini" in caplog.text
     assert opened(home).sync().blocked == {}
+
+
+@pytest.mark.parametrize("waits_in_file", [False, True])
+def test_a_project_that_the_device_left_keeps_the_result_of_a_running_command(
+    service: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, *, waits_in_file: bool
+):
+    """The result and the record of the command were dropped, so it ran again when the project came back."""
+    plane, home, runs = service.with_tenant("apollo", "gemini"), tmp_path / "home", list[Command]()
+    plane.enrol(home, "sensor", "apollo", "gemini")
+    plane.deliver("sensor", project="gemini")
+
+    def leave(command: Command) -> dict[str, int]:
+        runs.append(command)
+        plane.enrol(home, "sensor", "apollo", adds_key=True)
+        return {"run": len(runs)}
+
+    device = opened(home)
+    with monkeypatch.context() as patched:
+        if waits_in_file:
+            patched.setattr(device.outbox, "adding_result", Mock(side_effect=HomeUnusable("the disk is read-only")))
+        device.receive(leave)
+    device.receive(runs.append)
+    plane.enrol(home, "sensor", "apollo", "gemini", adds_key=True)
+    plane.make_due()
+    assert (opened(home).receive(runs.append).duplicates, len(runs)) == (1, 1)
+    device.sync()
+    assert [entry.data["value"] for entry in device.outbox.entries("acknowledged")] == [{"run": 1}]
 
 
 def test_a_revoked_key_is_not_trusted_while_no_key_set_can_be_verified(plane: Plane, device: Device):

@@ -144,6 +144,16 @@ class EventWriter:
             raise OutboxFull(f"the outbox of {project} is full ({counts[project]} events): nothing was stored", advice)
         return self._insert(project, self._next_sequence(project), event)
 
+    def add_result(self, result: Event) -> None:
+        """Store a command's result, even in a project that the device has left. EventInvalid changes nothing."""
+        if (row := self.row("SELECT project, next FROM streams WHERE project = ?", result.project)) is None:
+            raise EventInvalid(f"this device has no stream in {result.project}")
+        project, sequence = row
+        with suppress(EventConflict):  # A repair lost the record of the command. The first result stands.
+            if not self._find_duplicate(project, result):
+                self._insert(project, sequence, result)
+                self._next_sequence(project)
+
     def _find_duplicate(self, project: str, event: Event) -> Sent | None:
         key = event.idempotency_key
         if not isinstance(key, str):

@@ -4,6 +4,7 @@ Acknowledged events are retained for a while, so that they can be resent to a se
 This module selects events, sizes the transactions and manages the disk space. `events.py` builds and signs each event.
 """
 
+import logging
 import sqlite3
 import sys
 import time
@@ -21,7 +22,7 @@ from postseal.device.home import interruptible
 from postseal.device.identity import KeyStore
 from postseal.device.repair import PAGE
 from postseal.device.store import RESERVE_BYTES, Store, retry_repaired
-from postseal.errors import DeviceError, EventConflict, OutboxFull, Refused
+from postseal.errors import DeviceError, EventInvalid, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction
 from postseal.wire.envelope import KEYID, MAX_PAYLOAD_BYTES, wrap
 
@@ -41,6 +42,8 @@ INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
 T = TypeVar("T")
 State = Literal["pending", "acknowledged", "rejected"]
 Ranges = Sequence[tuple[int, int]]  # Inclusive ranges of sequences.
+
+_log = logging.getLogger("postseal.device")
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,12 +158,19 @@ class Outbox:
             return [writer.add(event, self._max_pending) for event in events]
 
     @interruptible
-    def adding_result(self, result: Event) -> Generator[sqlite3.Connection]:
-        """Store a command's result in one transaction with the block. `max_pending` does not apply."""
+    def adding_result(self, result: Event, substitute: Event) -> Generator[sqlite3.Connection]:
+        """Store a command's result in one transaction with the block. `max_pending` does not apply.
+
+        `substitute` replaces an invalid result. The block runs even if both are invalid, because the command has run.
+        """
         self._make_room(_estimate_pages(result))
         with self._store.growing(RESERVE_BYTES // 8) as database:
-            with suppress(EventConflict):  # A repair lost the record of the command. The first result stands.
-                EventWriter(database, self._keys).add(result, sys.maxsize)
+            for event in (result, substitute):
+                try:
+                    EventWriter(database, self._keys).add_result(event)
+                    break
+                except EventInvalid as error:
+                    _log.warning("a result of command %s is dropped: %s", event.data["command"], error)
             yield database
 
     def drop_replaced_result(self, database: sqlite3.Connection, key: str, result: Event) -> bool:

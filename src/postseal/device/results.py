@@ -25,12 +25,13 @@ from postseal.device.identity import Identity
 from postseal.device.outbox import Outbox
 from postseal.device.repair import POSTPONE_S
 from postseal.device.store import retry_repaired
-from postseal.errors import DeviceError, EventInvalid
+from postseal.errors import DeviceError
 from postseal.private_files import open_private, rewrite_in_place
 from postseal.wire.payload import MAX_VALUE_BYTES, RESULT_KEY_PREFIX
 
 FILE_BYTES: Final = 256 << 10  # About 14 of the largest results, or 250 small ones.
 DAMAGE_SHOWN_S: Final = 86_400
+WAITING: Final = "results of commands wait outside the outbox"
 
 _log = logging.getLogger("postseal.device")
 
@@ -50,14 +51,16 @@ class Result(msgspec.Struct, frozen=True):
         """Whether the handler refused the command."""
         return self.event.data["status"] == "rejected"
 
+    @property
+    def lost_event(self) -> Event:
+        """The event that tells the sender only the status, with the code `result_lost`."""
+        data = {name: value for name, value in self.event.data.items() if name in ("command", "status")}
+        return replace(self.event, data=data | {"code": "result_lost"})
+
 
 def _encode(results: list[Result]) -> dict[bytes, bool]:
     """Return the lines of the results and of their substitutes, and whether each is a substitute."""
-    substitutes: list[Result] = []
-    for result in results:
-        data = {name: value for name, value in result.event.data.items() if name in ("command", "status")}
-        event = replace(result.event, data=data | {"code": "result_lost"})
-        substitutes.append(msgspec.structs.replace(result, event=event, is_substitute=True))
+    substitutes = [msgspec.structs.replace(result, event=result.lost_event, is_substitute=True) for result in results]
     lines = {msgspec.json.encode(result): result.is_substitute for result in results + substitutes}
     # With two line breaks, a damaged one cannot join two lines.
     return {b"%08x%b\n\n" % (zlib.crc32(line), line): is_substitute for line, is_substitute in lines.items()}
@@ -156,7 +159,7 @@ class Results:
         """Put the waiting and the new results into the outbox if possible. Return whether all of them are on disk."""
         content, is_readable = _read(self._home)
         on_disk, is_damaged = _decode(content)
-        waiting, left = self._list_waiting(on_disk), list[Result]()
+        waiting = self._list_waiting(on_disk)
         tenant = self._owner.tenant if self._owner else ""
         results = [result for result in waiting if result.tenant == tenant]
         if len(results) < len(waiting):
@@ -164,19 +167,21 @@ class Results:
         is_damaged = self._report_damage(results, is_damaged=is_damaged)
         known = {result.event_identity for result in results}
         results += [msgspec.structs.replace(each, tenant=tenant) for each in new if each.event_identity not in known]
-        for index, result in enumerate(results):
-            try:
+        left = results.copy()
+        try:
+            for result in results:
                 self._insert(result)
+                del left[0]
                 self._on_stored()
-            except EventInvalid as error:  # The device has left the project.
-                _log.warning("the result of a command is dropped: %s", error)
-            except DeviceError as error:
-                left = results[index:]
-                text = f"results of commands wait outside the outbox: {error.problem}"
-                self._home.conditions.report("results", error.code, text, error.advice)
-                break
-        if left != waiting or is_damaged or self._in_memory or not self._is_allocated():
-            self._in_memory = [] if is_readable and write_waiting(self._home, left) else left
+        except DeviceError as error:
+            self._home.conditions.report("results", error.code, f"{WAITING}: {error.problem}", error.advice)
+        except Exception as error:  # noqa: BLE001 - one result must not stop the device from sending
+            _log.exception(WAITING)
+            text = f"{WAITING}: internal error in postseal ({type(error).__name__})"
+            self._home.conditions.report("results", "fault", text, "Report it with the log.")
+        finally:  # The handlers have run, so even an interrupt must not lose their results.
+            if left != waiting or is_damaged or self._in_memory or not self._is_allocated():
+                self._in_memory = [] if is_readable and write_waiting(self._home, left) else left
         if not left:
             self._home.conditions.clear("results")
         return not self._in_memory
@@ -198,7 +203,7 @@ class Results:
             INSERT OR IGNORE INTO received (project, sequence, event_identity, fingerprint, is_rejected)
             VALUES (?, ?, ?, ?, ?)"""
         row = [result.event.project, result.sequence, result.event_identity, result.fingerprint, result.is_rejected]
-        with self._outbox.adding_result(result.event) as database:
+        with self._outbox.adding_result(result.event, result.lost_event) as database:
             if database.execute(insert, row).rowcount:
                 return
             select = """
