@@ -490,6 +490,31 @@ def test_a_download_that_breaks_off_holds_up_only_its_project(
     assert "faster link" in condition.advice
 
 
+@pytest.mark.parametrize("projects", [PROJECTS[:1], PROJECTS], ids=["one project", "several"])
+def test_a_failed_download_pauses_its_project_for_at_most_a_lease(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, projects: tuple[str, ...]
+):
+    """The pause grew with the download's duration, so commands waited for minutes on a link that had recovered."""
+    monkeypatch.setattr(http, "SLOW_UPKEEP_S", 0.0)
+    monkeypatch.setattr(http, "UPKEEP_PAUSE_FACTOR", 1e6)
+    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    plane.enrol(tmp_path / "other", "other", *projects)
+    device = opened(tmp_path / "other")
+
+    def lose(request: bytes) -> bytes:
+        return b"" if b'"envelope"' in (response := forward(plane.url, request)) else response
+
+    plane.deliver("other")
+    with listening(between(plane.url, lose)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(print):
+            until(lambda: is_blocked(device))
+    receiver, has_others = device._workers.receiver, len(projects) > 1
+    assert receiver._skipped_until_s.get("apollo", 0) <= time.monotonic() + receiver._lease_s * has_others
+    [advice] = [each.advice for each in device.status().conditions if each.code == "command_blocked"]
+    assert re.search(r"tries again after [\d :-]+Z" if has_others else "tries again when the service", advice)
+
+
 def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

@@ -29,7 +29,7 @@ from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.home import FileLock, Home, IdentityChanged
-from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Response, start_timer, upkeep_pause_s
+from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Response, start_timer
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import Outbox
 from postseal.device.results import Result, Results
@@ -417,12 +417,11 @@ class Receiver:
             return _Claim([], 0) if response.reason == Reason.CLAIM_REPEATED else _read_claim(response)
 
         def download(project: str, http: HttpClient) -> _Claim | None:
-            started_s = time.monotonic()
             try:
                 claim = None if stop.is_set() else repeat(lost | {"only": [project]}, http)
             except RequestLost as error:
                 if not stop.is_set():
-                    self._skip_project(first[project], error, listing.lease_s + upkeep_pause_s(started_s))
+                    self._skip_project(first[project], error, listing.lease_s)
                 return None
             return claim if claim and claim.items else None
 
@@ -469,14 +468,22 @@ class Receiver:
 
         self._start_thread(project, run)
 
-    def _skip_project(self, attempt: _Attempt, error: RequestLost, pause_s: float) -> None:
-        """Report a command that does not get through, and leave its project out of the claims for `pause_s`."""
-        self._skipped_until_s[attempt.project] = time.monotonic() + pause_s
+    def _skip_project(self, attempt: _Attempt, error: RequestLost, lease_s: float) -> None:
+        """Report a command that does not get through, and leave its project out of the claims for one lease.
+
+        The pause gives the other projects a turn, and lets a single `receive` return. Otherwise it is not needed.
+        """
+        retry = "when the service repeats the command"
+        if not self._handlers.has_threads or len(self._outbox.streams()) > 1:
+            self._skipped_until_s[attempt.project] = time.monotonic() + lease_s
+            retry = time.strftime("after %Y-%m-%d %H:%M:%SZ", time.gmtime(time.time() + lease_s))
         problem, code, advice = f"a command does not get through ({error.problem})", error.code, error.advice
         if code != "link_too_slow":
             code = "command_blocked"
             advice = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
-        self._report_failure(attempt, code, problem, f"{advice} An operator can cancel the command.")
+        advice = advice.replace(RETRIES, "If this persists,")
+        advice = f"The device tries again {retry}. {advice} An operator can cancel the command."
+        self._report_failure(attempt, code, problem, advice)
 
     def _post(self, path: str, document: dict[str, Any], wait_s: float = 0, http: HttpClient | None = None) -> Response:
         wait_s /= 3  # This only extends the timeout. A lost long poll ends within 40 s, well before its leases do.
