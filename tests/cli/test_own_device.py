@@ -321,10 +321,11 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
 @pytest.mark.parametrize(
     ("report", "output"),
     [
-        (SyncReport(acknowledged=3, lost=2), "sent 3, including 2 that the service had lost; pending 0\n"),
+        (SyncReport(acknowledged=3, lost=2), "requeued 2 that the service had lost; sent 3; pending 0\n"),
+        (SyncReport(lost=1, pending=1), "requeued 1 that the service had lost; sent 0; pending 1\n"),
         (SyncReport(acknowledged=3, filled=2), "sent 3; pending 0\npostseal: 2 events are lost: "),
     ],
-    ids=["again", "gone"],
+    ids=["again", "not yet", "gone"],
 )
 def test_sync_distinguishes_recovered_from_lost_events_after_a_restore(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, report: SyncReport, output: str

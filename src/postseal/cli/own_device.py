@@ -198,8 +198,8 @@ def _sync(args: Namespace) -> None:
             pending = sum(stream.pending for stream in device.outbox.streams())
             advice = error.advice.replace(RETRIES, "Sync again. If this persists,")
             fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
-    resent = f", including {report.lost} that the service had lost" if report.lost else ""
-    _print(args, record(report), f"sent {report.acknowledged}{resent}; pending {report.pending}")
+    requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
+    _print(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
     if report.filled:
         say(EVENTS_LOST % report.filled)
     for project, reason in report.blocked.items():

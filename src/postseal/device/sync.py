@@ -107,7 +107,7 @@ class SyncReport:
 
     acknowledged: int = 0
     rejected: int = 0  # They stay in the outbox. Only events of an unknown kind are retried automatically.
-    lost: int = 0  # Lost by the service after it acknowledged them, and sent again.
+    lost: int = 0  # Lost by the service after it acknowledged them, and queued again.
     filled: int = 0  # Missing on both sides, and replaced by heartbeats.
     pending: int = 0
     blocked: dict[str, str] = field(default_factory=dict[str, str])  # The reason, by project.
