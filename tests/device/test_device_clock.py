@@ -9,12 +9,14 @@ from email.utils import formatdate
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from hostile import answer, between, forward, listening
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.device import Device, http, identity, receive
+from postseal.wire.identity import generate_credential
 
 YEAR_S = 365 * 86_400
 YEAR_MS = YEAR_S * 1_000
@@ -130,6 +132,37 @@ def test_one_wrong_date_header_has_no_lasting_effect(device: Device, monkeypatch
     assert len(device.outbox.entries("acknowledged")) == 4
 
 
+@pytest.mark.parametrize(
+    ("usual_days", "renewal_days", "renewals"),
+    [((0, -365), -365, 0), ((0, 365), 365, 0), ((0, 70), 0, 1), ((70, -365), -365, 1), ((89.9, 0), 0, 1)],
+)
+def test_gateways_with_different_clocks_cause_at_most_one_renewal(
+    plane: Plane,
+    device: Device,
+    monkeypatch: pytest.MonkeyPatch,
+    usual_days: tuple[float, float],
+    renewal_days: float,
+    renewals: int,
+):
+    """Regression: the device renewed at every other sync, and a chain may have only 200 valid credentials."""
+    post, days = http.HttpClient.post, 0.0
+
+    def post_through_gateway(client: http.HttpClient, path: str, *args: Any, **options: Any) -> http.Response:
+        with monkeypatch.context() as patched:
+            if path == "/v1/device/credential":
+                patched.setattr(http, "_date_ms", lambda _: int((time.time() + renewal_days * 86_400) * 1_000))
+            return post(client, path, *args, **options)
+
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
+    monkeypatch.setattr(http.HttpClient, "post", post_through_gateway)
+    monkeypatch.setattr(http, "_date_ms", lambda _: int((time.time() + days * 86_400) * 1_000))
+    for days in (*usual_days * 3, 0):  # noqa: B007 - the patch reads it
+        send(device, 1)
+        device.sync()
+    assert plane.query("SELECT count(*) FROM credentials WHERE tenant = %s") == [(1 + renewals,)]
+    assert device.status().conditions == []
+
+
 @pytest.mark.parametrize("shift_s", [10, 3_600, -3_600])
 def test_one_wrong_date_header_does_not_change_the_age_of_later_responses(
     monkeypatch: pytest.MonkeyPatch, shift_s: int
@@ -179,17 +212,22 @@ def test_a_wrong_clock_stops_no_commands_behind_a_proxy_that_replaces_error_page
             assert device.receive(lambda _: None).handled == 1
 
 
-def test_a_fast_clock_without_a_date_header_renews_once_a_month(device: Device, monkeypatch: pytest.MonkeyPatch):
+def test_a_fast_clock_without_a_date_header_relies_on_recovery(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
     """Regression: each sync created a credential, and a chain may have only 200."""
     monkeypatch.setattr(http, "_date_ms", lambda _text: None)
-    time_ns, credentials = time.time_ns, [device.status().identity.credential]
-    for days in (200, 200, 229, 231):
-        monkeypatch.setattr(time, "time_ns", lambda days=days: time_ns() + days * 86_400 * 10**9)
-        device._workers.renewer._retry_at_s = 0.0
-        send(device, 1)
-        device.sync()
-        credentials.append(device.status().identity.credential)
-    assert [credentials.index(each) for each in credentials] == [0, 1, 1, 1, 4]
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
+    time_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 200 * 86_400 * 10**9)
+    for credentials in (1, 2):
+        for _ in range(2):
+            send(device, 1)
+            assert device.sync().acknowledged == 1
+        assert plane.query("SELECT count(*) FROM credentials WHERE tenant = %s") == [(credentials,)]
+        plane.query("UPDATE credentials SET expires_at = now() WHERE tenant = %s")
+        # The service may have cached the credential as valid.
+        device._store.write("UPDATE device SET credential = ?", generate_credential().reveal())
 
 
 def test_clock_before_1970_does_not_prevent_sending(device: Device):

@@ -258,7 +258,7 @@ def _redeem(
         keyid=key.keyid,
         credential=enrolment.credential,
         credential_expires_ms=enrolment.expires_at_ms,
-        credential_renews_ms=renewal_time_ms(session.contact_ms or enrolment.expires_at_ms, enrolment.expires_at_ms),
+        credential_renews_ms=renewal_time_ms(enrolment.expires_at_ms, session.contact_ms),
         trusted=signing_keys.trusted() if signing_keys else {},
         keyset_version=signing_keys.version if signing_keys else 0,
         contact_ms=session.contact_ms,

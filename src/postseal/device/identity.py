@@ -28,7 +28,7 @@ MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
 EARLIER_KEYS: Final = 5
 RENEWAL_RETRY_S: Final = 60.0
-FAST_CLOCK_RENEWAL_MS: Final = 30 * 86_400_000  # Keeps a device below the service's limit of 200 valid credentials.
+MIN_RENEWAL_INTERVAL_MS: Final = 12 * 3_600_000  # In 90 days, this stays below the limit of 200 valid credentials.
 ROUNDING_MS: Final = 2_000  # The Date header has whole seconds, and the response takes time to arrive.
 NO_DEVICE: Final = "there is no device here yet. Run `postseal device init`, or mount the disk that holds its home"
 KEY_PROBLEMS: Final[dict[str, str]] = {
@@ -146,8 +146,8 @@ class Identity:
 
     @property
     def is_renewal_due(self) -> bool:
-        """Whether the credential was due for renewal at the last contact."""
-        return (self.contact_ms or 0) >= self.credential_renews_ms
+        """Whether the credential was due for renewal at the last contact. After its expiry, only a recovery helps."""
+        return self.credential_renews_ms <= (self.contact_ms or 0) < self.credential_expires_ms
 
     def is_same_device(self, other: Self) -> bool:
         """Whether both have the same name and service. A service keeps its signing keys when its URL changes."""
@@ -178,11 +178,16 @@ def earlier_keyids(store: Store) -> list[str]:
     return [keyid for [keyids] in store.query("SELECT keyid_before FROM device") for keyid in (keyids or "").split()]
 
 
-def renewal_time_ms(now_ms: int, expires_ms: int) -> int:
-    """Renew after two thirds of the lifetime. The rest is a margin for devices that are rarely online."""
-    if now_ms > expires_ms:  # If the credential works, this clock is ahead, and a new one would be due at once.
-        return now_ms + FAST_CLOCK_RENEWAL_MS
-    return now_ms + (expires_ms - now_ms) * 2 // 3
+def renewal_time_ms(expires_ms: int, *times_ms: int | None) -> int:
+    """Renew after two thirds of the lifetime. The rest is a margin for devices that are rarely online.
+
+    `times_ms` are readings of the current time, and any of them may be wrong. The latest one before the expiry counts,
+    so a clock that made one renewal due does not make the next one due at once.
+    """
+    now_ms = max((ms for ms in times_ms if ms is not None and ms < expires_ms), default=None)
+    if now_ms is None:
+        return 0  # Renew as soon as a plausible time is known.
+    return now_ms + max((expires_ms - now_ms) * 2 // 3, MIN_RENEWAL_INTERVAL_MS)
 
 
 class StoredSession(Session):
@@ -223,7 +228,7 @@ class StoredSession(Session):
         return self._keys.find(self._read_own().keyid).seed
 
     def on_contact(self, now_ms: int, *, is_authenticated: bool, elapsed_s: float) -> None:
-        """Store the time and the skew. A gateway may have sent a wrong time before, so the renewal can move earlier."""
+        """Store the time and the skew."""
         local_ms = time.time_ns() // 1_000_000
         # Events are also sent from a full or read-only disk.
         with suppress(OutboxFull, HomeUnusable), self._store.transaction(durable=False) as database:
@@ -231,11 +236,8 @@ class StoredSession(Session):
             if is_authenticated and now_ms > expires_ms:  # The credential still works, so the time is a gateway's.
                 now_ms = local_ms
             # A slow request gives only a range for the skew. The known skew changes only if it is outside that range.
-            update = """
-                UPDATE device SET contact_ms = ?1, skew_ms = min(max(coalesce(skew_ms, 0), ?2 - ?3), ?2),
-                                  credential_renews_ms = min(credential_renews_ms, ?4)"""
-            values = [now_ms, local_ms - now_ms, int(elapsed_s * 1_000), renewal_time_ms(now_ms, expires_ms)]
-            database.execute(update, values)
+            update = "UPDATE device SET contact_ms = ?1, skew_ms = min(max(coalesce(skew_ms, 0), ?2 - ?3), ?2)"
+            database.execute(update, [now_ms, local_ms - now_ms, int(elapsed_s * 1_000)])
         self._offset_ms = now_ms - time.monotonic() * 1_000
 
     def switch_credential(self, refused: str) -> None:
@@ -269,7 +271,7 @@ class StoredSession(Session):
             document |= key.registration(identity.tenant, identity.device, code)
             response = http.post_anonymously("/v1/device/recovery", document)
             if response.problem is None or response.problem.retryable:
-                _adopt_credential(self._store, token, response)
+                _adopt_credential(self._store, token, response, identity.contact_ms)
                 return True
             if response.reason != Reason.CONFLICT:
                 break
@@ -295,11 +297,10 @@ def _describe_credential(token: PlainCredential) -> dict[str, str]:
     return {"credentialId": str(token.credential_id), "secretHash": to_base64url(token.secret_hash)}
 
 
-def _adopt_credential(store: Store, token: PlainCredential, response: Response) -> None:
-    """Use `token` from now on. Raises Unreachable if the response is a refusal."""
+def _adopt_credential(store: Store, token: PlainCredential, response: Response, due_ms: int | None) -> None:
+    """Use `token` from now on. `due_ms` is the time that led to the request. Raises Unreachable for a refusal."""
     expires_ms = response.read(_RenewedCredential).expires_at_ms
-    is_plausible = response.now_ms is not None and response.now_ms < expires_ms
-    renews_ms = renewal_time_ms((response.now_ms if is_plausible else read_identity(store).contact_ms) or 0, expires_ms)
+    renews_ms = renewal_time_ms(expires_ms, due_ms, response.now_ms, read_identity(store).contact_ms)
     update = """
         UPDATE device SET credential_before = credential, credential = credential_next, credential_next = NULL,
             credential_expires_ms = ?, credential_renews_ms = ?
@@ -393,7 +394,7 @@ class Renewer:
         response = self._http.post("/v1/device/credential", _describe_credential(token))
         if response.reason == Reason.CONFLICT:
             _discard_credential(self._store, token)
-        _adopt_credential(self._store, token, response)
+        _adopt_credential(self._store, token, response, identity.contact_ms)
 
     def _finish_rotation(self, identity: Identity) -> None:
         if identity.rotating is not None:
