@@ -161,6 +161,26 @@ def test_a_lost_answer_keeps_the_old_name(plane: Plane, home: Path, device: Devi
     assert plane.retained("sensor")[1]["eventId"] in sent
 
 
+def test_the_status_shows_an_enrolment_whose_response_was_lost(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """The device works as before, but the service lets only the new key recover an expired credential."""
+    code, post = plane.invite("sensor", adds_key=True), HttpClient.post
+
+    def post_and_lose(*args: Any) -> None:
+        post(*args)
+        raise Lost
+
+    with monkeypatch.context() as patched:
+        patched.setattr(HttpClient, "post", post_and_lose)
+        with pytest.raises(Lost):
+            enrol_with(plane, home, code)
+    device.sync()
+    assert [each.code for each in device.status().conditions] == ["enrolment_unfinished"]
+    enrol_with(plane, home, code)
+    assert device.status().conditions == []
+
+
 def test_home_with_an_empty_outbox_is_renamed_without_the_old_service(plane: Plane, home: Path, device: Device):
     device._store.write("UPDATE device SET url = 'http://127.0.0.1:1'")
     plane.enrol(home, "second")

@@ -521,6 +521,13 @@ def _status(
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
     if identity:
         conditions += _derived_conditions(identity, rejected)
+        if os.path.exists(home.enrolling):  # noqa: PTH110 - `Path.exists` raises on an I/O error
+            text = "an enrolment did not finish, so the device may be unable to replace an expired credential"
+            advice = (
+                "Run `postseal device init` again, with the same code or one from `postseal device invite --add-key`."
+                f" If the service refused every attempt, you can delete {home.enrolling} instead."
+            )
+            conditions.append(Condition("enrolment", "enrolment_unfinished", text, advice))
         try:
             KeyStore(home).find(identity.keyid)  # Bypass the cache: the next process must be able to load the key.
         except HomeUnusable as error:
