@@ -1,6 +1,7 @@
 """The payload: the order of its checks, the bounds of every member, and the canonical form."""
 
 import json
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -16,6 +17,7 @@ from postseal.wire.payload import (
     Heartbeat,
     Route,
     encode_payload,
+    open_claims,
     open_delivery,
     payload_schema,
     read_claims,
@@ -346,3 +348,12 @@ def test_encode_payload_enforces_the_size_limit():
     payload = msgspec.structs.replace(open_payload(CANONICAL), idempotency_key="a" * 262_144)
     with pytest.raises(ValueError, match="more than 262144"):
         encode_payload(payload)
+
+
+def test_data_at_the_recursion_limit_is_refused():
+    """The canonical check runs a few frames deeper than the decoder, so some depths failed only there."""
+    template = canonical(sample() | {"data": {"kind": "acme.deep", "value": "NESTED"}})
+    for depth in range(sys.getrecursionlimit() - 200, sys.getrecursionlimit()):
+        nested = b'{"a":' * depth + b"[" + b"1.5," * 60 + b"1]" + b"}" * depth
+        with pytest.raises(Refused):
+            open_claims(read_claims(template.replace(b'"NESTED"', nested)))

@@ -407,11 +407,10 @@ def _encode(event: _Event | dict[str, Any]) -> bytes:
 
 def _is_canonical(payload: bytes, event: Payload | CustomPayload) -> bool:
     # The scan costs time per byte and `_encode` per value, so the scan pays only for data with many values.
-    if isinstance(event, CustomPayload) and payload.count(b",") > _MANY_VALUES and encodes_plainly(payload, event):
-        return True
+    has_many_values = isinstance(event, CustomPayload) and payload.count(b",") > _MANY_VALUES
     try:
-        return _encode(event) == payload
-    except ValueError:
+        return (has_many_values and encodes_plainly(payload, event)) or _encode(event) == payload
+    except (ValueError, RecursionError):
         return False
 
 
