@@ -471,7 +471,8 @@ class Receiver:
     def _skip_project(self, attempt: _Attempt, error: RequestLost, lease_s: float) -> None:
         """Report a command that does not get through, and leave its project out of the claims for one lease.
 
-        The pause gives the other projects a turn, and lets a single `receive` return. Otherwise it is not needed.
+        The pause gives the other projects a turn, and lets a single `receive` return.
+        A connected device with one project does not pause.
         """
         retry = "when the service repeats the command"
         if not self._handlers.has_threads or len(self._outbox.streams()) > 1:

@@ -398,7 +398,7 @@ class _Framing:
                 raise InvalidRequest("Content-Length has too many digits. Send it without leading zeros.")
             self._data_bytes, self._is_last_part = int(length[1]), True
         self.is_body_ignored = line[1] in {b"get", b"head"}
-        self.has_head, self._overhead_bytes = True, len(head)  # Last, because a later error is left to the handler.
+        self.has_head, self._overhead_bytes = True, len(head)  # From here on, the handler reports errors.
 
     def _start_chunk(self, line: bytes) -> None:
         self._chunks += 1

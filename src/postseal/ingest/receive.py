@@ -55,7 +55,7 @@ from postseal.wire.payload import (
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
 BYTES_PER_EXTRA_PERMIT = 8192
-PERMIT_S = 0.000_5  # Processor time for checking a large payload. The default rate then allows a quarter of a core.
+PERMIT_S = 0.000_5  # Processor time of one check of a large payload. Rounding down keeps ordinary payloads free.
 RESULT_PERMITS = 4  # A command's result needs a query of its own.
 UNKNOWN_KEY_PERMITS = 3
 """Extra cost of an envelope with an unknown key or kind: each one needs a query."""

@@ -31,7 +31,7 @@ MAX_STEPS: Final = 2_000_000
 STEPS_PER_VALUE: Final = 8
 """The cost of applying one subschema to one value. A step takes about 25 ns."""
 COMPARISON_STEPS: Final = 80
-"""The cost of a failed comparison with numbers: a keyword in Python raises, or the validator expands 1e308."""
+"""The cost of a failed numeric comparison: a Python exception, or converting a large float to an exact integer."""
 MAX_ENUM_VALUES: Final = 5_000
 MAX_PATTERNS: Final = 50
 MAX_CLASSES: Final = 80
