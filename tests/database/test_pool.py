@@ -299,6 +299,20 @@ async def test_cancelling_after_the_response_keeps_the_connection(single: Databa
     assert await single.exchange(ask, tenant=None) == 1
 
 
+async def test_a_caller_that_is_cancelled_while_it_returns_its_connection_does_not_lose_it(single: Database):
+    """psycopg_pool then neither reuses nor replaces the connection. Callers that disconnected emptied the pool."""
+    lock = single._pool._lock
+
+    async def lock_the_pool(_: Connection) -> None:
+        await lock.acquire()
+
+    returning = asyncio.create_task(single.exchange(lock_the_pool, tenant=None))
+    await until_async(lambda: vars(lock)["_waiters"])
+    await cancel(returning)
+    lock.release()
+    await until_async(lambda: single.stats().idle == 1)
+
+
 async def test_cancelling_twice_leaves_no_unhandled_exception(single: Database):
     complaints: list[str] = []
     asyncio.get_running_loop().set_exception_handler(lambda _loop, context: complaints.append(context["message"]))

@@ -214,6 +214,12 @@ class Shares:
             yield
 
 
+class _Pool(AsyncConnectionPool[Session]):
+    async def putconn(self, conn: Session) -> None:
+        """Finish even if the caller is cancelled. Otherwise the pool would lose the connection but still count it."""
+        await asyncio.shield(start_shared(super().putconn(conn)))
+
+
 class Database:
     """A connection pool. Enter it to open it. Every call is one transaction with a deadline."""
 
@@ -227,7 +233,7 @@ class Database:
         self._looking_up = asyncio.Lock()
         self._next_lookups: dict[str, tuple[set[str], asyncio.Task[_Rows]]] = {}
         """The keys and the task of each query that has not started yet."""
-        self._pool: AsyncConnectionPool[Session] = AsyncConnectionPool(
+        self._pool = _Pool(
             conninfo,
             connection_class=Session,
             min_size=1,
