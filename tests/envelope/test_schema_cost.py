@@ -119,7 +119,8 @@ NUMBER: Schema = {"type": "number"}
 @pytest.mark.parametrize(
     ("member", "advice"),
     [
-        (array(array(NUMBER, 600), 15) | {"uniqueItems": True}, "uniqueItems"),
+        (array(NUMBER, 15) | {"uniqueItems": True}, "uniqueItems"),
+        (array(array({"type": "boolean"}, 50), 360) | {"uniqueItems": True}, "uniqueItems"),
         (array({"anyOf": [{"enum": [1.0] * 10}, NUMBER]}, 190), "enum/0: must be an integer"),
         ({"anyOf": [{"enum": [1] * 3000}] * 2}, "5000 enum values"),
         (array({"anyOf": [NUMBER | {"maximum": 0}] * 5 + [NUMBER]}, 30_000), "maxItems"),

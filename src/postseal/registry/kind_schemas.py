@@ -236,8 +236,8 @@ def _check_cost(root: dict[str, Any]) -> None:
         if enum_values > MAX_ENUM_VALUES:
             raise SchemaError((*path, "enum"), f"more than {MAX_ENUM_VALUES} enum values: use a type with bounds")
         steps += values * _count_steps(schema, is_branch=not keywords.isdisjoint(("anyOf", "oneOf")))
-        if "uniqueItems" in keywords and schema.get("type") == "number":
-            raise SchemaError(path, "comparing floats could take too long: remove uniqueItems, or use integers")
+        if "uniqueItems" in keywords and schema.get("type") in ("number", "array", "object"):
+            raise SchemaError(path, "comparing these could take too long: use uniqueItems only for strings or integers")
         if "pattern" in schema:
             classes[path] = sum(token[1] in "dDwWsS" for token in re.findall(r"\\.", schema["pattern"]))
             if sum(classes.values()) > MAX_CLASSES:
