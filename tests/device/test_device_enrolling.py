@@ -21,6 +21,7 @@ from postseal.errors import Reason
 from postseal.limits import Quota
 from postseal.registry.authentication import Authenticator, RateLimited
 from postseal.wire import payload as wire_payload
+from postseal.wire.identity import FLEET_CODE_PREFIX
 
 SEND = HttpClient.send
 
@@ -161,24 +162,84 @@ def test_a_lost_answer_keeps_the_old_name(plane: Plane, home: Path, device: Devi
     assert plane.retained("sensor")[1]["eventId"] in sent
 
 
-def test_the_status_shows_an_enrolment_whose_response_was_lost(
-    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    """The device works as before, but the service lets only the new key recover an expired credential."""
-    code, post = plane.invite("sensor", adds_key=True), HttpClient.post
+def enrol_and_lose(plane: Plane, home: Path, code: str, name: str = "sensor") -> None:
+    """Let the service answer an enrolment, and lose the response."""
+    post = HttpClient.post
 
     def post_and_lose(*args: Any) -> None:
         post(*args)
         raise Lost
 
-    with monkeypatch.context() as patched:
+    with pytest.MonkeyPatch.context() as patched:
         patched.setattr(HttpClient, "post", post_and_lose)
         with pytest.raises(Lost):
-            enrol_with(plane, home, code)
+            enrol_with(plane, home, code, name)
+
+
+def codes(device: Device) -> list[str]:
+    return [condition.code for condition in device.status().conditions]
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "rotation", "enrolment", "refusal"])
+def test_a_repeated_enrolment_ends_with_the_newest_key(plane: Plane, home: Path, device: Device, meanwhile: str):
+    """The service lets only the newest key recover an expired credential."""
+    enrol_and_lose(plane, home, code := plane.invite("sensor", adds_key=True))
+    if meanwhile == "rotation":
+        device.rotate_key()
+    elif meanwhile == "enrolment":
+        enrol_and_lose(plane, home, plane.invite("sensor", adds_key=True))
+    elif meanwhile == "refusal":
+        with pytest.raises(NotEnrolled):
+            enrol_with(plane, home, "pse_" + "0" * 43)
     device.sync()
-    assert [each.code for each in device.status().conditions] == ["enrolment_unfinished"]
+    assert codes(device) == ["enrolment_unfinished"]
     enrol_with(plane, home, code)
-    assert device.status().conditions == []
+    newest = plane.query("SELECT keyid FROM keys WHERE tenant = %s ORDER BY registered_at DESC LIMIT 1")
+    assert (codes(device), [(device.status().identity.keyid,)]) == ([], newest)
+
+
+def test_a_failed_rotation_after_an_enrolment_keeps_the_newest_key(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    enrol_and_lose(plane, home, code := plane.invite("sensor", adds_key=True))
+    newest = device.rotate_key()
+    monkeypatch.setattr(identity.Renewer, "_register", Mock(side_effect=Unreachable("down")))
+    enrol_with(plane, home, code)
+    assert (codes(device), identity.earlier_keyids(device._store)) == (["unreachable"], [newest])
+
+
+def test_a_refusal_leaves_no_unfinished_enrolment_and_forgets_no_key(plane: Plane, home: Path, device: Device):
+    enrol_and_lose(plane, home, code := plane.invite("second"), "second")
+    with pytest.raises(NotEnrolled):
+        enrol_with(plane, home, "pse_" + "0" * 43)
+    assert codes(device) == []
+    enrol_with(plane, home, code, "second")
+
+
+def test_a_fleet_code_clears_its_failed_attempt(plane: Plane, home: Path, device: Device):
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(enrolment, "_is_enrolled", lambda *_: False)
+        enrol_and_lose(plane, home, code := FLEET_CODE_PREFIX + "0" * 43)
+    assert codes(device) == ["enrolment_unfinished"]
+    enrol_with(plane, home, code)
+    assert codes(device) == []
+
+
+def test_an_enrolment_does_not_hide_a_hanging_handler(plane: Plane, home: Path, device: Device):
+    for code in ("handler_hangs", "key_revoked"):
+        Home(home).conditions.report(code, code, "a problem")
+    plane.enrol(home, "sensor", adds_key=True)
+    assert codes(device) == ["handler_hangs"]
+
+
+def test_a_session_follows_a_new_url_with_a_key_that_it_trusted_later(plane: Plane, tmp_path: Path, opened: Opened):
+    (plane := plane.with_tenant(signs=False)).enrol(home := tmp_path / "home", "sensor")
+    session = opened(home)._workers.session
+    plane.create_signing_key()
+    plane.enrol(home, "sensor", adds_key=True)
+    session.endpoint()
+    plane.enrol(home, "sensor", adds_key=True, url=(url := f"{plane.url}/"))
+    assert session.endpoint()[0] == url
 
 
 def test_home_with_an_empty_outbox_is_renamed_without_the_old_service(plane: Plane, home: Path, device: Device):

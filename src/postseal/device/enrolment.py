@@ -3,10 +3,11 @@
 import hashlib
 import logging
 import sqlite3
+import threading
 import time
 from collections.abc import Generator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from uuid import uuid4
 
@@ -17,8 +18,10 @@ from postseal.device.events import readdress
 from postseal.device.home import Home, read_file, translate_disk_errors
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
+    KEY_PROBLEMS,
     Identity,
     KeyStore,
+    Renewer,
     SigningKey,
     StoredSession,
     earlier_keyids,
@@ -69,16 +72,21 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
     home.create()
     with translate_disk_errors(home.root), closing(_open_store(home)) as store:
         is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code)
-        if is_enrolled():
-            return  # An installer or a boot script runs again, perhaps beside an application that is syncing.
+        if is_enrolled():  # An installer or a boot script runs again, perhaps beside an application that is syncing.
+            _dismiss_failed_attempts(home, store)
+            return
         # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
         with home.lock("syncing"):
-            if not is_enrolled():  # Another process may have been faster.
-                _enrol(home, store, url=url, tenant=tenant, device=device, code=code, skip_sync=skip_sync)
+            try:
+                if not is_enrolled():  # Another process may have been faster.
+                    _enrol(home, store, url=url, tenant=tenant, device=device, code=code, skip_sync=skip_sync)
+            except NotEnrolled:
+                _dismiss_failed_attempts(home, store)
+                raise
 
 
 def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code: str, skip_sync: bool) -> None:
-    keys = KeyStore(home)
+    keys, attempts = KeyStore(home), _read_attempts(home)
     with ExitStack() as held:
         previous = _find_identity(store)
         if not device and code.startswith(FLEET_CODE_PREFIX):
@@ -92,6 +100,7 @@ def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code
                     _require_empty_outbox(database)
         with home.lock("renewing"):
             key, is_own_name = _key_for_code(home, keys, code), previous is not None and not is_renamed
+            replace_private(home.enrolling, b"")
             identity, next_sequences = _redeem(url, key, tenant, device, code, is_own_name=is_own_name)
             is_same_tenant = previous is None or _is_same_tenant(store, keys, identity)
         is_replacement = is_renamed or not is_same_tenant
@@ -100,19 +109,60 @@ def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code
         if is_replacement:
             _make_room(store, keys, is_same_tenant=is_same_tenant)
         with home.lock("renewing"):
+            # Only the service's newest key can recover a credential. Since an earlier attempt registered this key,
+            # a rotation or another code may have registered a newer one.
+            rotated = [] if previous is None or is_replacement else _rotated_keyids(store)
+            if key.keyid in attempts.values() and (rotated or len(attempts) > 1):
+                identity = replace(identity, rotating=keys.generate().keyid)
             with store.transaction() as database:
                 if not is_same_tenant:
                     _require_empty_outbox(database)
                 _save(database, identity, next_sequences, reset=is_replacement)
+                if identity.rotating:  # Until the rotation succeeds, a recovery needs one of these keys.
+                    database.execute("UPDATE device SET keyid_before = ?", [" ".join(rotated)])
                 if is_replacement:
                     readdress(database, keys)
                 if previous is None or is_replacement:
                     write_waiting(home, [])  # Any remaining results may belong to another service.
                 discard_snapshot(home.database)  # It is rewritten after the commit, but that can fail.
-            store.finish_enrolment()
-            home.enrolling.unlink(missing_ok=True)
-            for condition in home.conditions.current():
-                home.conditions.clear(condition.subject)
+            _finish(home, store)
+    if identity.rotating:
+        with closing(HttpClient(StoredSession(store, keys, read_identity(store)))) as http:
+            Renewer(home, store, keys, http).renew_if_due(threading.Event())
+
+
+def _finish(home: Home, store: Store) -> None:
+    """Erase the previous identity, the attempts, and the conditions that an enrolment may have ended."""
+    store.finish_enrolment()
+    home.enrolling.unlink(missing_ok=True)
+    home.attempts.unlink(missing_ok=True)
+    for condition in home.conditions.current():
+        if condition.code != "handler_hangs":  # The handler's process reports it only once.
+            home.conditions.clear(condition.subject)
+
+
+def _rotated_keyids(store: Store) -> list[str]:
+    """Return the device's latest keys if it has begun a rotation since its last enrolment."""
+    identity = read_identity(store)
+    if identity.rotating:
+        return [identity.rotating, identity.keyid]
+    return [identity.keyid] if earlier_keyids(store) else []
+
+
+def _dismiss_failed_attempts(home: Home, store: Store) -> None:
+    """Stop showing an unfinished enrolment if no attempt gave this device a key that it does not use.
+
+    The attempts stay recorded, because their keys may be registered under another name or at another service.
+    """
+    if not home.enrolling.exists():
+        return
+    with suppress(DeviceError), home.lock("renewing", waits=False):
+        identity, keys = read_identity(store), KeyStore(home)
+        unused = set(_read_attempts(home).values()) - {identity.keyid, *earlier_keyids(store)}
+        with closing(HttpClient(StoredSession(store, keys, identity))) as http:
+            if not any(_is_key_known(http, keys.find(keyid)) for keyid in unused):
+                store.finish_enrolment()  # An attempt may have failed after its commit.
+                home.enrolling.unlink(missing_ok=True)
 
 
 def _find_identity(store: Store) -> Identity | None:
@@ -212,13 +262,20 @@ def _require_empty_outbox(database: sqlite3.Connection) -> None:
         raise DeviceError(problem, "Choose another home.")
 
 
+def _read_attempts(home: Home) -> dict[str, str]:
+    """Return the key id for the hash of each code that was tried since the last enrolment."""
+    with suppress(FileNotFoundError, ValueError):  # A damaged file counts as missing.
+        return msgspec.json.decode(read_file(home.attempts)[0], type=dict[str, str])
+    return {}
+
+
 def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
     """After a lost response, the service accepts the code again only with the same key."""
-    code_hash = hashlib.sha256(code.encode()).hexdigest()
-    with suppress(FileNotFoundError, ValueError, KeyError):  # A damaged file counts as missing.
-        return keys.find(msgspec.json.decode(read_file(home.enrolling)[0], type=dict[str, str])[code_hash])
+    code_hash, attempts = hashlib.sha256(code.encode()).hexdigest(), _read_attempts(home)
+    if code_hash in attempts:
+        return keys.find(attempts[code_hash])
     key = keys.generate()
-    replace_private(home.enrolling, msgspec.json.encode({code_hash: key.keyid}))
+    replace_private(home.attempts, msgspec.json.encode(attempts | {code_hash: key.keyid}))
     return key
 
 
@@ -304,26 +361,30 @@ def _is_same_tenant(store: Store, keys: KeyStore, new: Identity) -> bool:
         with closing(HttpClient(Session(old.url, old.credential))) as http, suppress(NotEnrolled):
             http.get("/v1/device/kinds").read(dict[str, object])
             return True
-    # Settling a lease that does not exist changes nothing, but makes the service check the request's signature.
-    probe = {"items": [{"project": "none", "sequence": 1, "attempt": 1, "token": str(uuid4()), "verdict": "retry"}]}
     with closing(HttpClient(Session(new.url, new.credential))) as http:
         for keyid in (old.keyid, *earlier_keyids(store)):  # A restored service may know only an earlier key.
             with suppress(KeyUnusable):
-                response = http.post("/v1/deliveries/settle", probe, seed=keys.find(keyid).seed)
-                if response.reason == Reason.KEY_UNKNOWN:
-                    continue
-                if response.reason not in (Reason.KEY_REVOKED, Reason.KEY_RETIRED):
-                    response.read(Settlements)
-                return True
+                if _is_key_known(http, keys.find(keyid)):
+                    return True
     return False
+
+
+def _is_key_known(http: HttpClient, key: SigningKey) -> bool:
+    """Whether the service has registered the key for the session's device. Raises Unreachable and NotEnrolled."""
+    # Settling a lease that does not exist changes nothing, but makes the service check the request's signature.
+    probe = {"items": [{"project": "none", "sequence": 1, "attempt": 1, "token": str(uuid4()), "verdict": "retry"}]}
+    response = http.post("/v1/deliveries/settle", probe, seed=key.seed)
+    if response.reason not in KEY_PROBLEMS:
+        response.read(Settlements)
+    return response.reason != Reason.KEY_UNKNOWN
 
 
 def _save(database: sqlite3.Connection, identity: Identity, next_sequences: dict[str, int], *, reset: bool) -> None:
     [generation] = database.execute("SELECT coalesce(max(generation) + ?, 1) FROM device", [reset]).fetchone()
     trusted = msgspec.json.encode(identity.trusted).decode()
     row = asdict(identity) | {"one": 1, "generation": generation, "trusted": trusted}
-    replace = f"REPLACE INTO device ({', '.join(row)}) VALUES ({', '.join('?' * len(row))})"  # noqa: S608 - field names
-    database.execute(replace, list(row.values()))
+    insert = f"REPLACE INTO device ({', '.join(row)}) VALUES ({', '.join('?' * len(row))})"  # noqa: S608 - field names
+    database.execute(insert, list(row.values()))
     for [project] in database.execute("SELECT project FROM streams WHERE open").fetchall():
         if project not in next_sequences:
             _log.warning("this device has left project %s, because the code does not include it", project)

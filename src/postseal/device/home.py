@@ -159,7 +159,8 @@ class Home:
         self.database = self.root / "device.db"
         self.keys = self.root / "keys"
         self.keyring = self.root / "keyring"  # Exists if the private keys are in the system's keyring.
-        self.enrolling = self.root / "enrolling"  # Describes an unfinished enrolment.
+        self.enrolling = self.root / "enrolling"  # Exists while an enrolment is unfinished.
+        self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
         self.handling = self.root / "handling"  # Exists while a handler runs, and after its process crashed.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.conditions = Conditions(self.root)
@@ -369,7 +370,8 @@ class Conditions:
             if error.errno == errno.EMFILE:  # The file may not even exist.
                 return None
             return Condition(subject, "unknown", f"{self._file(subject)} cannot be read", "Delete this file.")
-        return Condition(subject, "disk_full", f"The disk under {self._folder} is full", DISK_ADVICE[errno.ENOSPC])
+        text = f"The disk under {self._folder} is full, so further problems appear only in the log"
+        return Condition(subject, "disk_full", text, DISK_ADVICE[errno.ENOSPC])
 
     def current(self) -> list[Condition]:
         """Return all conditions, ordered by subject."""
