@@ -470,8 +470,22 @@ def test_healthy_device_reports_no_problems():
 
 def test_program_answers_with_a_number_and_without_a_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    monkeypatch.setattr(own_device, "MEMORY_FOLDER", tmp_path / "missing")
     handler = own_device._program_handler("sh -c 'echo 42 > $RESULT_FILE'", own_device.Home(tmp_path))
     assert handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {})) == {"output": "42"}
+
+
+@pytest.mark.parametrize("free_bytes", [1 << 20, 0])
+def test_result_file_is_private_and_in_memory_unless_that_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int
+):
+    """Regression: on a full disk, the program could not write its result."""
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr("postseal.device.system.disk_bytes", lambda _: (1 << 30, free_bytes))
+    program = """sh -c 'stat -c "%a %n" $(dirname $RESULT_FILE) > $RESULT_FILE'"""
+    handler = own_device._program_handler(program, own_device.Home(tmp_path))
+    result: Any = handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {}))
+    assert result["output"].startswith(f"700 {'/dev/shm' if free_bytes else tmp_path}/")  # noqa: S108
 
 
 def test_a_daemon_that_keeps_the_programs_input_and_output_does_not_delay_the_result(tmp_path: Path):

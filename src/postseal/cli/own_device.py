@@ -39,9 +39,11 @@ from postseal.device.store import Store
 from postseal.device.sync import EVENTS_LOST, explain_blocked, rejected_condition
 from postseal.errors import DeviceError, EventInvalid, NotEnrolled, Unreachable
 from postseal.private_files import open_private
+from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
 CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
+MEMORY_FOLDER = Path("/dev/shm")  # noqa: S108 - it gets only private folders with random names
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 
@@ -254,11 +256,7 @@ def _program_handler(line: str, home: Home) -> Handler:
 
     def handle(command: Command) -> object:
         # A pipe would stay open for as long as any daemon that the program starts.
-        try:
-            temporary = TemporaryDirectory(ignore_cleanup_errors=True)
-        except OSError:  # The system's temporary folder is full or read-only.
-            temporary = TemporaryDirectory(dir=home.root, ignore_cleanup_errors=True)
-        with temporary as folder:
+        with _create_result_folder(home) as folder:
             file = Path(folder, "result")
             env = os.environ | {"RESULT_FILE": str(file)}
             exit_code = _run_program(program, json.dumps(record(command)), env, home.program_lock(command.project))
@@ -278,6 +276,17 @@ def _program_handler(line: str, home: Home) -> Handler:
         return {"output": answer} if answer else None
 
     return handle
+
+
+def _create_result_folder(home: Home) -> TemporaryDirectory[str]:
+    """Prefer memory, because a program cannot write its result to a full disk."""
+    create = partial(TemporaryDirectory, prefix="postseal-result-", ignore_cleanup_errors=True)
+    with suppress(OSError):
+        if sys.platform == "linux" and system.disk_bytes(MEMORY_FOLDER)[1] >= MAX_PAYLOAD_BYTES:
+            return create(dir=MEMORY_FOLDER)
+    with suppress(OSError):  # The system's temporary folder may be full or read-only.
+        return create()
+    return create(dir=home.root)
 
 
 def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path) -> int:
