@@ -190,9 +190,18 @@ def test_one_wrong_date_header_does_not_change_the_age_of_later_responses(
     assert ages_s[2:] == pytest.approx([0, 0, 100, 100, 0], abs=2)
 
 
-@pytest.mark.parametrize("shifts_s", [(YEAR_S, 0), (0, -YEAR_S)], ids=["was ahead", "is behind"])
+@pytest.mark.parametrize(
+    ("shifts_s", "gateway_ahead_s"),
+    [((YEAR_S, 0), 0), ((0, -YEAR_S), 0), ((0, 0), 20 * 86_400)],
+    ids=["was ahead", "is behind", "gateway was ahead"],
+)
 def test_a_wrong_clock_stops_no_commands_behind_a_proxy_that_replaces_error_pages(
-    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, shifts_s: tuple[int, int]
+    plane: Plane,
+    home: Path,
+    opened: Opened,
+    monkeypatch: pytest.MonkeyPatch,
+    shifts_s: tuple[int, int],
+    gateway_ahead_s: int,
 ):
     """The device never sees the refusal that names the highest claim number."""
 
@@ -201,7 +210,7 @@ def test_a_wrong_clock_stops_no_commands_behind_a_proxy_that_replaces_error_page
         return response if response.startswith(b"HTTP/1.1 200") else answer("409 Conflict", b"<html>")
 
     with listening(between(plane.url, replace_errors)) as port:
-        for passed_s, shift_s in zip((0, 600), shifts_s, strict=True):
+        for passed_s, shift_s in zip((gateway_ahead_s, 600), shifts_s, strict=True):
             now_ms = time.time_ns() // 1_000_000 + passed_s * 1_000
             clock = SimpleNamespace(monotonic=time.monotonic, time_ns=partial(int, (now_ms + shift_s * 1_000) * 10**6))
             for module in (receive, identity):

@@ -55,6 +55,7 @@ MAX_CLAIM_SIZE: Final = 20
 MAX_SETTLEMENTS: Final = 100
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
+CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
@@ -370,7 +371,7 @@ class Receiver:
         else:
             others = [stream.project for stream in self._outbox.streams() if stream.project not in skipped]
             document["only"] = random.sample(others, min(len(others), MAX_NAMED_PROJECTS))
-        response = self._post("/v1/deliveries/claim", document, wait_s)
+        response = self._post_with_leads(document, wait_s)
         if response.problem and response.reason == Reason.CLAIM_REPEATED:
             if response.problem.highest == MAX_INTEGER:
                 advice = "Another program has used the key. Run `postseal device rotate-key`, and revoke the old key."
@@ -379,6 +380,20 @@ class Receiver:
                 self._claim_number = document["number"] = response.problem.highest + 1
                 response = self._post("/v1/deliveries/claim", document, wait_s)
         return response
+
+    def _post_with_leads(self, claim: dict[str, Any], wait_s: int) -> Response:
+        """Repeat a claim with higher numbers while a proxy's 409 may hide `claim_repeated`.
+
+        A lead counts from the clock, so the same lead works after a restart, and the numbers are never used up.
+        """
+        for lead_ms in CLAIM_LEADS_MS:
+            try:
+                return self._post("/v1/deliveries/claim", claim, wait_s)
+            except RequestLost as error:
+                if "(status 409)" not in error.problem:
+                    raise
+            self._claim_number = claim["number"] = max(self._claim_number, self._http.session.now_ms() + lead_ms)
+        return self._post("/v1/deliveries/claim", claim, wait_s)
 
     def _find_orphans(self) -> set[str]:
         """Report and return the projects whose `--exec` program has outlived an earlier receiver."""
