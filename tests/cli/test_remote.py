@@ -288,6 +288,7 @@ def test_follow_outlasts_a_proxys_refusals_and_shrinks_its_pages(
 ) -> None:
     monkeypatch.setattr("postseal.cli.feed.POLL_S", 0)
     monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(shared_access, tenant, None, ["apollo"], "consumer").reveal())
+    monkeypatch.setattr("postseal.consumer.transport.QUICK_REPEATS", 0)
     limits: list[int] = []
 
     def refuse(request: bytes) -> bytes | None:

@@ -32,6 +32,7 @@ def test_pages_and_long_polls_shrink_after_a_timeout_and_grow_again(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, name: str, asked: list[int]
 ):
     monkeypatch.setattr(feed_module, "PAGE_ITEMS", 8)
+    monkeypatch.setattr("postseal.consumer.transport.QUICK_LOSS_S", 0.0)  # This proxy times out at once.
     send(device, 1, 2, 3, 4)
     device.sync()
     values: list[int] = []
