@@ -212,6 +212,10 @@ class _Throttled(RequestLost):
     """A gateway responded with 429 or 503, as its rate limit does."""
 
 
+class HiddenConflict(RequestLost):
+    """A response with status 409 is not a problem document. A proxy may have replaced the service's body."""
+
+
 def _foreign_response(status: int) -> RequestLost:
     """Proxies refuse large bodies with all kinds of responses, so a smaller request is always worth trying."""
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
@@ -220,7 +224,7 @@ def _foreign_response(status: int) -> RequestLost:
     advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
     if status == HTTPStatus.FORBIDDEN:
         advice += " Check that its allow list has this machine's address."
-    failure = _Throttled if status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE) else RequestLost
+    failure = {409: HiddenConflict, 429: _Throttled, 503: _Throttled}.get(status, RequestLost)
     return failure(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
 
 

@@ -29,7 +29,7 @@ from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.home import FileLock, Home, IdentityChanged
-from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Response, start_timer
+from postseal.device.http import NEW_CODE, RETRIES, Backoff, HiddenConflict, HttpClient, Response, start_timer
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import Outbox
 from postseal.device.results import Result, Results
@@ -387,11 +387,8 @@ class Receiver:
         A lead counts from the clock, so the same lead works after a restart, and the numbers are never used up.
         """
         for lead_ms in CLAIM_LEADS_MS:
-            try:
+            with suppress(HiddenConflict):
                 return self._post("/v1/deliveries/claim", claim, wait_s)
-            except RequestLost as error:
-                if "(status 409)" not in error.problem:
-                    raise
             self._claim_number = claim["number"] = max(self._claim_number, self._http.session.now_ms() + lead_ms)
         return self._post("/v1/deliveries/claim", claim, wait_s)
 
