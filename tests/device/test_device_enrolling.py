@@ -20,6 +20,7 @@ from postseal.device.report import Reporter
 from postseal.errors import Reason
 from postseal.limits import Quota
 from postseal.registry.authentication import Authenticator, RateLimited
+from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire import payload as wire_payload
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
@@ -223,6 +224,14 @@ def test_a_fleet_code_clears_its_failed_attempt(plane: Plane, home: Path, device
     assert codes(device) == ["enrolment_unfinished"]
     enrol_with(plane, home, code)
     assert codes(device) == []
+
+
+def test_a_fleet_code_works_for_another_name_after_a_lost_response(plane: Plane, tmp_path: Path):
+    """The service refuses the first attempt's key under another name."""
+    code = plane.operate(create_fleet_code, NewFleetCode("kiosks", ["apollo"], 9, expires_in_s=600)).code
+    enrol_and_lose(plane, home := tmp_path / "kiosk", code, "first")
+    enrol_with(plane, home, code, "second")
+    assert Device.inspect(home).identity.device == "second"
 
 
 def test_an_enrolment_does_not_hide_a_hanging_handler(plane: Plane, home: Path, device: Device):

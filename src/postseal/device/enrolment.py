@@ -87,6 +87,8 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
 
 def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code: str, skip_sync: bool) -> None:
     keys, attempts = KeyStore(home), _read_attempts(home)
+    # A fleet code can enrol many names, but a key belongs to only one.
+    attempt = f"{code} {device}" if device and code.startswith(FLEET_CODE_PREFIX) else code
     with ExitStack() as held:
         previous = _find_identity(store)
         if not device and code.startswith(FLEET_CODE_PREFIX):
@@ -99,7 +101,7 @@ def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code
                 with store.reading() as database:
                     _require_empty_outbox(database)
         with home.lock("renewing"):
-            key, is_own_name = _key_for_code(home, keys, code), previous is not None and not is_renamed
+            key, is_own_name = _key_for_code(home, keys, attempt), previous is not None and not is_renamed
             replace_private(home.enrolling, b"")
             identity, next_sequences = _redeem(url, key, tenant, device, code, is_own_name=is_own_name)
             is_same_tenant = previous is None or _is_same_tenant(store, keys, identity)
