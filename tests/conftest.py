@@ -87,6 +87,7 @@ def pytest_configure(config: pytest.Config) -> None:
         load_deployment_key(data / "deployment.key", make=True)
         os.environ["POSTSEAL_DATA_DIR"] = str(data)
         os.environ["POSTSEAL_CONSOLE_PORT"] = "0"
+        os.environ["XDG_RUNTIME_DIR"] = tempfile.mkdtemp(dir=root)  # A killed `receive --exec` leaves a folder here.
         # Each process of a server maps this memory: tests start thousands.
         os.environ.setdefault(BUFFERS_VARIABLE, "64")
         # Tests start hundreds of programs. Each would compile the package and load the system CA certificates, which

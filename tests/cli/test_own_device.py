@@ -485,7 +485,7 @@ def test_result_file_is_private_and_in_memory_unless_that_is_full(
     program = """sh -c 'stat -c "%a %n" $(dirname $RESULT_FILE) > $RESULT_FILE'"""
     handler = own_device._program_handler(program, own_device.Home(tmp_path))
     result: Any = handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {}))
-    assert result["output"].startswith(f"700 {'/dev/shm' if free_bytes else tmp_path}/")  # noqa: S108
+    assert result["output"].startswith(f"700 {os.environ['XDG_RUNTIME_DIR'] if free_bytes else tmp_path}/")
 
 
 def test_a_daemon_that_keeps_the_programs_input_and_output_does_not_delay_the_result(tmp_path: Path):
