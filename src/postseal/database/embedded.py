@@ -6,7 +6,7 @@ Three flock(2) locks in the data directory coordinate this. The kernel releases 
     lock/start     exclusive, while a process starts the server
     lock/server    held by the server's processes. Unlike a process id, it cannot be stale or reused.
 
-Only starting and stopping take an exclusive lock, so a process that is suspended at another time blocks nobody.
+Only starting and stopping take an exclusive lock, so a process that is suspended at another time blocks no other.
 """
 
 import fcntl
@@ -514,7 +514,7 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
     """Join the server in `folder`, or start it, and wait until it accepts connections.
 
     Removes libpq's variables, such as PGPASSWORD, from this process's environment. They describe another server, and
-    a connection string cannot override all of them. Raises StartupError, after stopping a server that nobody uses.
+    a connection string cannot override all of them. Raises StartupError, after stopping the server if it is unused.
     """
     variables = [option.envvar.decode() for option in pq.Conninfo.get_defaults() if option.envvar]
     for name in (*variables, "PGTZ", "PGDATESTYLE", "PGGEQO"):

@@ -234,7 +234,7 @@ class PullQueue:
     ) -> list[Lease]:
         """Lease up to `limit` deliveries outside the projects in `skip`, waiting up to `wait_s`.
 
-        Raises RateLimited, and ClaimRepeated instead of leasing after a newer claim: nobody waits for the response.
+        Raises RateLimited. After a newer claim, raises ClaimRepeated instead of leasing: the device no longer waits.
         """
         self._take_permit(caller)
         deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)

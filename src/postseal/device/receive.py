@@ -138,7 +138,7 @@ class Settlements(msgspec.Struct, frozen=True):
     items: list[msgspec.Raw]
 
 
-_Ended = tuple[str, _Settlements, _Claim | None]  # A thread's project, and what it has handled or downloaded.
+_Ended = tuple[str, _Settlements, _Claim | None]  # A thread's project, settlements and downloaded claim.
 
 
 @dataclass(slots=True)
