@@ -18,7 +18,7 @@ from postseal.database.access import Access
 from postseal.device import Command, Device, DeviceError, batches, client, http, outbox, sync
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.errors import NotEnrolled, Unreachable
+from postseal.errors import EventConflict, NotEnrolled, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
 from until import until
@@ -243,10 +243,42 @@ def test_restored_device_resends_idempotently_without_rejections(
         restored.recover()
     report = restored.sync()
     assert (report.acknowledged, report.rejected, report.pending) == (4, 0, 0)
-    send(restored, 9, idempotency_key="task-1:1")  # other data is another event
-    assert restored.sync().rejected == 1
+    with pytest.raises(EventConflict):
+        send(restored, 9, idempotency_key="task-1:1")
     numbers = plane.numbers("sensor")
     assert [number for number in numbers if number] == list(range(1, 5 + more))
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_repeats_of_a_restored_device_survive_a_restore_of_the_service(
+    access: Access, running: Running, tmp_path: Path, opened: Opened, is_running: bool
+):
+    """The service's backup has the first of the two repeated events, and lacks the second."""
+    home, backup = tmp_path / "home", tmp_path / "backup"
+    with running(access) as fresh:
+        plane = fresh.with_tenant()
+        plane.enrol(home, "sensor")
+        shutil.copytree(home, backup)
+        first = opened(home)
+        send(first, 1, idempotency_key="1")
+        first.sync()
+    with copied(access) as older:
+        with running(access):
+            send(first, 2, idempotency_key="2")
+            first.sync()
+            device = opened(backup)
+            device.recover()
+            send(device, 1, idempotency_key="1")
+            send(device, 2, idempotency_key="2")
+            assert device.sync().pending == 0
+        with device._store._lock:
+            device._store._repair()
+        with running(older) as restored:
+            device = device if is_running else opened(backup)
+            send(device, 3)
+            assert device.sync().pending == 0
+            numbers = Plane(older, restored.url, restored.signing, plane.tenant).numbers("sensor")
+            assert [number for number in numbers if number] == [1, 3, 2]
 
 
 def test_events_no_longer_stored_are_replaced_by_heartbeats(monkeypatch: pytest.MonkeyPatch, device: Device):

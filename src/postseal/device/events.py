@@ -4,6 +4,9 @@ An event gets its sequence and signature in the transaction that stores it, and 
 a refusal changes it (`rules/sending.py`): it is signed with a newer key, renumbered, or rejected. A filler heartbeat
 takes the sequence of a rejected event, so that the stream has no gap. The event id and idempotency key never change.
 An event that was rejected as `kind_unknown` has its kind in `detail`, and is queued again once the service knows it.
+
+The service may already have an event under another sequence, if the device was restored and the application repeats it.
+The event then counts as acknowledged, and its sequence is negated, so that a filler can take it.
 """
 
 import hashlib
@@ -171,7 +174,7 @@ class EventWriter:
             raise EventConflict("this idempotency key was used for another event: nothing was stored")
         if state == "rejected" and reason != Reason.KIND_UNKNOWN:
             raise EventConflict(f"this event was rejected before ({reason}): retry or drop it in the outbox")
-        return Sent(project, sequence, event_id, again=True)
+        return Sent(project, abs(sequence), event_id, again=True)
 
     def _next_sequence(self, project: str) -> int:
         [sequence] = self.row("SELECT next FROM streams WHERE project = ?", project)
@@ -250,7 +253,10 @@ class EventWriter:
             is_unknown = refused.reason is Reason.KIND_UNKNOWN
             detail = (read_member(payload, "data") or {"kind": None}).get("kind") if is_unknown else refused.detail
             self._database.execute(finish, ["rejected", refused.reason, detail or None, ended_ms, event.number])
-        elif action in (RefusalAction.ARRIVED, RefusalAction.DROP):
+        elif action is RefusalAction.ARRIVED:
+            self._database.execute(finish, ["acknowledged", None, None, ended_ms, event.number])
+            self._database.execute("UPDATE events SET sequence = -sequence WHERE id = ?", [event.number])
+        elif action is RefusalAction.DROP:
             self._database.execute("DELETE FROM events WHERE id = ?", [event.number])
         if action in (RefusalAction.REJECT, RefusalAction.ARRIVED):
             self.fill(event.project, event.sequence)

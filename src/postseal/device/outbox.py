@@ -24,7 +24,7 @@ from postseal.device.repair import PAGE
 from postseal.device.store import RESERVE_BYTES, Store, retry_repaired
 from postseal.errors import DeviceError, EventInvalid, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction
-from postseal.wire.envelope import KEYID, MAX_PAYLOAD_BYTES, wrap
+from postseal.wire.envelope import KEYID, MAX_INTEGER, MAX_PAYLOAD_BYTES, wrap
 
 MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project: about 900 MB if they are small.
 RETENTION_S: Final = 7 * 86_400
@@ -48,7 +48,10 @@ _log = logging.getLogger("postseal.device")
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """An event in a listing. A rejected event has the service's `reason` and `detail`, and no sequence."""
+    """An event in a listing. A rejected event has the service's `reason` and `detail`.
+
+    `sequence` is None for a rejected event, and for a repeat that the service already had under another sequence.
+    """
 
     number: int
     project: str
@@ -124,7 +127,8 @@ class Outbox:
         if state not in get_args(State):
             raise ValueError(f"state must be one of {get_args(State)}")
         select = f"""
-            SELECT id, CAST(project AS text), iif(state = 'rejected', NULL, sequence), state,  -- A type may be damaged.
+            SELECT id, CAST(project AS text),  -- A type may be damaged.
+                iif(state = 'rejected' OR sequence < 0, NULL, sequence), state,
                 CAST(reason AS text), CAST(detail AS text), CAST(idempotency_key AS text), payload
             FROM events WHERE state = '{state}' AND id > ? ORDER BY id LIMIT ?
         """  # noqa: S608 - SQLite needs the literal to use the partial index
@@ -313,12 +317,18 @@ class Outbox:
     def update_cursors(self, project: str, contiguous: int, highest: int, *, unblock: bool) -> bool:
         """Store the service's cursors. Return whether one moved backwards, which means the service was restored."""
         select = "SELECT contiguous > ? OR highest > ? FROM streams WHERE project = ?"
+        select_repeats = """
+            SELECT id, project, payload FROM events
+            WHERE project = ? AND state = 'acknowledged' AND sequence < 0 AND id > ? ORDER BY id"""
         update = """
             UPDATE streams SET contiguous = ?, highest = ?, blocked = iif(? OR pending = 0, NULL, blocked)
             WHERE project = ?"""
-        with self._store.transaction(durable=False) as database:
-            [has_regressed] = database.execute(select, [contiguous, highest, project]).fetchone()
-            database.execute(update, [contiguous, highest, unblock, project])
+        [[has_regressed]] = self._store.query(select, contiguous, highest, project)
+        if has_regressed:
+            # The service's sequences of these events are unknown here, so only a verdict shows whether it still has
+            # them. They are queued before the cursors change, because a crash must not hide the restore.
+            self._retry_selected(select_repeats, project)
+        self._store.write(update, contiguous, highest, unblock, project, durable=False)
         return bool(has_regressed)
 
     def requeue(self, project: str, missing: Ranges) -> int:
@@ -368,9 +378,9 @@ class Outbox:
             SELECT id, sequence, size FROM (
                 SELECT id, sequence, length(payload) AS size, ended_ms FROM events
                 WHERE project = :project AND state = 'acknowledged' ORDER BY sequence LIMIT :rows)
-            WHERE ended_ms < :cutoff OR sequence < (SELECT next - pending FROM streams WHERE project = :project) - :kept
-        """
-        self._correct_future_times(project, 0)
+            WHERE ended_ms < :cutoff
+                OR abs(sequence) < (SELECT next - pending FROM streams WHERE project = :project) - :kept"""
+        self._correct_future_times(project, -MAX_INTEGER)
         cutoff_ms = now_ms - RETENTION_S * 1_000
         self._change_all(_DELETE, select, project=project, rows=CHUNK_ROWS, cutoff=cutoff_ms, kept=RETAINED_EVENTS)
         # Estimate the size of the acknowledged events. The others count at the largest size, so they evict nothing.
@@ -421,7 +431,8 @@ class Outbox:
             ORDER BY sequence"""
         values = (project, time.time_ns() // 1_000_000, MAX_CREDENTIAL_MS, CLOCK_SLACK_MS, after, CHUNK_ROWS)
         for [now_ms] in self._store.query(select, *values):
-            self._change_all("UPDATE events SET ended_ms = :now WHERE id = :id", future, project=project, now=now_ms)
+            update = "UPDATE events SET ended_ms = :now WHERE id = :id"
+            self._change_all(update, future, -MAX_INTEGER, project=project, now=now_ms)
 
     def is_full(self) -> bool:
         """Whether any project has reached `max_pending`."""

@@ -388,7 +388,8 @@ def _is_intact(event: Row) -> bool:
         signed = (payload["route"]["project"], payload["sequence"], payload["idempotencyKey"])
     except (ValueError, LookupError, TypeError):
         return False
-    stored = (event["project"], event["sequence"], event["idempotency_key"])
+    sequence = abs(event["sequence"]) if event["state"] == "acknowledged" else event["sequence"]  # See `events.py`.
+    stored = (event["project"], sequence, event["idempotency_key"])
     return signed == stored and payload.keys() >= {"data", "eventId"}
 
 
