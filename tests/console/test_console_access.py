@@ -320,3 +320,4 @@ def test_sign_ins_are_limited_and_refusals_audited(site: ConsoleSite, tenant: Te
 
 def test_a_form_too_large_for_its_operation_is_not_parsed(site: ConsoleSite, sample: Tenant):
     assert site.sign_in().post(sample.base + "operations/kinds.infer_kind", examples="x" * 100_000).status == 413
+    assert site.sign_in().post(sample.base + "operations/deliveries.enqueue", data="x" * 100_000).status == 413

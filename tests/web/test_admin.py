@@ -11,7 +11,7 @@ from test_enrolments import base64url
 from wire import Answer, get, post, request
 
 from fleet import Device, as_owner, enrol, issue
-from postseal.http.routing import LARGE_BODY_BYTES, MAX_BODY_BYTES
+from postseal.http.routing import MAX_BODY_BYTES
 from postseal.wire import ed25519
 from postseal.wire.identity import sign_proof
 from until import until, waits_for_lock
@@ -377,6 +377,8 @@ def test_invalid_body_gets_400_without_echoing_input(site: Site, operator: str, 
 
 def test_body_is_limited_json(site: Site, operator: str) -> None:
     assert act(site, operator, "/holds", b" " * (MAX_BODY_BYTES + 1)).status == 413
-    assert act(site, operator, "/credentials", b" " * (LARGE_BODY_BYTES + 1)).status == 413
+    assert act(site, operator, "/credentials", b" " * 100_000).status == 413
+    assert act(site, operator, "/credentials", GOOD | {"projects": ["a" * 63] * 1000}).status == 404
+    assert act(site, operator, "/projects/apollo/commands", b" " * 300_000).status == 413
     assert act(site, operator, "/credentials", GOOD, content_type="text/json").status == 415
     assert act(site, operator, "/credentials", GOOD, content_encoding="gzip").status == 415

@@ -4,6 +4,7 @@ import asyncio
 import json
 import subprocess
 import sys
+import tracemalloc
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from contextvars import ContextVar
@@ -207,6 +208,30 @@ def test_size_is_checked_before_content(site: Site, role: str, path: str, body: 
         "POST", f"/v1/{path}", json.dumps(body).encode(), credential=credential, content_type="application/json"
     )
     assert detail in site.ask(raw).document["detail"]
+
+
+@pytest.mark.parametrize(
+    ("role", "path", "members"),
+    [
+        ("sender", "projects/apollo/commands", {"device": "a", "kind": "a.b"}),
+        ("operator", "admin/projects/apollo/commands", {"device": "a", "kind": "a.b"}),
+        ("operator", "admin/projects/apollo/deliveries", {"destination": "a"}),
+        ("operator", "admin/projects/apollo/broadcasts", {"allDevices": True, "kind": "a.b"}),
+    ],
+)
+def test_data_with_too_many_values_is_not_decoded(site: Site, role: str, path: str, members: dict[str, Any]) -> None:
+    """A megabyte of brackets stopped the process for most of a second. These would take 9 MB as lists."""
+    credential = issue(site.access, "acme", None, ["apollo"], role).reveal()
+    body = json.dumps(members | {"data": {"x": [[[[[[[[[[[]]]]]]]]]]] * 11_000}}).encode()
+    raw = request(
+        "POST", f"/v1/{path}", body, credential=credential, content_type="application/json", idempotency_key="k"
+    )
+    tracemalloc.start()
+    try:
+        assert "data has more than 65536 bytes" in site.ask(raw).document["detail"]
+        assert tracemalloc.get_traced_memory()[1] < 4_000_000
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_repeated_member_of_a_large_body_is_validated_once() -> None:

@@ -160,12 +160,7 @@ def _stored(enqueued: Enqueued) -> StoredDelivery:
     return StoredDelivery(**fields)
 
 
-_ENQUEUES: dict[str, Any] = {
-    "atomic": False,
-    "sends": True,
-    "errors": ENQUEUE_REASONS,
-    "max_body_bytes": MAX_ENVELOPE_BYTES,
-}
+_ENQUEUES: dict[str, Any] = {"atomic": False, "sends": True, "errors": ENQUEUE_REASONS}
 
 
 @operation("POST", PATH, command="delivery enqueue TENANT PROJECT DESTINATION", **_ENQUEUES)
@@ -187,7 +182,13 @@ async def enqueue_one(operator: Operator, project: str, item: DeliveryRequest) -
     return _stored(result)
 
 
-@operation("POST", PATH + "/signed", command="delivery enqueue-signed TENANT PROJECT FILE", **_ENQUEUES)
+@operation(
+    "POST",
+    PATH + "/signed",
+    command="delivery enqueue-signed TENANT PROJECT FILE",
+    max_body_bytes=MAX_ENVELOPE_BYTES,
+    **_ENQUEUES,
+)
 async def enqueue_signed(operator: Operator, request: EnvelopeToEnqueue) -> StoredDelivery:
     """Enqueue an envelope that you signed. See `postseal envelope seal --delivery`."""
     body, limit = request.envelope.encode(), request.attempt_limit

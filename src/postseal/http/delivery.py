@@ -26,6 +26,7 @@ from postseal.errors import Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
 from postseal.http.responses import Refusals, Response
 from postseal.http.routing import (
+    DATA_EXPANSION,
     ENVELOPE_SCHEMA,
     JSON,
     ApiRequest,
@@ -37,6 +38,7 @@ from postseal.http.routing import (
     Router,
     WaitSeconds,
     any_of,
+    check_raw_data,
     decode_body,
     json_body,
     json_response,
@@ -50,8 +52,6 @@ from postseal.service.compose import Service
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, canonical_json, wrap
 from postseal.wire.payload import LATEST_MS, describe_excess, describe_reserved
 
-DATA_EXPANSION = 4
-"""Escapes and white space may make `data` this many times as long as the largest payload."""
 MAX_BATCH_BYTES = 1024 * 1024
 SMALL_BATCH_BYTES = 64 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
@@ -344,9 +344,7 @@ class SenderEndpoints:
         counted = raw[: DATA_EXPANSION * max_bytes]
         values = counted.count(b",") + counted.count(b"[") + counted.count(b"{")
         self._service.authenticator.charge_caller(caller, 1 + values // VALUES_PER_PERMIT)
-        # Check the size first: a megabyte of small members takes more than a second to validate.
-        if len(raw) > DATA_EXPANSION * max_bytes:
-            raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {DATA_EXPANSION * max_bytes} bytes")
+        check_raw_data(raw, max_bytes)
         data = decode_body(raw, dict[str, Any], name="data")
         if problem := describe_excess(data, max_bytes) or describe_reserved(item.kind):
             raise Refused(Reason.PAYLOAD_INVALID, problem)

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
-from msgspec.inspect import DictType, IntType, ListType
+from msgspec.inspect import IntType, ListType
 from starlette.datastructures import Headers, QueryParams
 
 from postseal.database.pool import Database
@@ -49,6 +49,9 @@ SCHEMAS: Final = "#/components/schemas/"
 ENVELOPE_SCHEMA: Final = {"$ref": f"{SCHEMAS}Envelope"}
 MAX_BODY_BYTES: Final = 16 * 1024
 LARGE_BODY_BYTES: Final = 1024 * 1024  # Holds the largest payload together with the devices of a broadcast.
+LISTED_NAME_BYTES: Final = 80  # with quotes and indentation
+DATA_EXPANSION: Final = 4
+"""Escapes and white space may make `data` this many times as long as the largest payload."""
 MAX_PARAMETERS: Final = 64
 SIGNATURE_REASONS: Final = (Reason.KEY_UNKNOWN, Reason.SIGNATURE_INVALID, Reason.KEY_REVOKED, Reason.KEY_RETIRED)
 PATH_TYPES: Final[dict[str, Any]] = {
@@ -303,6 +306,15 @@ def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
         raise Refused(Reason.REQUEST_INVALID, f"{name} is not valid JSON") from None
 
 
+def check_raw_data(raw: bytes, max_payload_bytes: int) -> None:
+    """Raise Refused if JSON cannot fit into a payload. Decoding a megabyte of brackets would take most of a second."""
+    if len(raw) > DATA_EXPANSION * max_payload_bytes:
+        raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {DATA_EXPANSION * max_payload_bytes} bytes")
+    # The canonical form keeps all of these characters, inside strings too.
+    if len(raw) - len(raw.translate(None, b"[]{}:,")) > max_payload_bytes:
+        raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {max_payload_bytes} bytes: send less data")
+
+
 def read_headers(headers: Headers, schema: type[Q]) -> Q:
     """Read the headers that `schema` names. Raises Refused if one is invalid or repeated."""
     try:
@@ -411,12 +423,28 @@ def _without_none(annotation: Any) -> Any:
     return get_args(annotation)[0] if get_origin(annotation) in (Union, UnionType) else annotation
 
 
+class _RawData(Struct):
+    data: msgspec.Raw = msgspec.Raw()
+
+
+def _operation_body(operation: Operation[Any, Any], schema: type[Struct], max_payload_bytes: int) -> Body[Struct]:
+    """Describe a body whose limit fits the operation's fields, and whose `data` is measured before it is decoded."""
+    has_data = "data" in operation.fields
+    names = sum(each.type.max_length or 0 for each in operation.fields.values() if isinstance(each.type, ListType))
+    size_bytes = MAX_BODY_BYTES + names * LISTED_NAME_BYTES + (DATA_EXPANSION * max_payload_bytes if has_data else 0)
+
+    def decode(raw: bytes) -> Struct:
+        if has_data:
+            check_raw_data(bytes(decode_body(raw, _RawData).data), max_payload_bytes)
+        return decode_body(raw, schema)
+
+    return Body(Content(JSON, schema), decode, operation.max_body_bytes or min(size_bytes, LARGE_BODY_BYTES))
+
+
 def _route(
     service: Service, router: Router, operation: Operation[Any, Any], path: str, parameters: type[Struct], *, role: Role
 ) -> Route:
     query, body = (parameters, Nothing) if operation.method == "GET" else (Nothing, parameters)
-    is_large = any(isinstance(each.type, DictType | ListType) for each in operation.fields.values())
-    max_bytes = operation.max_body_bytes or (LARGE_BODY_BYTES if is_large else MAX_BODY_BYTES)
 
     async def run(request: ApiRequest[Any, Any]) -> Struct | None:
         caller = request.caller
@@ -440,6 +468,6 @@ def _route(
         {operation.status: operation.result_type} if operation.result_type else {204: None},
         query=query,
         headers=OperatorHeaders,
-        bodies=[] if body is Nothing else [json_body(body, max_bytes)],
+        bodies=[] if body is Nothing else [_operation_body(operation, body, service.settings.max_payload_bytes)],
         reasons=(Reason.NOT_FOUND, *operation.errors),
     )

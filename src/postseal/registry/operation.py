@@ -411,7 +411,7 @@ class Operation(Generic[In, Out]):
     for_senders: bool = False
     """Senders can also call the operation, at its paths without `/admin`."""
     max_body_bytes: int | None = None
-    """Replaces the default limit for the HTTP body: 16 KiB, or 1 MiB if a field is a list or an object."""
+    """Replaces the default limit for the HTTP body: 16 KiB, plus room for lists of names and for `data`."""
 
     checks_projects: bool = False
     """The function restricts itself to the operator's projects, by `allowed_projects` or `require_all`."""
