@@ -12,6 +12,7 @@ from postseal.database.access import Access
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.errors import Reason, Refused
 from postseal.wire import ed25519
+from postseal.wire import payload as payloads
 from postseal.wire.envelope import unwrap, wrap
 
 pytestmark = pytest.mark.anyio
@@ -83,6 +84,16 @@ async def test_signature_needs_a_usable_key_of_the_tenant(outbox: Outbox, access
     forged = wrap(good.payload, good.keyid, ed25519.sign(stranger, good.signed_bytes))
     assert await reason(outbox, forged) is Reason.SIGNATURE_INVALID
     assert await reason(outbox, b"{}") is Reason.ENVELOPE_MALFORMED
+
+
+@pytest.mark.parametrize("is_sender", [False, True])
+async def test_the_canonical_form_of_a_large_payload_waits_for_the_signature(
+    outbox: Outbox, own_seed: bytes, monkeypatch: pytest.MonkeyPatch, is_sender: bool
+):
+    good = unwrap(signed(payload(1, data={"kind": "acme.job", "x": [1e-7] * 500}), own_seed))
+    monkeypatch.delattr(payloads, "_is_canonical")
+    forged = wrap(good.payload, good.keyid, bytes(64))
+    assert await reason(outbox, forged, is_sender=is_sender) is Reason.SIGNATURE_INVALID
 
 
 async def test_event_id_and_key_are_unique(outbox: Outbox, own_seed: bytes):

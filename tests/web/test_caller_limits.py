@@ -8,19 +8,22 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from posting import DELIVERIES, Publisher, delivery, new_publisher, signing_site
 from served import Site, running_site
 from wire import get, post, request
 
-from fleet import as_owner, enrol
+from fleet import as_owner, enrol, signed
 from outgoing import decision
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.limits import Rate
 from postseal.registry import authentication
 from postseal.settings import Settings
+from postseal.wire import ed25519
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 from until import until
 
 
@@ -151,6 +154,16 @@ def test_data_with_many_values_costs_more(publisher: Publisher) -> None:
 def test_data_that_is_slow_to_encode_costs_more(publisher: Publisher, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "thread_time", partial(next, itertools.count(step=0.1)))
     assert publisher.send(delivery() | {"data": {"a": [1e-7] * 200}}).reason == "payload_invalid"
+    assert publisher.send().status == 429
+
+
+def test_an_envelope_that_is_slow_to_check_costs_more(publisher: Publisher, monkeypatch: pytest.MonkeyPatch) -> None:
+    [key_file] = (publisher.folder / "signing" / publisher.tenant).iterdir()
+    route = {"tenant": publisher.tenant, "project": "apollo", "producer": "controlplane", "audience": "orders"}
+    payload = {"route": route, "eventId": str(uuid4()), "idempotencyKey": "k", "sequence": 1}
+    body = signed(payload, ed25519.seed_from_pem(key_file.read_bytes()))
+    monkeypatch.setattr(time, "thread_time", partial(next, itertools.count(step=0.1)))
+    assert publisher.post(DELIVERIES, body, content_type=ENVELOPE_MEDIA_TYPE).reason == "schema_version_unsupported"
     assert publisher.send().status == 429
 
 

@@ -9,6 +9,7 @@ import hashlib
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import groupby
@@ -60,7 +61,6 @@ from postseal.wire.payload import (
     Identities,
     Kind,
     Kinds,
-    Payload,
     Route,
     describe_reserved,
     encode_payload,
@@ -322,31 +322,43 @@ class Outbox:
         attempt_limit: int | None = None,
         expires_at_ms: int | None = None,
         is_sender: bool = False,
+        charging: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> Enqueued:
         """Commit an envelope that the sender signed with an active or retiring key of the tenant. Raises Refused.
 
         The envelope must have the destination's next sequence. Repeating an envelope returns the original delivery.
+        `charging` surrounds the work whose cost the payload decides.
         """
         if problem := _check_options(attempt_limit, expires_at_ms):
             raise Refused(Reason.REQUEST_INVALID, problem)
         self.require_space()
-        envelope = unwrap(body, self.max_payload_bytes)
-        claims = read_claims(envelope.payload)
-        name, ids = _read_address(claims, tenant, project)
-        is_checked = is_sender and isinstance(claims.event, Payload)
-        if is_checked and (problem := describe_reserved(claims.members["data"]["kind"])):
-            raise Refused(Reason.PAYLOAD_INVALID, problem)
+        with charging():
+            envelope = unwrap(body, self.max_payload_bytes)
+            name, ids, kind = _read_address(read_claims(envelope.payload), tenant, project)
 
         async def insert(connection: Connection) -> Enqueued | Refused:
-            kinds = await self.find_kinds(connection, tenant, [claims.custom_kind])
+            kinds = await self.find_kinds(connection, tenant, [kind])
             locked = await self._lock_one(connection, tenant, project, name)
             destination = locked.destinations.get((project, name))
             if destination is None:
                 raise Refused(Reason.NOT_FOUND, _NO_DESTINATION)
             lookup = Lookup(destination.stream, ids.idempotency_key, new_id())
             found = await find_existing(connection, tenant, [lookup], ids.event_id)
-            if existing := await _check_envelope(connection, tenant, envelope, found, kinds):
-                return _result(existing, name, ids.idempotency_key)
+            original = next(
+                (each for each in found.by_event.values() if each.event_identity == envelope.identity), None
+            )
+            await _verify_signature(connection, tenant, envelope, is_repeat=original is not None)
+            await pause_if_busy(tenant)
+            with charging():
+                open_delivery(envelope.payload, kinds)
+            if is_sender and (problem := describe_reserved(kind)):
+                raise Refused(Reason.PAYLOAD_INVALID, problem)
+            if original:
+                return _result(original, name, ids.idempotency_key)
+            if found.by_event:
+                raise Refused(Reason.EVENT_CONFLICT, "this event id was used for another event")
+            if found.by_key:
+                raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for another event")
             if destination.is_retired:
                 raise Refused(Reason.NOT_FOUND, _RETIRED)
             if ids.sequence != destination.highest + 1:
@@ -614,37 +626,33 @@ def check_and_encode(request: DeliveryRequest) -> tuple[bytes, bytes]:
     return data, hashlib.sha256(data).digest()
 
 
-def _read_address(claims: Claims, tenant: str, project: str) -> tuple[str, Identities]:
-    """Check that the route is the caller's. Returns the destination and the identifiers, still unverified."""
+def _read_address(claims: Claims, tenant: str, project: str) -> tuple[str, Identities, str | None]:
+    """Check that the route is the caller's. Returns the destination, the identifiers and the kind, still unverified."""
     route = claims.route()
     if (route.tenant, route.project) != (tenant, project):
         raise Refused(Reason.ROUTE_MISMATCH, f"the route must have tenant {tenant} and project {project}")
     if route.producer != PRODUCER:
         raise Refused(Reason.ROUTE_MISMATCH, f"the producer must be {PRODUCER}: use `envelope seal --delivery`")
-    audience = claims.members["route"].get("audience")
+    members = claims.members
+    audience = members["route"].get("audience")
     if not isinstance(audience, str) or not ID.fullmatch(audience):
         raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "route.audience must be the name of a destination")
-    return audience, claims.identities()
+    match members:
+        case {"data": {"kind": str(kind)}}:
+            return audience, claims.identities(), kind
+        case _:
+            return audience, claims.identities(), None
 
 
-async def _check_envelope(
-    connection: Connection, tenant: str, envelope: Envelope, found: Found, kinds: Kinds
-) -> Existing | None:
-    """Verify an envelope and its identifiers. Returns its delivery if it is a repeat. Raises Refused."""
-    original = next((each for each in found.by_event.values() if each.event_identity == envelope.identity), None)
+async def _verify_signature(connection: Connection, tenant: str, envelope: Envelope, *, is_repeat: bool) -> None:
+    """Raise Refused unless a usable key of the tenant has signed the envelope."""
     keys = {key.keyid: key for key in await signing_keys.list_signing(connection, tenant)}
     key = keys.get(envelope.keyid)
     # A repeat stores nothing. Refusing it after its key has ended would invite a second delivery.
-    if not key and not original:
+    if not key and not is_repeat:
         raise Refused(Reason.KEY_UNKNOWN, "the key is not an active or retiring signing key of the tenant")
     if key and not ed25519.verify(key.public_key, envelope.signed_bytes, envelope.signature):
         raise Refused(Reason.SIGNATURE_INVALID, "the signature is invalid")
-    open_delivery(envelope.payload, kinds)
-    if found.by_event and not original:
-        raise Refused(Reason.EVENT_CONFLICT, "this event id was used for another event")
-    if found.by_key and not original:
-        raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for another event")
-    return original
 
 
 def outbox_of(settings: Settings, database: Database, keys: SigningKeys | None = None) -> Outbox:

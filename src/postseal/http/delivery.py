@@ -5,6 +5,9 @@ A delivery is signed and committed before the response, so a 200 or 201 survives
 
 import re
 import time
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import partial
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
@@ -220,7 +223,14 @@ class SenderEndpoints:
             self._service.authenticator.charge_caller(caller, 1)
             limit, expiry = _or_none(request.query.attempt_limit), _or_none(request.query.expires_at_ms)
             result = await self._outbox.enqueue_signed(
-                caller.tenant, project, body, caller.account, attempt_limit=limit, expires_at_ms=expiry, is_sender=True
+                caller.tenant,
+                project,
+                body,
+                caller.account,
+                attempt_limit=limit,
+                expires_at_ms=expiry,
+                is_sender=True,
+                charging=partial(self._charging, caller),
             )
         elif request.query != EnvelopeOptions():
             raise Refused(Reason.REQUEST_INVALID, "put attemptLimit and expiresAtMs in the JSON body, not in the query")
@@ -371,11 +381,18 @@ class SenderEndpoints:
 
     def _encode(self, caller: VerifiedIdentity, data: dict[str, Any]) -> bytes:
         """Return canonical JSON, and charge for the time, because some numbers encode slowly. Raises Refused."""
-        began_s = time.thread_time()
         try:
-            return canonical_json(data)
+            with self._charging(caller):
+                return canonical_json(data)
         except ValueError as error:
             raise Refused(Reason.PAYLOAD_INVALID, str(error)) from None
+
+    @contextmanager
+    def _charging(self, caller: VerifiedIdentity) -> Generator[None]:
+        """Charge the caller for the processor time of a block that does not await."""
+        began_s = time.thread_time()
+        try:
+            yield
         finally:
             self._service.authenticator.charge_caller(caller, int((time.thread_time() - began_s) / PERMIT_S))
 
