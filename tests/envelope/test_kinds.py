@@ -14,6 +14,7 @@ from kind_samples import DIALECT, TEXT, UUID_PATTERN, is_accepted, read, refusal
 from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, open_payload, sample
 
 from postseal.errors import Reason, Refused, StartupError
+from postseal.registry import kind_schemas
 from postseal.registry.kind_schemas import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
 from postseal.wire.payload import CustomPayload, Payload, encode_payload, open_delivery, payload_schema
 
@@ -268,6 +269,20 @@ def test_encode_payload_enforces_the_schema(value: object):
 
 
 # -- the published schema
+
+
+@pytest.mark.parametrize("interrupt", [KeyboardInterrupt, SystemExit])
+@pytest.mark.parametrize("subschema", [{"type": "number", "minimum": 0}, {"enum": [1, 2]}])
+def test_an_interrupt_is_not_a_violation(
+    subschema: object, interrupt: type[BaseException], monkeypatch: pytest.MonkeyPatch
+):
+    def validate(*_: object) -> None:
+        raise interrupt
+
+    for keyword in (kind_schemas._Range, kind_schemas._Among):
+        monkeypatch.setattr(keyword, "validate", validate)
+    with pytest.raises(interrupt):
+        read(schema_with(subschema))["acme.job"].fault({"kind": "acme.job", "x": 1})
 
 
 def test_the_published_schema_has_the_kinds():

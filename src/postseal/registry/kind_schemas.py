@@ -355,6 +355,10 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
         try:
             validator.validate(data)
         except ValidationError as error:
+            # The validator wraps even a KeyboardInterrupt in one of our keywords. Inside anyOf and oneOf it discards
+            # the exception, so a thread that applies a schema must not have signal handlers that raise.
+            if error.__cause__ and not isinstance(error.__cause__, Exception):
+                raise error.__cause__ from None
             # The path is safe to show: an unknown member is reported at its parent, so all names come from the schema.
             location = ".".join(("$.data", *map(str, error.instance_path)))
             return f"{location} {_describe_violation(error)}"
