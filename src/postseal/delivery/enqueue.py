@@ -355,10 +355,7 @@ class Outbox:
                 raise Refused(Reason.PAYLOAD_INVALID, problem)
             if original:
                 return _result(original, name, ids.idempotency_key)
-            if found.by_event:
-                raise Refused(Reason.EVENT_CONFLICT, "this event id was used for another event")
-            if found.by_key:
-                raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for another event")
+            _require_unused(found)
             if destination.is_retired:
                 raise Refused(Reason.NOT_FOUND, _RETIRED)
             if ids.sequence != destination.highest + 1:
@@ -653,6 +650,14 @@ async def _verify_signature(connection: Connection, tenant: str, envelope: Envel
         raise Refused(Reason.KEY_UNKNOWN, "the key is not an active or retiring signing key of the tenant")
     if key and not ed25519.verify(key.public_key, envelope.signed_bytes, envelope.signature):
         raise Refused(Reason.SIGNATURE_INVALID, "the signature is invalid")
+
+
+def _require_unused(found: Found) -> None:
+    """Raise Refused if another delivery has the envelope's event id or idempotency key."""
+    if found.by_event:
+        raise Refused(Reason.EVENT_CONFLICT, "this event id was used for another event")
+    if found.by_key:
+        raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for another event")
 
 
 def outbox_of(settings: Settings, database: Database, keys: SigningKeys | None = None) -> Outbox:
