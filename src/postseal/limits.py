@@ -10,7 +10,7 @@ import ipaddress
 import math
 import time
 import types
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Generator, Hashable
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
@@ -90,7 +90,7 @@ _steps = _Steps()
 
 
 class LoopShare:
-    """A tenant's share of the event loop. Only code that `metered` or `run_charged` runs is charged.
+    """A tenant's share of the event loop. Only code that `metered` or `read` runs is charged.
 
     A busy tenant runs for one time slice in each pass. That alone would still delay other tenants, because a request
     needs dozens of passes. So while they have work, a busy tenant pauses for as long as it has run.
@@ -101,6 +101,8 @@ class LoopShare:
         self._repaid_at_s = 0.0
         self._beginning = FairSemaphore(1)
         self._continuing = FairSemaphore(1)
+        self._read_s = 0.0  # in this pass
+        self._reads = deque[tuple[asyncio.ReadTransport, Callable[[], None]]]()
         # The timer only holds a reference. Its empty context keeps no request's variables alive.
         asyncio.get_running_loop().call_later(KEEP_SHARE_S, lambda: self, context=Context())
 
@@ -126,6 +128,33 @@ class LoopShare:
                 else:  # No other tenant needs the time, so each pass cancels one slice of the debt.
                     await asyncio.sleep(0)
                     self._repaid_at_s -= TIME_SLICE_S
+
+    def read(self, transport: asyncio.ReadTransport, read: Callable[[], None]) -> None:
+        """Call `read`, which processes data from `transport`. A tenant's reads get one time slice in each pass.
+
+        A later read waits with its transport paused, so that neither more data nor the end of file overtakes it.
+        """
+        if self._read_s >= TIME_SLICE_S:
+            transport.pause_reading()
+            self._reads.append((transport, read))
+            return
+        if not self._read_s:
+            asyncio.get_running_loop().call_soon(self._begin_slice)
+        began_s = _steps.began_s = time.monotonic()
+        try:
+            read()
+        finally:
+            self.charge()
+            _steps.began_s = math.inf
+            self._read_s += time.monotonic() - began_s
+
+    def _begin_slice(self) -> None:
+        self._read_s = 0.0
+        while self._reads and self._read_s < TIME_SLICE_S:
+            transport, read = self._reads.popleft()
+            if not transport.is_closing():
+                transport.resume_reading()
+                self.read(transport, read)
 
     def charge(self) -> bool:
         """Add the current step so far to the debt, and return whether the tenant is busy."""
@@ -172,17 +201,12 @@ def metered(work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generat
         del awaited  # A failed future would form a reference cycle with this frame.
 
 
-def run_charged(tenant: str, callback: Callable[..., None], *arguments: object) -> None:
-    """Run a callback of the event loop, and charge its time to `tenant`, unless an outer call is being charged."""
-    if not tenant or _steps.began_s < math.inf:
-        callback(*arguments)
-        return
-    _steps.began_s = time.monotonic()
-    try:
-        callback(*arguments)
-    finally:
-        share_of(tenant).charge()
-        _steps.began_s = math.inf
+def read_in_turn(tenant: str, transport: asyncio.ReadTransport, read: Callable[[], None]) -> None:
+    """Call `LoopShare.read` if there is a tenant, unless an outer protocol of the connection has done so."""
+    if tenant and _steps.began_s == math.inf:
+        share_of(tenant).read(transport, read)
+    else:
+        read()
 
 
 async def pause_if_busy(tenant: str | None) -> None:

@@ -19,6 +19,7 @@ from receivers import (
     Script,
     attempt,
     close_after,
+    delayed,
     hang,
     local_sender,
     push,
@@ -28,6 +29,7 @@ from receivers import (
 )
 
 from certificates import Authority, make_authority
+from postseal import limits
 from postseal.delivery.push import connections
 from postseal.delivery.push.http import classify_error
 from postseal.errors import StartupError
@@ -172,6 +174,60 @@ async def test_reading_a_response_is_charged_to_the_requests_tenant(
             assert await sender.send(to(f"{scheme}://a.example:{receiver.port}/", tenant=tenant)) == DELIVERED
             assert set(charged) == {tenant}
     assert receiver.connections == 1
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_responses_that_arrive_together_are_read_one_time_slice_per_pass(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, scheme: str
+):
+    """512 responses within all limits, sent at once, took a second of processor time in one pass."""
+    writers: list[asyncio.StreamWriter] = []
+    readers: list[str] = []
+    parse = connections.Connection._parse
+
+    async def hold(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+
+    def record(connection: connections.Connection, data: bytes) -> None:
+        readers.append(connection.tenant)
+        parse(connection, data)
+
+    monkeypatch.setattr(limits, "TIME_SLICE_S", 1e-9)  # Each read uses up a slice.
+    monkeypatch.setattr(connections.Connection, "_parse", record)
+    async with (
+        receiving(hold, tls=authority.serving("DNS:a.example") if scheme == "https" else None) as receiver,
+        local_sender(ca_file=authority.file) as sender,
+    ):
+        url = f"{scheme}://a.example:{receiver.port}/"
+        pushes = asyncio.gather(*(sender.send(to(url)) for _ in range(10)))
+        await until_async(lambda: len(writers) == 10)
+        other = asyncio.create_task(sender.send(to(url, tenant="other")))
+        await until_async(lambda: len(writers) == 11)
+        for writer in writers:
+            writer.write(NO_CONTENT)
+            writer.close()  # The end of the connection must not overtake a response that waits.
+        assert [*await pushes, await other] == [DELIVERED] * 11
+    assert readers.index("other") < 5
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
+async def test_unsolicited_data_that_waits_for_its_turn_acknowledges_nothing(authority: Authority):
+    may_send, tls = asyncio.Event(), authority.serving("DNS:a.example")
+    async with (
+        receiving(delayed(NO_CONTENT, may_send, NO_CONTENT), response(500), tls=tls) as receiver,
+        local_sender(ca_file=authority.file) as sender,
+    ):
+        request, share = to(f"https://a.example:{receiver.port}/"), limits.share_of("acme")
+        assert await sender.send(request) == DELIVERED
+        await until_async(lambda: not share._read_s)
+        share._read_s = math.inf
+        may_send.set()
+        await until_async(lambda: share._reads)
+        second = asyncio.create_task(sender.send(request))
+        await until_async(lambda: len(receiver.requests) == 2)
+        share._begin_slice()
+        assert (await second).status == 500
 
 
 @pytest.mark.parametrize("anyio_backend", LOOPS)

@@ -13,6 +13,7 @@ import time
 from collections import deque
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from http import HTTPStatus
 from typing import Any, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
@@ -22,7 +23,7 @@ import httptools
 from postseal.delivery.push.addresses import alternate_families
 from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
 from postseal.errors import StartupError
-from postseal.limits import Cache, run_charged
+from postseal.limits import Cache, read_in_turn
 
 MAX_HEAD_BYTES = 32_768
 MAX_BODY_BYTES = 65_536
@@ -155,7 +156,10 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse response data. Invalid, excessive or unsolicited data closes the connection."""
-        run_charged(self.tenant, self._parse, data)
+        if self._reader is None:
+            self.close()
+        else:
+            read_in_turn(self.tenant, self.transport, partial(self._parse, data))
 
     def _parse(self, data: bytes) -> None:
         reader = self._reader
@@ -269,6 +273,9 @@ class Pool:
         if origin not in self._idle:
             return None
         connection = next(reversed(self._idle[origin]))
+        if not connection.transport.is_reading():  # Unsolicited TLS records wait for their turn.
+            connection.close()
+            return None
         self._unlist(connection)
         return connection
 

@@ -19,7 +19,7 @@ from typing import NamedTuple, cast
 from weakref import WeakValueDictionary
 
 from postseal.errors import StartupError
-from postseal.limits import Rate, RateLimiter, paused, run_charged
+from postseal.limits import Rate, RateLimiter, paused, read_in_turn
 
 MAX_HANDSHAKE_BYTES = 32_768
 MAX_CONTROL_BYTES = 32_768
@@ -195,7 +195,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
                 pass
         self._is_established = True
         self._allowance, self._record_cost = MAX_CONTROL_BYTES, 0
-        self.data_received(b"")  # Reads the records that followed the handshake, and sends its last message.
+        self._decrypt()  # Reads the records that followed the handshake, and sends its last message.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Become the transport of the protocol."""
@@ -217,7 +217,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
             if self._received.pending > 2 * MAX_HANDSHAKE_BYTES:  # The handshake will fail on these records.
                 self.abort()
             return
-        run_charged(self.tenant, self._decrypt)
+        read_in_turn(self.tenant, self._transport, self._decrypt)
 
     def _decrypt(self) -> None:
         try:
@@ -256,6 +256,10 @@ class Layer(asyncio.Protocol, asyncio.Transport):
     def get_write_buffer_size(self) -> int:
         """Return the bytes that the socket has not accepted yet."""
         return self._transport.get_write_buffer_size()
+
+    def is_reading(self) -> bool:
+        """Whether no data from the socket waits for its tenant's turn."""
+        return self._transport.is_reading()
 
     def is_closing(self) -> bool:
         """Whether the socket is closing or closed."""
