@@ -399,10 +399,10 @@ class Cache(Generic[K, V]):
         if found := self._values.pop(key, None):
             self._free_entries += found[2]
 
-    def put(self, key: K, value: V, *, weight: int = 1) -> None:
-        """Store `value` and restart its lifetime."""
+    def put(self, key: K, value: V, *, weight: int = 1, age_s: float = 0.0) -> None:
+        """Store `value` and restart its lifetime, of which `age_s` has passed."""
         self.discard(key)
-        self._values[key] = (self._clock() + self._ttl_s, value, weight)
+        self._values[key] = (self._clock() + self._ttl_s - age_s, value, weight)
         self._free_entries -= weight
         while self._free_entries < 0:
             self.discard(next(iter(self._values)))

@@ -201,6 +201,24 @@ async def test_concurrent_requests_with_one_credential_fail_together_in_an_outag
     assert [type(each) for each in done] == [Unavailable] * 10
 
 
+async def test_a_slow_verification_does_not_prolong_a_revoked_credential():
+    """The cache's lifetime began when the verification ended, and any later request could share its result."""
+    now_s, verifier = [0.0], Slow(Role.SENDER)
+    authenticator = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: now_s[0])
+    before = asyncio.create_task(authenticator.identify("192.0.2.1", "sender"))
+    await run_pending()
+    now_s[0] += CACHE_TTL_S
+    after = asyncio.create_task(authenticator.identify("192.0.2.1", "sender"))
+    await run_pending()
+    verifier.answers[0].set_result(True)
+    await before
+    assert authenticator.peek("sender") is None
+    await run_pending()
+    verifier.answers[1].set_result(False)
+    with pytest.raises(Refused):
+        await after
+
+
 async def test_revoked_operator_cannot_reuse_an_earlier_verification():
     verifier = Slow(Role.OPERATOR)
     authenticator = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: 0.0)

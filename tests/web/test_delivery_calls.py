@@ -15,6 +15,8 @@ from wire import Answer, request
 from fleet import as_owner, issue, signed
 from outgoing import decision, insert_intent, new_destination, require_whole
 from postseal.database.access import Access
+from postseal.http.delivery import SenderEndpoints
+from postseal.registry.authentication import VerifiedIdentity
 from postseal.wire import ed25519
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, unwrap, wrap
 
@@ -562,3 +564,33 @@ def test_a_broadcast_is_validated_idempotent_and_private(publisher: Publisher) -
     assert (
         publisher.read(path.replace("apollo", "zeus"), credential=publisher.credential("sender", "zeus")).status == 404
     )
+
+
+@pytest.mark.parametrize("call", ["deliveries", "broadcasts"])
+def test_a_sender_revoked_before_the_commit_queue_is_refused(
+    publisher: Publisher, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    parse = SenderEndpoints._parse
+
+    def revoke_and_parse(endpoints: SenderEndpoints, caller: VerifiedIdentity, *arguments: Any) -> Any:
+        with as_owner(publisher.site.access) as owner:
+            owner.execute("UPDATE credentials SET revoked_at = now() WHERE tenant = %s", [caller.tenant])
+        endpoints._service.authenticator._verified._values.clear()
+        return parse(endpoints, caller, *arguments)
+
+    monkeypatch.setattr(SenderEndpoints, "_parse", revoke_and_parse)
+    publisher.also("agent", mode="pull")
+    body = {
+        "deliveries": {"deliveries": [delivery("agent") | {"idempotencyKey": "update:0001"}]},
+        "broadcasts": {"devices": "all", "kind": DATA["kind"], "data": DATA},
+    }[call]
+    assert publisher.post(f"/v1/projects/apollo/{call}", body, idempotency_key="update:0001").status == 401
+
+
+def test_a_revocation_stops_the_cancellation_of_a_broadcast(publisher: Publisher) -> None:
+    path, body = "/v1/projects/apollo/broadcasts", {"devices": "all", "kind": DATA["kind"], "data": DATA}
+    publisher.also("agent", mode="pull")
+    broadcast = publisher.post(path, body, idempotency_key="update:0001").document["broadcast"]
+    with as_owner(publisher.site.access) as owner:  # The credential stays in the cache.
+        owner.execute("UPDATE credentials SET revoked_at = now() WHERE tenant = %s", [publisher.tenant])
+    assert publisher.post(f"{path}/{broadcast}/cancel", {}).status == 401

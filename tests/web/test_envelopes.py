@@ -1,6 +1,6 @@
 """`POST /v1/envelopes`: responses and credentials. The conformance tests cover each reason."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from uuid import UUID
 
 import pytest
@@ -12,6 +12,7 @@ from fleet import Device, as_owner, enrol
 from postseal.database.access import Access
 from postseal.settings import Settings
 from postseal.wire.envelope import unwrap
+from until import until, waits_for_lock
 
 
 def send(site: Site, device: Device, body: bytes) -> Answer:
@@ -126,6 +127,19 @@ def test_refusal_log_names_the_caller_of_a_slow_request(uncached: Site) -> None:
             "not_found",
         )
     ]
+
+
+@pytest.mark.parametrize("build", [post, post_batch])
+def test_credential_revoked_during_the_checks_is_refused(uncached: Site, build: Callable[[str, bytes], bytes]) -> None:
+    """Each line of a batch can wait for a turn and for the database, so the checks have no deadline."""
+    device = enrol(uncached.access, f"checked-{build.__name__.replace('_', '-')}")
+    with uncached.client() as client, as_owner(uncached.access) as owner:
+        with owner.transaction():
+            owner.execute("LOCK keys")
+            client.send(build(device.token.reveal(), device.envelope(1)))
+            until(lambda: waits_for_lock(uncached.access))
+            owner.execute("UPDATE credentials SET revoked_at = clock_timestamp() WHERE device = %s", [device.name])
+        assert client.answer().status == 401
 
 
 def test_credential_revoked_during_upload_is_refused(uncached: Site) -> None:

@@ -395,5 +395,6 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
     for database, cancel in ((operator_outbox(operator).database, cancel_unsigned), (operator.database, cancel_signed)):
         after = 0
         while after is not None:
+            await operator.require_credential()
             after = await database.transact(partial(cancel, after=after), tenant=tenant)
     return result

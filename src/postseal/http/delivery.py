@@ -282,6 +282,7 @@ class SenderEndpoints:
         devices = None if body.devices == "all" else body.devices
         async with self._batches.permit(caller.tenant):
             parsed = self._parse(caller, body, _require_key(request))
+            await request.authenticate()  # The credential may have been revoked during the wait.
             result = await broadcasts.accept(self._outbox, caller.tenant, project, devices, parsed, caller.account)
         self._service.authenticator.charge_caller(caller, result.permits)
         return json_response(result, 202 if result.new else 200)
@@ -326,6 +327,7 @@ class SenderEndpoints:
                 except Refused as error:
                     refusals[index] = Refusal(error.reason, new_correlation_id(), error.detail)
                 await share.pause_if_busy()
+            await request.authenticate()  # The credential may have been revoked during the waits.
             parsed = list(valid.values())
             results = await self._enqueue(caller, project, parsed) if parsed else []
         documents: dict[int, Struct] = {}
@@ -566,14 +568,14 @@ class PullEndpoints:
                 [], self._lease_s, destinations.disabled, [OmittedDelivery(*row) for row in renewed]
             )
         leases = await self._queue.claim(caller, number, limit=claim.limit, wait_s=claim.wait, skip=skip, token=token)
-        if token and claim.only == ():
-            return describe(await self._queue.find_leases(caller, token))
-        if leases and claim.wait:
+        if claim.wait and (leases or claim.only == ()):
             try:
                 await request.authenticate()  # The credential or the key may have been revoked during the wait.
             except (Refused, Unavailable):
                 await self._queue.release(caller.tenant, leases)
                 raise
+        if token and claim.only == ():
+            return describe(await self._queue.find_leases(caller, token))
         items = [_describe_lease(lease, self._lease_s) for lease in leases]
         return ClaimedDeliveries(items, self._lease_s, destinations.disabled)
 

@@ -9,7 +9,7 @@ from postseal.http.responses import Refusals, Response
 from postseal.http.routing import ENVELOPE_SCHEMA, JSON, Content, Route
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound
 from postseal.limits import pause_if_busy
-from postseal.registry.authentication import Role
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.service.compose import Service
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
@@ -73,10 +73,14 @@ class EnvelopeEndpoints:
             body = await request.read_body(media_type, max_bytes)
         except BodyRefused as refused:
             return await self._inbox.refuse(Inbound(caller, refused.received), refused.reason, refused.detail)
-        # The credential may have been revoked while the body was arriving.
-        if request.deadline is not None and not self._authenticator.peek(request.credential):
-            request.caller = caller = await self._authenticator.identify(request.peer, request.credential)
-        return Inbound(caller, body)
+
+        async def authenticate() -> VerifiedIdentity:
+            cached = self._authenticator.peek(request.credential)
+            return caller if cached else await self._authenticator.identify(request.peer, request.credential)
+
+        if request.deadline is not None:  # The credential may have been revoked while the body was arriving.
+            request.caller = caller = await authenticate()
+        return Inbound(caller, body, authenticate)
 
     def _respond(self, request: Request, verdict: Verdict) -> Response:
         self._note(request, [verdict])

@@ -17,7 +17,7 @@ import dataclasses
 import hashlib
 import operator
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from io import BytesIO
@@ -75,6 +75,8 @@ class Inbound:
 
     caller: VerifiedIdentity
     body: bytes = field(repr=False)
+    authenticate: Callable[[], Awaitable[object]] | None = field(default=None, repr=False)
+    """Checks the credential again before the commit, because the checks' waits have no common deadline."""
 
 
 class Inbox:
@@ -116,17 +118,19 @@ class Inbox:
         return self._signers.lookups
 
     async def receive(self, inbound: Inbound) -> Verdict:
-        """Return a Receipt once the envelope is committed, or a Refusal. Raises RateLimited and Unavailable."""
+        """Return a Receipt once the envelope is committed, or a Refusal. Raises Refused and Unavailable."""
         self.require_room()
         self._take_permits(inbound.caller, 1)  # 1
         await share_of(inbound.caller.tenant).begin()
         entry = await self._check(inbound.caller, inbound.body, set())  # 1 to 4
+        if inbound.authenticate:
+            await inbound.authenticate()
         [verdict] = await self._committer.commit([entry])  # 5 to 7
         self._on_verdict(entry, verdict)
         return verdict
 
     async def receive_batch(self, inbound: Inbound) -> Refusal | list[Verdict]:
-        """Return a verdict for each line, or one Refusal for the whole batch. Raises RateLimited and Unavailable."""
+        """Return a verdict for each line, or one Refusal for the whole batch. Raises Refused and Unavailable."""
         self.require_room()
         caller = inbound.caller
         lines = split_lines(inbound.body)
@@ -147,6 +151,8 @@ class Inbox:
                 await share.pause_if_busy()
         except Unavailable:
             return [unavailable(new_correlation_id()) for _ in lines]
+        if inbound.authenticate:
+            await inbound.authenticate()
         return await self._commit_batch(entries)
 
     async def _commit_batch(self, entries: list[Entry]) -> list[Verdict]:

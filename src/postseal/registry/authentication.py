@@ -33,7 +33,7 @@ from postseal.wire.identity import parse_credential, parse_signature
 
 CACHE_SIZE = 20_000
 CACHE_TTL_S = 5.0
-"""How long a revoked credential can begin new requests. Operators' credentials are never cached."""
+"""How long a verification serves new requests, counted from its start. Operators' credentials are never cached."""
 ONCE_VALID_SIZE = 100_000
 ONCE_VALID_TTL_S = 86_400.0
 """How long a credential that was valid is exempt from the peer limit."""
@@ -144,6 +144,7 @@ class Authenticator:
         on_verified: Callable[[VerifiedIdentity], object] = lambda _caller: None,
     ) -> None:
         self._verifier = verifier
+        self._clock = clock
         self._is_verifier_cheap = type(verifier) is TokenVerifier
         self._on_verified = on_verified
         self.limiter = RateLimiter(peer_rate, clock)
@@ -156,7 +157,7 @@ class Authenticator:
         self._proven = Cache[str, tuple[int, tuple[str, ...]]](entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)
         """By device: the set of limits with which it first signed, and the peers that use this set."""
         self._reserved = Cache[tuple[str, int], str](entries=ONCE_VALID_SIZE, ttl_s=RESERVED_S, clock=clock)
-        self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
+        self._verifying: dict[bytes, asyncio.Task[tuple[VerifiedIdentity | None, float]]] = {}
 
     async def charge(self, peer: str, *, was_refused: bool = False, proven: str = "") -> str:
         """Take one of the peer's permits and return the key for `refund`. Raises RateLimited.
@@ -219,7 +220,8 @@ class Authenticator:
         digest = _digest(credential)
         if credential and self._is_verifier_cheap and not self._refused.peek(digest):
             with suppress(Exception):
-                if identity := await self._verify(credential, digest):
+                identity, _ = await self._verify(credential, digest)
+                if identity:
                     self._once_valid.put(digest, identity.tenant)
                 else:
                     self._refused.put(digest, value=True)
@@ -249,7 +251,7 @@ class Authenticator:
         is_charged_first = not is_exempt and (was_refused or not self._is_verifier_cheap)
         charged = await self.charge(peer, was_refused=was_refused) if is_charged_first else None
         try:
-            identity = await self._verify(credential, digest) if credential else None
+            identity, began_s = await self._verify(credential, digest) if credential else (None, 0.0)
         except Exception:
             # An outage must not use up the permits of a fleet behind one address.
             self.refund(charged)
@@ -266,24 +268,25 @@ class Authenticator:
         self._on_verified(identity)
         # Within the cache's lifetime, a revoked operator could create credentials and keys that outlast it.
         if identity.role is not Role.OPERATOR:
-            self._verified.put(digest, identity, weight=1 + len(identity.projects) // 8)
+            self._verified.put(digest, identity, weight=1 + len(identity.projects) // 8, age_s=self._clock() - began_s)
         return identity
 
-    async def _verify(self, credential: str, digest: bytes) -> VerifiedIdentity | None:
-        """Verify a credential. Concurrent requests with the same credential share one verification."""
+    async def _verify(self, credential: str, digest: bytes) -> tuple[VerifiedIdentity | None, float]:
+        """Return the identity and the start time of its verification, which concurrent requests share."""
+        arrived_s = self._clock()
 
-        async def verify_once() -> VerifiedIdentity | None:
+        async def verify_once() -> tuple[VerifiedIdentity | None, float]:
+            began_s = self._clock()
             try:
-                return await self._verifier.verify(credential)
+                return await self._verifier.verify(credential), began_s
             finally:
                 del self._verifying[digest]  # A done callback would be too late: a new request could run before it.
 
         if running := self._verifying.get(digest):
-            identity = await asyncio.shield(running)
-            if identity is None or identity.role is not Role.OPERATOR:
-                return identity
-            # That verification may predate this request and have missed a revocation.
-            # An operator needs one that started later.
+            identity, began_s = await asyncio.shield(running)
+            if identity is None or (identity.role is not Role.OPERATOR and arrived_s < began_s + CACHE_TTL_S):
+                return identity, began_s
+            # That verification may have missed a revocation, so this request needs a later one.
             running = self._verifying.get(digest)
         if running is None:
             running = self._verifying[digest] = start_shared(verify_once())

@@ -246,7 +246,7 @@ class Operator:
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None
         """Receives the duration of each transaction's work, even if it failed."""
         self.credential_id = ""
-        """The operator credential that must still be valid when a change commits."""
+        """The credential that must still be valid when a change commits."""
         self.operation_name = ""
         """The running operation. Readiness counts failures by this name, because operations share steps."""
         self.audited: list[str] = []
@@ -314,6 +314,11 @@ class Operator:
 
         kind = f"{self.operation_name}:{step.__name__}"
         return await self.database.transact(work, tenant=self.tenant_filter, kind=kind)
+
+    async def require_credential(self) -> None:
+        """Raise like `transact` if the credential has ended. Call this before a step that does not use `transact`."""
+        if self.credential_uuid:  # With a transaction id, the transaction counts as a change.
+            await self.transact(lambda step: step.execute("SELECT pg_current_xact_id()"))
 
     async def _lock_credential(self) -> None:
         if self.credential_uuid is None:
