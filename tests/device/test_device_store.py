@@ -12,9 +12,9 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from plane import Opened, Plane, program, send
+from plane import Opened, Plane, beat, program, send
 
-from postseal.device import Device, HomeUnusable, NotEnrolled
+from postseal.device import Device, Event, HomeUnusable, NotEnrolled
 from postseal.device.database import create
 from postseal.device.store import Store
 from until import WAIT_LIMIT_S, until
@@ -211,3 +211,37 @@ def test_file_errors_name_a_remedy(home: Path, device: Device):
     device._workers.renewer._keys._folder = home / "device.db"
     with pytest.raises(HomeUnusable, match="cannot be written"):
         device.rotate_key()
+
+
+def test_a_sync_does_not_read_all_projects_for_each_project(
+    service: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the first sync of a thousand projects took minutes."""
+    projects, statements = [f"p{number}" for number in range(15)], list[str]()
+    service.with_tenant(*projects).enrol(tmp_path / "home", "sensor", *projects)
+    monkeypatch.setattr("postseal.device.database.VERIFY_INTERVAL_S", WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.sync.POLL_S", WAIT_LIMIT_S)
+    device = opened(tmp_path / "home")
+    device.send_all(Event("heartbeat", beat(1), project=project) for project in projects)
+    device._store._connection.set_trace_callback(statements.append)
+    assert device.sync().acknowledged == len(projects)
+    assert 0 < sum(statement.endswith("ORDER BY project") for statement in statements) < len(projects)
+
+
+@pytest.mark.parametrize("then", ["durable write", "other connection", "time"])
+def test_a_project_that_is_damaged_while_the_device_runs_is_repaired(
+    home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, then: str
+):
+    """A write that skips the projects must not make their damage part of the checksum."""
+    monkeypatch.setattr("postseal.device.database.VERIFY_INTERVAL_S", WAIT_LIMIT_S)
+    store = (device := opened(home))._store
+    store._connection.execute("UPDATE streams SET open = 0")  # Like a page that was read again from a bad disk.
+    store.write("UPDATE device SET contact_ms = 1", durable=False)
+    if then == "durable write":
+        send(device, 1)
+    elif then == "other connection":
+        with closing(sqlite3.connect(home / "device.db")) as other, other:
+            other.execute("UPDATE streams SET highest = 1")
+    else:
+        store._checksum._expires_s -= WAIT_LIMIT_S
+    assert len(device.outbox.streams()) == 1

@@ -112,9 +112,8 @@ class Batcher:
 
     def read_stream(self) -> Stream:
         """Return the project's stream. Raises Unreachable if a repair has just removed it."""
-        for stream in self._outbox.streams():
-            if stream.project == self.project:
-                return stream
+        if stream := self._outbox.find_stream(self.project):
+            return stream
         raise Unreachable(f"this device has left project {self.project}")
 
     def next(self, after: int = 0) -> list[PendingEvent]:

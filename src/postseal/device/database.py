@@ -3,6 +3,7 @@
 import errno
 import os
 import sqlite3
+import time
 import zlib
 from collections.abc import Generator
 from contextlib import closing, contextmanager
@@ -19,6 +20,7 @@ from postseal.private_files import open_private, sync_folder
 APPLICATION_ID: Final = 0x70737430  # "pst0"
 VERSION: Final = 6  # Change it only together with SCHEMA: another version with this schema counts as damage.
 BUSY_TIMEOUT_S: Final = 30.0
+VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
 READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
 MESSAGES: Final = {
@@ -171,34 +173,55 @@ def contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool
     )
 
 
-def _read_checksums(database: sqlite3.Connection, snapshot: repair.Snapshot) -> tuple[int, int]:
-    """Return the stored and the actual checksum of the identity and the projects.
+class Checksum:
+    """The checksum of the identity and the projects. SQLite cannot detect a damaged value.
 
-    SQLite cannot detect a damaged value. Counters contribute only their type, so that a send writes no extra page.
+    A device can have a thousand projects, so only a durable transaction always reads them. Other transactions reuse
+    the last reading for VERIFY_INTERVAL_S, unless another connection has written. They never put damage into the
+    checksum, because they update it from the projects that they have verified.
     """
-    *identity, stored = next((row.values() for row in snapshot["device"]), [0])
-    streams = (row.values() for row in snapshot["streams"])
-    projects = [(name, blocked, is_open, [type(n) is int for n in rest]) for name, *rest, blocked, is_open in streams]
-    index = database.execute("SELECT project, rowid FROM streams ORDER BY project").fetchall()
-    return stored, zlib.crc32(msgspec.msgpack.encode([identity, projects, index]))
 
+    def __init__(self) -> None:
+        self._projects = list[msgspec.Raw]()
+        self._source: tuple[sqlite3.Connection, int] | None = None  # The connection and its `data_version`.
+        self._expires_s = 0.0
 
-def update_checksum(database: sqlite3.Connection) -> repair.Snapshot:
-    """Store the checksum at the end of a write transaction, and return the snapshot that it covers."""
-    snapshot = repair.take_snapshot(database)
-    stored, actual = _read_checksums(database, snapshot)
-    if stored != actual:
-        database.execute("UPDATE device SET checksum = ?", [actual])
-    return snapshot
+    def verify(self, database: sqlite3.Connection, *, rereads: bool = False) -> None:
+        """Raise Damaged if the identity or a project has changed without a transaction."""
+        source = (database, database.execute("PRAGMA data_version").fetchone()[0])
+        if rereads or source != self._source or time.monotonic() >= self._expires_s:
+            self._read_projects(database)
+        device = repair.select_all(database, "device")
+        stored, actual = self._read_checksums(device)
+        # SQLite completes a truncated record with defaults, so its checksum is also 0.
+        if stored not in (0, actual) or any(row["keyset_version"] is None for row in device):
+            raise Damaged
+        self._source = source
 
+    def update(self, database: sqlite3.Connection, *, rereads: bool) -> repair.Snapshot:
+        """Store the checksum at the end of a write transaction. With `rereads`, the result is a full snapshot."""
+        streams = self._read_projects(database) if rereads else []
+        device = repair.select_all(database, "device")
+        stored, actual = self._read_checksums(device)
+        if stored != actual:
+            database.execute("UPDATE device SET checksum = ?", [actual])
+        return {"device": device, "streams": streams}
 
-def verify_checksum(database: sqlite3.Connection) -> None:
-    """Raise Damaged if the identity or a project has changed without a transaction."""
-    snapshot = repair.take_snapshot(database)
-    stored, actual = _read_checksums(database, snapshot)
-    # SQLite completes a truncated record with defaults, so its checksum is also 0.
-    if stored not in (0, actual) or any(row["keyset_version"] is None for row in snapshot["device"]):
-        raise Damaged
+    def _read_projects(self, database: sqlite3.Connection) -> list[repair.Row]:
+        """Counters contribute only their type, so that a send writes no extra page."""
+        self._source = None  # This reading is not verified yet, and a rollback may undo it.
+        streams = repair.select_all(database, "streams")
+        rows = (row.values() for row in streams)
+        projects = [(name, blocked, is_open, [type(n) is int for n in rest]) for name, *rest, blocked, is_open in rows]
+        index = database.execute("SELECT project, rowid FROM streams ORDER BY project").fetchall()
+        self._projects = [msgspec.Raw(msgspec.msgpack.encode(part)) for part in (projects, index)]
+        self._expires_s = time.monotonic() + VERIFY_INTERVAL_S
+        return streams
+
+    def _read_checksums(self, device: list[repair.Row]) -> tuple[int, int]:
+        """Return the stored and the actual checksum."""
+        *identity, stored = next((row.values() for row in device), [0])
+        return stored, zlib.crc32(msgspec.msgpack.encode([identity, *self._projects]))
 
 
 @contextmanager

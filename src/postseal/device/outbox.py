@@ -76,6 +76,9 @@ class Stream:
     blocked: str | None  # The reason why the service refuses the whole stream.
 
 
+_STREAMS: Final = """
+    SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams
+    WHERE (open OR pending + rejected > 0)"""
 _DELETE: Final = "DELETE FROM events WHERE id = :id"
 _SIZED: Final = "SELECT id, sequence, length(payload) FROM events"
 # The oldest events of all projects. Each project contributes no more than a step can take.
@@ -116,10 +119,12 @@ class Outbox:
     @retry_repaired
     def streams(self) -> list[Stream]:
         """Return the streams, ordered by project. A project that the device has left needs unsent events to appear."""
-        select = """
-            SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams
-            WHERE open OR pending + rejected > 0 ORDER BY project"""
-        return [Stream(*row) for row in self._store.query(select)]
+        return [Stream(*row) for row in self._store.query(f"{_STREAMS} ORDER BY project")]
+
+    @retry_repaired
+    def find_stream(self, project: str) -> Stream | None:
+        """Return one of the `streams`, without reading the others."""
+        return next((Stream(*row) for row in self._store.query(f"{_STREAMS} AND project = ?", project)), None)
 
     @retry_repaired
     def entries(self, state: State, *, after: int = 0, limit: int = 100) -> list[Entry]:
@@ -316,19 +321,20 @@ class Outbox:
 
     def update_cursors(self, project: str, contiguous: int, highest: int, *, unblock: bool) -> bool:
         """Store the service's cursors. Return whether one moved backwards, which means the service was restored."""
-        select = "SELECT contiguous > ? OR highest > ? FROM streams WHERE project = ?"
+        select = """
+            SELECT contiguous > ? OR highest > ?, blocked NOTNULL AND (? OR pending = 0) FROM streams WHERE project = ?"""
         select_repeats = """
             SELECT id, project, payload FROM events
             WHERE project = ? AND state = 'acknowledged' AND sequence < 0 AND id > ? ORDER BY id"""
-        update = """
-            UPDATE streams SET contiguous = ?, highest = ?, blocked = iif(? OR pending = 0, NULL, blocked)
-            WHERE project = ?"""
-        [[has_regressed]] = self._store.query(select, contiguous, highest, project)
+        update = "UPDATE streams SET contiguous = ?, highest = ? WHERE project = ?"
+        [[has_regressed, ends_block]] = self._store.query(select, contiguous, highest, unblock, project)
         if has_regressed:
             # The service's sequences of these events are unknown here, so only a verdict shows whether it still has
             # them. They are queued before the cursors change, because a crash must not hide the restore.
             self._retry_selected(select_repeats, project)
-        self._store.write(update, contiguous, highest, unblock, project, durable=False)
+        self._store.write(update, contiguous, highest, project, durable=False)
+        if ends_block:
+            self.block(project, None)
         return bool(has_regressed)
 
     def requeue(self, project: str, missing: Ranges) -> int:
@@ -362,8 +368,10 @@ class Outbox:
 
     def block(self, project: str, reason: str | None) -> None:
         """Record why the service refuses the whole stream. A project that the device has left blocks only events."""
+        select = "SELECT 1 FROM streams WHERE blocked IS NOT iif(open OR pending, ?, NULL) AND project = ?"
         update = "UPDATE streams SET blocked = iif(open OR pending, ?, NULL) WHERE project = ?"
-        self._store.write(update, reason, project, durable=False)
+        if self._store.query(select, reason, project):  # Every sync repeats this, and a durable write is slow.
+            self._store.write(update, reason, project)
 
     def resume_at(self, project: str, sequence: int) -> None:
         """Continue at the service's next sequence. Pending events keep their bytes, so duplicates are recognised."""

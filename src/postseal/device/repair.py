@@ -58,7 +58,7 @@ POSTPONE_S: Final = 600.0  # Applies instead to more than MAX_BAD_BLOCKS. Calls 
 COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
 
 Row = dict[str, Any]
-Snapshot = dict[str, list[Row]]
+Snapshot = dict[str, list[Row]]  # The tables `device` and `streams`.
 
 
 class _Report(msgspec.Struct, frozen=True):
@@ -116,11 +116,6 @@ def select_all(database: sqlite3.Connection, table: str) -> list[Row]:
     rows = database.execute(f"SELECT * FROM {table}")  # noqa: S608 - callers pass constants
     names = [column[0] for column in rows.description]
     return [dict(zip(names, row, strict=True)) for row in rows]
-
-
-def take_snapshot(database: sqlite3.Connection) -> Snapshot:
-    """Read the tables `device` and `streams`."""
-    return {table: select_all(database, table) for table in ("device", "streams")}
 
 
 def write_snapshot(copy: Path, snapshot: Snapshot) -> None:

@@ -33,6 +33,7 @@ from postseal.device.database import (
     MESSAGES,
     READ_ERRORS,
     VERSION,
+    Checksum,
     Damaged,
     Inode,
     connect,
@@ -45,8 +46,6 @@ from postseal.device.database import (
     is_intact,
     result_code,
     translate_errors,
-    update_checksum,
-    verify_checksum,
 )
 from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error, interruptible, translate_disk_errors
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
@@ -92,6 +91,7 @@ class Store:
         self.is_stopping = False  # A shutdown waits for the threads that use the store.
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
+        self._checksum = Checksum()
         self._thread = threading.local()
         self._is_closed = False
         self._pid = os.getpid()  # The only process that may use or close the connection.
@@ -147,6 +147,7 @@ class Store:
     def transaction(self, *, durable: bool = True, ignores_shutdown: bool = False) -> Generator[sqlite3.Connection]:
         """Run a write transaction. Without `durable` a power cut may undo it: use that for repeatable changes.
 
+        Only a durable transaction may add or delete a stream, or change its `blocked` or `open`: see `Checksum`.
         With `ignores_shutdown`, a shutdown does not shorten the wait for another process.
         """
         with (
@@ -168,9 +169,9 @@ class Store:
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             try:
                 connection.execute("BEGIN IMMEDIATE")
-                verify_checksum(connection)  # Otherwise the damage would also reach the snapshot.
+                self._checksum.verify(connection, rereads=durable)  # Otherwise damage would also reach the snapshot.
                 yield connection
-                snapshot = update_checksum(connection)
+                snapshot = self._checksum.update(connection, rereads=durable)
                 if durable:
                     self._commit_durably(connection)
                     with suppress(OSError):  # The commit has already succeeded.
@@ -192,7 +193,7 @@ class Store:
         ):
             try:
                 connection.execute("BEGIN")
-                verify_checksum(connection)
+                self._checksum.verify(connection)
                 yield connection
             finally:
                 connection.rollback()

@@ -356,7 +356,7 @@ class Sender:
                 return False
             self._outbox.resume_at(project, remote.highest + 1)  # An operator has raised the replay floor.
         cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
-        if stream.blocked or remote.missing or cursors != {stream.next - 1}:  # Writes are slow with many projects.
+        if stream.blocked or remote.missing or cursors != {stream.next - 1}:
             missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
             report.lost += self._outbox.requeue(project, missing)
             if filled := self._outbox.fill_gaps(project, missing):
