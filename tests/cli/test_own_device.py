@@ -194,6 +194,7 @@ def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine,
     assert device("outbox", "drop", 1).text == "event 1 deleted\n"
     assert device("outbox", "list", "--json").document == {"events": [], "next": None}
     assert device("outbox", "drop", 1).why.startswith("postseal: there is no rejected event 1. See ")
+    assert "has not left project apollo" in device("outbox", "drop", "--project", "apollo").why
     assert operator("stream", "show", tenant, "apollo", "d1", "--json").document["missing"] == []
 
 
@@ -359,6 +360,7 @@ def test_error_is_one_line_without_a_traceback(machine: Machine, case: str):
         "init --code c",
         "outbox",
         "outbox drop",
+        "outbox drop 1 --project apollo",
         f"outbox drop {2**63}",
         "receive --wait 31",
         "send x",

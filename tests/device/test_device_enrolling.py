@@ -302,6 +302,33 @@ def test_removed_project_is_kept_only_while_it_has_pending_events(plane: Plane, 
     assert [stream.project for stream in device.status().streams] == ["hermes", "zeus"]
 
 
+@pytest.mark.parametrize("drops_all", [False, True])
+def test_events_of_a_removed_project_can_be_dropped(plane: Plane, tmp_path: Path, opened: Opened, *, drops_all: bool):
+    """Regression: they blocked every sync. If the project returns, heartbeats take their sequences."""
+    plane, home = plane.with_tenant("apollo", "zeus"), tmp_path / "home"
+    plane.enrol(home, "sensor", "apollo", "zeus")
+    device = opened(home)
+    device.sync()
+    send(device, 1, 2, project="zeus")
+    send(device, 3, project="apollo")
+    plane.enrol(home, "sensor", "apollo", adds_key=True)
+    with pytest.raises(DeviceError, match="left"):
+        device.outbox.drop(3)
+    with pytest.raises(DeviceError, match="has not left"):
+        device.outbox.drop_project("apollo")
+    assert device.sync().blocked == {"zeus": "route_mismatch"}
+    assert "outbox drop --project zeus" in device.status().conditions[0].advice
+    device.outbox.drop(1)
+    if drops_all:
+        assert device.outbox.drop_project("zeus") == 1
+        assert (device.status().conditions, device.sync().blocked) == ([], {})
+    plane.enrol(home, "sensor", "apollo", "zeus", adds_key=True)
+    send(device, 4, project="zeus")
+    device.sync()
+    numbers = [payload["data"]["uptimeMs"] for payload in plane.retained("sensor", "zeus").values()]
+    assert (numbers, plane.numbers("sensor")) == ([0, 0 if drops_all else 2, 4], [3])
+
+
 def test_pending_events_prevent_a_change_of_tenant(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

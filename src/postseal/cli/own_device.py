@@ -124,9 +124,11 @@ def parser() -> ArgumentParser:
     option("--state", choices=["rejected", "pending", "acknowledged"], default="rejected", help="Default: rejected.")
     option("--after", metavar="NUMBER", type=event_number, default=0, help="Start after this event.")
     option("--limit", metavar="N", type=_between(1, 1_000), default=100, help="Page size. Default: 100.")
-    retry = add("outbox retry", _retry, "Queue rejected events again.")
-    for option in (retry, add("outbox drop", _drop, "Delete rejected events.")):
-        option("numbers", metavar="NUMBER", type=event_number, nargs="+", help="An event number from `outbox list`.")
+    option = add("outbox retry", _retry, "Queue rejected events again.")
+    option("numbers", metavar="NUMBER", type=event_number, nargs="+", help="An event number from `outbox list`.")
+    option = add("outbox drop", _drop, "Delete rejected events, or pending events of a project that the device left.")
+    option("numbers", metavar="NUMBER", type=event_number, nargs="*", help="An event number from `outbox list`.")
+    option("--project", help="Delete all pending and rejected events of this project. The device must have left it.")
     return root
 
 
@@ -394,7 +396,12 @@ def _retry(args: Namespace) -> None:
 
 
 def _drop(args: Namespace) -> None:
+    if bool(args.numbers) == bool(args.project):
+        args.usage_error("give either event numbers or --project")
     with Device(args.home) as device:
+        if args.project:
+            count = device.outbox.drop_project(args.project)
+            _print(args, {"deleted": count}, f"events of {args.project} deleted: {count}")
         for number in args.numbers:
             device.outbox.drop(number)
             _print(args, {"number": number}, f"event {number} deleted")

@@ -511,6 +511,8 @@ def _status(
             with FileLock(home.root / "receiving").hold(timeout_s=0, poll_s=0):
                 home.report_crash()
     rejected, conditions = sum(stream.rejected for stream in streams), home.conditions.current()
+    blocked = {f"project {stream.project}" for stream in streams if stream.blocked}  # Dropping events can end a block.
+    conditions = [each for each in conditions if each.subject in blocked or not each.subject.startswith("project ")]
     conditions += [each for each in home.find_suspended() if str(each) not in map(str, conditions)]
     has_key_problem = any(each.code in KEY_PROBLEMS and each.subject != "reporting" for each in conditions)
     if has_key_problem or home.conditions.get("sending"):  # An outage or a refused key needs only one line.

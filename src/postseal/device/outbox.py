@@ -80,6 +80,8 @@ _STREAMS: Final = """
     SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams
     WHERE (open OR pending + rejected > 0)"""
 _DELETE: Final = "DELETE FROM events WHERE id = :id"
+_HAS_LEFT: Final = "EXISTS (SELECT 1 FROM streams s WHERE s.project = events.project AND NOT open)"
+_UNBLOCK_LEFT: Final = "UPDATE streams SET blocked = NULL WHERE NOT open AND pending = 0"
 _SIZED: Final = "SELECT id, sequence, length(payload) FROM events"
 # The oldest events of all projects. Each project contributes no more than a step can take.
 _EVICTABLE: Final = f"""
@@ -111,7 +113,7 @@ def _change_step(database: sqlite3.Connection, change: str, select: str, **value
 
 
 class Outbox:
-    """The events of one device. Applications use `streams`, `entries`, `retry` and `drop`."""
+    """The events of one device. Applications use `streams`, `entries`, `retry`, `drop` and `drop_project`."""
 
     def __init__(self, store: Store, keys: KeyStore, *, max_pending: int = MAX_PENDING) -> None:
         self._store, self._keys, self._max_pending = store, keys, max_pending
@@ -154,9 +156,29 @@ class Outbox:
 
     @retry_repaired
     def drop(self, number: int) -> None:
-        """Delete a rejected event. Raises DeviceError if it is not rejected."""
-        if not self._store.write("DELETE FROM events WHERE id = ? AND state = 'rejected'", number):
-            raise DeviceError(f"there is no rejected event {number}", "See `postseal device outbox list`.")
+        """Delete a rejected event, or a pending event of a project that the device has left. Raises DeviceError."""
+        delete = f"{_DELETE} AND (state = 'rejected' OR (state = 'pending' AND {_HAS_LEFT}))"
+        with self._store.transaction() as database:
+            if not database.execute(delete, {"id": number}).rowcount:
+                advice = "See `postseal device outbox list`. A pending event stays unless the device left its project."
+                raise DeviceError(f"there is no rejected event {number}", advice)
+            database.execute(_UNBLOCK_LEFT)
+
+    @retry_repaired
+    def drop_project(self, project: str) -> int:
+        """Delete the pending and rejected events of a project that the device has left, and return their count.
+
+        If the project is added again, fillers take their sequences. Raises DeviceError for any other project.
+        """
+        if not self._store.query("SELECT 1 FROM streams WHERE project = ? AND NOT open", project):
+            advice = "Check the name. To leave a project, enrol again with a code that omits it."
+            raise DeviceError(f"this device has not left project {project}", advice)
+        count = 0
+        for state in ("pending", "rejected"):
+            select = f"{_SIZED} WHERE state = '{state}' AND project = :project AND {_HAS_LEFT}"
+            count += self._change_all(_DELETE, select, project=project)
+        self._store.write(_UNBLOCK_LEFT)
+        return count
 
     @retry_repaired
     def add(self, events: Sequence[Event]) -> list[Sent]:

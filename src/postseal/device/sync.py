@@ -77,7 +77,8 @@ BLOCKED: Final = {
     ),
     "route_mismatch": (
         "this device's credential is not for this project",
-        "Ask an operator for a code that names all of this device's projects.",
+        "Ask an operator for a code that names all of this device's projects. If the device has left this project"
+        " permanently, delete its unsent events: `postseal device outbox drop --project {project}`.",
     ),
     "schema_version_unsupported": ("the service uses another protocol version", "Update this device or the service."),
     **{reason: (problem, NEW_CODE) for reason, problem in KEY_PROBLEMS.items()},
@@ -87,7 +88,7 @@ BLOCKED: Final = {
 def explain_blocked(project: str, reason: str) -> tuple[str, str]:
     """Return the problem and the advice for a blocked stream."""
     cause, advice = BLOCKED.get(reason, (f"the service refuses all events ({reason})", "Ask the service's operator."))
-    return f"{project} is blocked: {cause}", advice
+    return f"{project} is blocked: {cause}", advice.format(project=project)
 
 
 def name_projects(projects: Collection[str]) -> str:
@@ -339,6 +340,7 @@ class Sender:
         project, report = self.project, job.report
         if stream.blocked is None and self.is_reconciled:
             return True
+        self._reconciled_inode = None  # Events of a blocked stream may be dropped before an enrolment unblocks it.
         try:
             remote = _fetch_stream(job.http, self._store, project)
         except RequestLost as error:
@@ -394,6 +396,7 @@ class Sender:
             if job.renewer.replace_refused_key(reason, job.stop):
                 return _Step.RETRY
             self._outbox.block(project, reason)
+            self._reconciled_inode = None
             return _Step.DONE
         if RefusalAction.WAIT in actions:
             self._reconciled_inode = None  # An earlier event may be missing.
