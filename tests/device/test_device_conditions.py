@@ -218,7 +218,10 @@ def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(Path, "write_bytes", full)
     conditions = Conditions(tmp_path)
     conditions.report("sending", "unreachable", "no route")
-    assert [condition.code for condition in conditions.current()] == ["disk_full"]
+    conditions.report("receiving", "key_revoked", "revoked")
+    conditions.report("other", "rare", "rare")
+    assert [condition.code for condition in conditions.current()] == ["disk_full", "key_revoked", "unreachable"]
+    assert all("is full" in condition.text for condition in conditions.current())
 
 
 def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog: pytest.LogCaptureFixture):
@@ -349,7 +352,7 @@ def test_blocked_list_of_kinds_is_a_condition(plane: Plane, device: Device, monk
 
 
 def test_full_disk_of_an_ended_receiver_leaves_the_status(home: Path, device: Device):
-    (home / "condition.receiving").write_bytes(home_module.DISK_FULL_MARK)
+    (home / "condition.receiving").write_bytes(b"\0")
     device.sync()
     assert problems(device) == {}
 

@@ -30,7 +30,11 @@ KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated
 # A successful sync disproves these causes of a failure to receive.
 SHARED_CODES: Final = ("unreachable", "proxy_failed", "credential_refused", "disk_full")
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
-DISK_FULL_MARK: Final = b"\0"  # As a sparse file, it needs no block.
+# A sparse file needs no block, so on a full disk its size stores one of these codes, counted from 1. Only append.
+SPARSE_CODES: Final = (
+    *("disk_full", "unreachable", "proxy_failed", "not_the_service", "credential_refused", "handler_failed"),
+    *("key_unknown", "key_revoked", "key_retired", "stream_retired", "sequence_conflict", "route_mismatch"),
+)
 BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
 MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
@@ -330,7 +334,7 @@ class Condition(msgspec.Struct, frozen=True):
 class Conditions:
     """The conditions that all processes of a device share, at most one per subject.
 
-    Each condition is a file, because the database may be the problem. On a full disk it holds only DISK_FULL_MARK.
+    Each condition is a file, because the database may be the problem. On a full disk it keeps only its code.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -357,12 +361,13 @@ class Conditions:
             if error.errno in NO_SPACE:
                 with suppress(OSError):
                     file.write_bytes(b"")
-                    os.truncate(file, len(DISK_FULL_MARK))
+                    os.truncate(file, 1 + (SPARSE_CODES.index(code) if code in SPARSE_CODES else 0))
 
     def get(self, subject: str) -> Condition | None:
         """Return the subject's condition, if it has one."""
         try:
-            if (raw := self._file(subject).read_bytes()) != DISK_FULL_MARK:
+            raw = self._file(subject).read_bytes()
+            if any(raw) or not 0 < len(raw) <= len(SPARSE_CODES):
                 return msgspec.json.decode(raw, type=Condition)
         except (FileNotFoundError, ValueError):  # After a power cut, the next attempt reports the condition again.
             return None
@@ -371,7 +376,9 @@ class Conditions:
                 return None
             return Condition(subject, "unknown", f"{self._file(subject)} cannot be read", "Delete this file.")
         text = f"The disk under {self._folder} is full, so further problems appear only in the log"
-        return Condition(subject, "disk_full", text, DISK_ADVICE[errno.ENOSPC])
+        if (code := SPARSE_CODES[len(raw) - 1]) != "disk_full":
+            text = f"{subject}: {code}. The disk under {self._folder} is full, so the details appear only in the log"
+        return Condition(subject, code, text, DISK_ADVICE[errno.ENOSPC])
 
     def current(self) -> list[Condition]:
         """Return all conditions, ordered by subject."""
