@@ -1,6 +1,7 @@
 """Credential renewal and key rotation survive an interruption at any point."""
 
 import sqlite3
+import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -120,6 +121,23 @@ def expiries(plane: Plane) -> list[datetime]:
         "SELECT expires_at FROM credentials WHERE tenant = %s AND revoked_at IS NULL ORDER BY created_at"
     )
     return [expires_at for (expires_at,) in rows]
+
+
+def test_occasional_refusals_renew_the_credential_once_in_12_hours(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a gateway that sometimes dropped the Authorization header used up the 200 credentials of a chain."""
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
+    make_due(device)
+    device.sync()
+    for _ in range(3):
+        device._workers.session.switch_credential(device.status().identity.credential)
+        send(device, 1)
+        device.sync()
+    assert (len(expiries(plane)), device.status().conditions) == (2, [])
+    device._store.write("UPDATE device SET contact_ms = contact_ms + ?", identity.MIN_RENEWAL_INTERVAL_MS + 60_000)
+    device._workers.renewer.renew_if_due(threading.Event())
+    assert len(expiries(plane)) == 3
 
 
 def test_a_renewal_whose_answer_is_lost_shortens_nothing(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -549,7 +549,7 @@ def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition
     if remaining_s <= 0:
         text = "by this machine's clock, the credential has expired"
         yield Condition("credential", "credential_may_have_ended", text, f"Sync. If the service refuses it: {NEW_CODE}")
-    elif 0 < identity.credential_renews_ms < service_now_ms:  # 0 asks for an early renewal.
+    elif 0 < identity.credential_renews_ms < service_now_ms:  # Other values ask for an early renewal.
         text = f"by this machine's clock, the credential expires in {_format_duration(remaining_s)}"
         yield Condition("credential", "credential_ends", text, "Sync before that, or the device may need a new code.")
     if rejected:

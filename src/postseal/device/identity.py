@@ -129,7 +129,7 @@ class Identity:
     keyid: str
     credential: str = field(repr=False)
     credential_expires_ms: int
-    credential_renews_ms: int
+    credential_renews_ms: int  # Not positive for an early renewal: see `switch_credential`.
     trusted: Mapping[str, bytes]  # The tenant's public signing keys, by id.
     keyset_version: int
     contact_ms: int | None  # The last response from the service.
@@ -147,7 +147,7 @@ class Identity:
     @property
     def is_renewal_due(self) -> bool:
         """Whether the credential was due for renewal at the last contact. After its expiry, only a recovery helps."""
-        return self.credential_renews_ms <= (self.contact_ms or 0) < self.credential_expires_ms
+        return abs(self.credential_renews_ms) <= (self.contact_ms or 0) < self.credential_expires_ms
 
     def is_same_device(self, other: Self) -> bool:
         """Whether both have the same name and service. A service keeps its signing keys when its URL changes."""
@@ -244,11 +244,18 @@ class StoredSession(Session):
         self._offset_ms = now_ms - time.monotonic() * 1_000
 
     def switch_credential(self, refused: str) -> None:
-        """Fall back to the previous credential and renew it soon. A restored service may know only that one."""
+        """Fall back to the previous credential and renew it early. A restored service may know only that one.
+
+        A faulty gateway causes refusals too, so the renewal waits until MIN_RENEWAL_INTERVAL_MS after the last one.
+        Its time is stored negated, so that further refusals do not move it.
+        """
+        # `3 * renews - 2 * expires` inverts `renewal_time_ms`, and gives the time of the last renewal.
         swap = """
-            UPDATE device SET credential = credential_before, credential_before = credential, credential_renews_ms = 0
+            UPDATE device SET credential = credential_before, credential_before = credential,
+                credential_renews_ms = iif(credential_renews_ms <= 0, credential_renews_ms,
+                    -max(0, min(credential_renews_ms, 3 * credential_renews_ms - 2 * credential_expires_ms + ?)))
             WHERE credential = ? AND credential_before IS NOT NULL"""
-        self._store.write(swap, refused)
+        self._store.write(swap, MIN_RENEWAL_INTERVAL_MS, refused)
 
     def recover_credential(self, http: HttpClient) -> None:
         """Replace an expired credential, if the service accepts the key. Raises Unreachable and NotEnrolled.
