@@ -344,7 +344,8 @@ class Outbox:
     def update_cursors(self, project: str, contiguous: int, highest: int, *, unblock: bool) -> bool:
         """Store the service's cursors. Return whether one moved backwards, which means the service was restored."""
         select = """
-            SELECT contiguous > ? OR highest > ?, blocked NOTNULL AND (? OR pending = 0) FROM streams WHERE project = ?"""
+            SELECT contiguous > ? OR highest > ?, blocked NOTNULL AND (? OR pending = 0)
+            FROM streams WHERE project = ?"""
         select_repeats = """
             SELECT id, project, payload FROM events
             WHERE project = ? AND state = 'acknowledged' AND sequence < 0 AND id > ? ORDER BY id"""

@@ -77,8 +77,10 @@ BLOCKED: Final = {
     ),
     "route_mismatch": (
         "this device's credential is not for this project",
-        "Ask an operator for a code that names all of this device's projects. If the device has left this project"
-        " permanently, delete its unsent events: `postseal device outbox drop --project {project}`.",
+        (
+            "Ask an operator for a code that names all of this device's projects. If the device has left this project"
+            " permanently, delete its unsent events: `postseal device outbox drop --project {project}`."
+        ),
     ),
     "schema_version_unsupported": ("the service uses another protocol version", "Update this device or the service."),
     **{reason: (problem, NEW_CODE) for reason, problem in KEY_PROBLEMS.items()},
