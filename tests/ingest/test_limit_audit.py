@@ -4,6 +4,7 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from fleet import Device, as_owner
 from postseal.correlation import text
@@ -69,6 +70,22 @@ async def test_an_audit_event_that_failed_is_tried_again(
             service.inbox.refusals.count(device.inbound(b"").caller, Reason.NOT_FOUND, bytes(16), action="request")
             await failed.wait()
     assert count_audited(access, Reason.NOT_FOUND) == 1
+
+
+async def test_a_stop_during_an_outage_logs_how_many_refusals_are_lost(
+    access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    async def fail(_self: Committer, entry: AuditOnly) -> Refusal:
+        return Refusal(Reason.UNAVAILABLE, entry.correlation_id, "")
+
+    monkeypatch.setattr(Committer, "audit", fail)
+    with capture_logs() as logged:
+        async with running_service(Settings(), access) as service:
+            for _ in range(20):
+                service.inbox.refusals.count(device.inbound(b"").caller, Reason.NOT_FOUND, bytes(16), action="request")
+    lost = [line for line in logged if line["event"] == "audit_lost"]
+    assert sum(line["occurrences"] for line in lost) == 20
+    assert {line["tenant"] for line in lost} == {"acme"}
 
 
 async def test_envelopes_with_an_unknown_key_cost_more(access: Access, device: Device):

@@ -341,8 +341,8 @@ class RefusalAudit:
     """Audits refusals in the background (protocol section 6).
 
     One row per refusal would let a refused caller create unlimited work. So the first refusal gets its own event, and
-    repeats within WINDOW_S share a second one. A failed commit is retried after WINDOW_S. A crash or a move of the
-    tenant loses the events that are not committed yet.
+    repeats within WINDOW_S share a second one. A failed commit is retried after WINDOW_S. A crash, a stop during
+    an outage, or a move of the tenant loses the events that are not committed yet.
     """
 
     def __init__(self, committer: Committer, admin: Database) -> None:
@@ -420,6 +420,8 @@ class RefusalAudit:
 
     def _on_failure(self, subject: _Subject, occurrences: int, *, is_fenced: bool = False) -> None:
         if self._is_closed or is_fenced:
-            _log.warning("audit_lost", reason=subject.reason.value)
+            _log.warning(
+                "audit_lost", tenant=subject.caller.tenant, reason=subject.reason.value, occurrences=occurrences
+            )
         else:
             self._add(subject, occurrences)
