@@ -138,6 +138,7 @@ def test_new_passwords_invalidate_the_old_ones(empty: Access):
     ("place", "why"), [("none/roles.pgpass", "write .*: No such file or directory"), ("", "read .*: Is a directory")]
 )
 def test_a_password_file_that_cannot_be_used_leaves_no_roles(empty: Access, tmp_path: Path, place: str, why: str):
+    (tmp_path / "none").symlink_to("unmounted")
     with pytest.raises(StartupError, match=rf"\Acannot {why}\Z"):
         replace(empty, passfile=tmp_path / place).migrate()
     assert len(empty.migrate()) == LATEST

@@ -15,6 +15,7 @@ from typing import LiteralString
 import psycopg
 from psycopg import sql
 
+from postseal.database.embedded import make_data_folder
 from postseal.database.pool import Part
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, NO_STANDBY, WAITS_FOR_STANDBY, Connection
 from postseal.errors import StartupError
@@ -208,6 +209,7 @@ def _create_roles(
         if generated:  # write the file before the commit, so that a crash cannot lose the passwords
             text = "".join(f"*:*:*:{role}:{password}\n" for role, password in sorted(passwords.items()))
             try:
+                make_data_folder(passfile.parent)
                 replace_private(passfile, text.encode())
             except OSError as error:
                 raise StartupError(f"cannot write the roles file {passfile}: {error.strerror}") from None
