@@ -1,6 +1,7 @@
 """An application can insert intents in its own transactions, with any driver, and can do nothing else."""
 
 import asyncio
+import json
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import asyncpg
+import psycopg
 import pytest
 import sqlalchemy
 from psycopg import errors
@@ -160,6 +162,8 @@ INVALID = {
     "no attempt": {"attempt_limit": 0},
     "an empty key": {"idempotency_key": ""},
     "too much data": {"data": {"kind": "x" * 524_288}},
+    "too many levels": {"data": {"kind": "x", "a": json.loads("[" * 100 + "]" * 100)}},
+    "levels behind brackets in text": {"data": {"kind": ']}"]\\', "a": json.loads('{"]":' * 100 + "1" + "}" * 100)}},
     "a destination that is no name": {"destination": "No Such\n"},
     "a destination without end": {"destination": "x" * 64},
 }
@@ -173,6 +177,22 @@ def test_invalid_columns_fail_in_the_applications_transaction(
     with application.connect() as connection, pytest.raises(errors.CheckViolation):
         connection.execute(*invalid.psycopg())
     assert stored(application) == []
+
+
+def test_data_that_is_not_utf8_is_refused(application: Application) -> None:
+    """PostgreSQL does not check the statements of a database with another encoding. A restore would fail on them."""
+    name = "unchecked_encoding"
+    smuggled = "(SELECT to_json(query) FROM pg_stat_activity WHERE datname = %s AND usename = session_user)"
+    insert = INSERT.format("attempt_limit", MINE % "1").replace("'{}'", smuggled)
+    with as_owner(application.access) as owner, application.connect() as connection:
+        owner.execute(f"CREATE DATABASE {name} ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0".encode())
+        try:
+            with psycopg.connect(**application.parts | {"dbname": name, "client_encoding": "SQL_ASCII"}) as other:
+                other.execute(b"SELECT 1 -- \xff.")
+                with pytest.raises(errors.CharacterNotInRepertoire):
+                    connection.execute(insert.encode(), [name])
+        finally:
+            owner.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())
 
 
 def test_insert_does_not_wait_for_a_locked_destination(application: Application, its_destination: Destination) -> None:

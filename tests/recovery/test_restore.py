@@ -43,6 +43,8 @@ def taken(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Pa
     """An archive of a small deployment, which tests do not change."""
     enrol(shared_access)
     new_destination(shared_access)
+    # The most unusual data that an application can insert.
+    insert_intent(shared_access, data="[" * 100 + r'"[{\"\u0000\udc00\ud800\\",' + "\r\n\t1e9999999" + "]" * 100)
     with as_owner(shared_access) as owner:
         owner.execute("INSERT INTO enqueue_logins VALUES ('no_such_login', 'acme', '{apollo}')")
     archive = tmp_path_factory.mktemp("archives") / "taken"
@@ -73,6 +75,13 @@ def test_restore_reproduces_rows_schema_and_grants(shared_access: Access, taken:
     assert restored.missing_logins == ["no_such_login"]
     target.check()
     assert target.migrate() == []
+
+
+def test_restore_creates_the_folder_of_the_roles_file(taken: Path, cluster: Access, tmp_path: Path):
+    passfile = tmp_path / "new" / "machine" / "roles.pgpass"
+    with empty_database(cluster, passfile) as target:
+        restore(target, taken, "os:tester")
+    assert passfile.is_file()
 
 
 def test_restore_keeps_application_tables(taken: Path, target: Access):
@@ -205,7 +214,15 @@ def without_last_row(archive: Path) -> None:
     forged(gzip.compress(b"".join(rows[:-1])))(archive)
 
 
+def with_deep_intent(archive: Path) -> None:
+    """Nest an intent's data beyond the server's stack."""
+    file = archive / "intents.copy.gz"
+    file.write_bytes(gzip.compress(gzip.decompress(file.read_bytes()).replace(b"[" * 100, b"[" * 200_000)))
+    rewrite_manifest(archive)
+
+
 DAMAGE |= {
+    "too deep": (with_deep_intent, "rows of intents do not fit the table"),
     "no gzip": (forged(b"no gzip"), f"{ROWS} cannot be decompressed"),
     "half a gzip": (forged(gzip.compress(b"x" * 99)[:-9]), f"{ROWS} cannot be decompressed"),
     "other columns": (forged(gzip.compress(b"name\n")), "rows of devices do not fit the table"),

@@ -445,9 +445,15 @@ async def _load_table(connection: Connection, table: str, archive: Path, manifes
             async with cursor.copy(statement) as copy:
                 for chunk in _decompress(archive / f"{table}{ROWS_SUFFIX}", manifest):
                     await copy.write(chunk)
-        except (errors.DataError, errors.IntegrityError) as error:
+        except psycopg.Error as error:
+            if connection.broken:
+                raise
             # Omit the server's message, which quotes the row.
-            raise ArchiveError(f"The rows of {table} do not fit the table ({type(error).__name__}).") from None
+            is_unfit = isinstance(error, errors.DataError | errors.IntegrityError | errors.StatementTooComplex)
+            problem = "do not fit the table" if is_unfit else "could not be loaded"
+            raise ArchiveError(
+                f"The rows of {table} {problem} ({type(error).__name__}). See PostgreSQL's log."
+            ) from None
         if (count := cursor.rowcount) != manifest.rows[table]:
             raise ArchiveError(f"{count} rows of {table} were loaded, but the manifest says {manifest.rows[table]}.")
 
