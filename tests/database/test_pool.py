@@ -9,6 +9,7 @@ import signal
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
+from dataclasses import replace
 
 import psycopg
 import pytest
@@ -19,7 +20,7 @@ from structlog.testing import capture_logs
 from fleet import as_owner, enrol
 from postseal import logs
 from postseal.database import pool, transaction
-from postseal.database.access import Access
+from postseal.database.access import Access, connect_at_startup
 from postseal.database.exchange import Statement, exchange
 from postseal.database.pool import Connection, Database, Part, Shares, connect
 from postseal.errors import Unavailable
@@ -187,6 +188,23 @@ async def test_the_server_watches_for_a_client_that_vanishes(single: Database):
     settings = await single.transact(read, tenant=None)
     assert {"tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout"} <= {*settings}
     assert 0 < int(settings["transaction_timeout"]) < 15_000
+
+
+async def test_only_the_services_roles_give_up_on_a_server_within_seconds(access: Access):
+    """A pause of 4.5 s aborted a restore."""
+
+    async def read_timeouts(conninfo: str) -> tuple[str, str]:
+        async with await connect(conninfo, prepare=False) as connection:
+            parameters = connection.info.get_parameters()
+        with connect_at_startup(conninfo) as blocking:
+            assert blocking.info.get_parameters() == parameters
+        return parameters["tcp_user_timeout"], parameters["keepalives_count"]
+
+    assert await read_timeouts(access.owner) == ("60000", "60")
+    assert await read_timeouts(access.of(Part.INGEST)) == ("3000", "3")
+    chosen = replace(access, owner=make_conninfo(access.owner, tcp_user_timeout=7000))
+    assert await read_timeouts(chosen.owner) == ("7000", "60")
+    assert await read_timeouts(chosen.of(Part.INGEST)) == ("7000", "3")
 
 
 async def test_a_tenant_uses_at_most_half_of_the_pool(database: Database) -> None:

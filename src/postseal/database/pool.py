@@ -57,14 +57,13 @@ CLOSE_WAIT_S = 0.25
 """How long closing waits for an attempt to connect. A process closes several pools in turn, so their waits add up."""
 
 KEEPALIVE = {
-    # Detect an unreachable server within seconds. TCP's default is two hours.
     "connect_timeout": "5",
-    "tcp_user_timeout": "3000",
     "keepalives_idle": "2",
     "keepalives_interval": "1",
-    "keepalives_count": "3",
     "target_session_attrs": "read-write",
 }
+SERVICE_TIMEOUTS = {"tcp_user_timeout": "3000", "keepalives_count": "3"}
+"""The service's roles detect an unreachable server within seconds. The owner has `transaction.OWNER_TIMEOUTS`."""
 
 
 FAILURES_IN_A_ROW = 3
@@ -143,7 +142,7 @@ class Part(StrEnum):
 
 
 def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = None) -> str:
-    """Add our default timeouts to a connection string, and optionally change the user. Raises StartupError."""
+    """Add our default timeouts to a connection string, and optionally log in as a service role. Raises StartupError."""
     try:
         parameters = {name: str(value) for name, value in conninfo_to_dict(base).items() if value is not None}
     except (psycopg.Error, UnicodeError):
@@ -168,7 +167,7 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
         raise StartupError("the database's host name has an empty or invalid part; correct the database URL") from None
     if user is not None:
         # Without an empty password, libpq would prefer PGPASSWORD to the passfile.
-        parameters |= {"user": user, "password": ""}
+        parameters = SERVICE_TIMEOUTS | parameters | {"user": user, "password": ""}
     if passfile is not None:
         parameters["passfile"] = passfile
     return make_conninfo("", **{"application_name": "postseal", **KEEPALIVE, **parameters, "client_encoding": "UTF8"})

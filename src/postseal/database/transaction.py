@@ -340,6 +340,11 @@ NEXT_HOST_S = 0.3
 RETRY_HOST_S = 0.5
 COMPARE_HOSTS_S = 1.0
 """How long a new process waits for a silent host, which may be a newer primary than the hosts that answered."""
+OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
+"""How long a client waits for a silent server, unless its connection string says otherwise.
+
+Long commands, such as a restore, must outlast a pause of the server. TCP's defaults would wait for 15 minutes or more.
+"""
 
 # Lets PostgreSQL detect a vanished client and release its locks. tcp_user_timeout applies while the server sends, and
 # the keepalives while it waits. A client that freezes while the server sends is detected within 13 s, because the
@@ -564,7 +569,8 @@ def _conninfo_of(endpoint: Endpoint, conninfo: str) -> str:
     chosen = {name: value for name, value in zip(("host", "port", "hostaddr"), endpoint, strict=True) if value}
     if chosen and _target_of(conninfo) in TARGETS:  # Without an endpoint, libpq must choose among a service's hosts.
         chosen["target_session_attrs"] = "any"
-    return make_conninfo(conninfo, **chosen)
+    defaults = {name: value for name, value in OWNER_TIMEOUTS.items() if name not in conninfo_to_dict(conninfo)}
+    return make_conninfo(conninfo, **chosen, **defaults)
 
 
 def _target_of(conninfo: str) -> str:
