@@ -223,6 +223,7 @@ def test_bulk_send_now_applies_filters_in_bounded_batches(
     outbound: Cli, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pending, "MAX_STEP_ROWS", 2)
+    monkeypatch.setattr(pending, "MAX_SCANNED", 3)
     new_tenant(access, "other")
     for each in (destination, new_destination(access, project="zeus"), new_destination(access, tenant="other")):
         with as_owner(access) as owner:
@@ -275,7 +276,10 @@ def test_list_continues_past_the_scan_limit_to_fill_a_page(
         assert [each["sequence"] for each in found.document["items"]] == [5]
 
 
-def test_intents_are_removed_in_bulk(outbound: Cli, access: Access, destination: Destination) -> None:
+def test_intents_are_removed_in_bulk(
+    outbound: Cli, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pending, "MAX_SCANNED", 1)
     for project, code in (("apollo", "payload_invalid"), ("apollo", "expired"), ("zeus", "expired")):
         insert_intent(access, project=project, code=code, detail="data.kind is absent", due_at="infinity")
     [wrong] = outbound("intent", "list", "--code", "payload_invalid", "--json").document["items"]

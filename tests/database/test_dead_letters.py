@@ -24,8 +24,11 @@ from postseal.delivery.dead_letters import (
     DeadFilter,
     DeadLetter,
     DeadLettersQuery,
+    RedriveAll,
     count_dead_letters,
+    dismiss_all,
     list_dead_letters,
+    redrive_all,
     redrive_one,
     redrive_some,
 )
@@ -221,3 +224,21 @@ def test_bulk_redrive_runs_in_batches_oldest_first(access: Access):
     assert redriven(access, project="gemini") == 0
     assert redriven(access) == 3
     assert_consistent(access)
+
+
+@pytest.mark.parametrize("destination", [None, "orders"])
+def test_bulk_changes_advance_past_dead_letters_that_they_leave(
+    access: Access, monkeypatch: pytest.MonkeyPatch, destination: str | None
+):
+    """Each batch started at the oldest dead letter, and timed out behind millions without a payload."""
+    monkeypatch.setattr("postseal.delivery.dead_letters.MAX_SCANNED", 2)
+    monkeypatch.setattr("postseal.delivery.dead_letters.MAX_CHANGED", 1)
+    orders = new_recipient(access)
+    orders.kill(5)
+    orders.kill(2, code=Code.STATUS_4XX)
+    orders.as_owner("UPDATE settlements SET settled_at = now() + interval '1 day'")
+    orders.as_owner("DELETE FROM payloads WHERE sequence IN (1, 2, 3, 6, 7)")
+    assert redriven(access, DeadFilter(destination)) == 0  # One batch examines only two.
+    assert run_operation(access, dismiss_all, DeadFilter(destination, "status_4xx")).dismissed == 2
+    assert run_operation(access, redrive_all, RedriveAll(destination)).redriven == 2
+    assert [letter.sequence for letter in listed(access)] == [1, 2, 3]

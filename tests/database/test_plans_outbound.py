@@ -19,18 +19,20 @@ from postseal.delivery.dead_letters import (
     COUNT,
     DISMISS_LISTED,
     DISMISS_ONE,
-    DISMISS_SOME,
+    LOCK_LISTED,
     LOCK_ONE,
-    LOCK_SOME,
+    NEWEST,
     PAGE,
+    REDRIVE_LISTED,
     REDRIVE_ONE,
-    REDRIVE_SOME,
+    SCAN,
 )
 from postseal.delivery.deliveries import LOCK_QUEUED, SHOW
+from postseal.delivery.intents import SCAN_INTENTS
 from postseal.delivery.listing import PAGE as FOUND
 from postseal.delivery.listing import PAGE_BY_KEY, PAGE_OF_BROADCAST, PAGE_OF_LEASED, PAGE_OF_QUEUE
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
-from postseal.delivery.pending import CANCEL_LISTED, EXPIRE_LISTED, SEND_NOW
+from postseal.delivery.pending import CANCEL_LISTED, EXPIRE_LISTED, LAST_SCANNED, SEND_NOW
 from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_CLAIMED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE
 from postseal.delivery.relay import (
     BLOCKED_DESTINATIONS,
@@ -176,10 +178,14 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("page of one", PAGE[True], [NAME, DEAD_OF_ONE, DELIVERY, DESTINATION]),
     ("count", COUNT, [("destinations_pkey", {"tenant"}), (DEAD_OF_ONE[0], {"tenant", "stream", "settled_at"})]),
     ("lock for one", LOCK_ONE, [ID, SETTLEMENT, PAYLOAD, DESTINATION]),
-    ("lock for a redrive", LOCK_SOME[False], [DEAD, PAYLOAD, DESTINATION]),
+    ("lock for a redrive", LOCK_LISTED, [PAYLOAD, DESTINATION]),
     ("redrive one", REDRIVE_ONE, [ID, SETTLEMENT, *REDRIVEN]),
-    ("redrive", REDRIVE_SOME[False], [DEAD, *REDRIVEN]),
-    ("redrive of one", REDRIVE_SOME[True], [NAME, DEAD_OF_ONE, *REDRIVEN]),
+    ("redrive", REDRIVE_LISTED, REDRIVEN),
+    ("newest dead letter", NEWEST, [(DEAD[0], {"tenant", "project"})]),
+    ("scan", SCAN[False], [DEAD, PAYLOAD]),
+    ("scan of one", SCAN[True], [NAME, DEAD_OF_ONE, PAYLOAD]),
+    ("scan of the queue", LAST_SCANNED, [QUEUE]),
+    ("scan of intents", SCAN_INTENTS, [INTENT]),
     ("found", FOUND, [("deliveries_pkey", BEHIND), *FOUND_IN]),
     ("found in the queue", PAGE_OF_QUEUE, [("queue_pkey", BEHIND), *FOUND_IN]),
     (
@@ -231,8 +237,6 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("expire listed", EXPIRE_LISTED, [QUEUE, QUEUE, HEALTH, HEALTH]),
     ("dismiss one", DISMISS_ONE, [ID, SETTLEMENT, SETTLEMENT, SETTLEMENT]),
     ("dismiss listed", DISMISS_LISTED, [SETTLEMENT, SETTLEMENT]),
-    ("dismiss", DISMISS_SOME[False], [DEAD, SETTLEMENT, SETTLEMENT]),
-    ("dismiss of one", DISMISS_SOME[True], [NAME, DEAD_OF_ONE, SETTLEMENT, SETTLEMENT]),
     ("lock queued", LOCK_QUEUED, [ID, DESTINATION, QUEUE]),
 ]
 SCANS = {

@@ -4,12 +4,14 @@ Only a failure code is stored, never the receiver's response. See `queue` for th
 """
 
 from collections.abc import Awaitable, Callable
-from datetime import timedelta
+from dataclasses import dataclass
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Annotated, Any, LiteralString
 from uuid import UUID
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from postseal.database import arrays
 from postseal.database.transaction import Connection
@@ -19,14 +21,17 @@ from postseal.delivery.pending import (
     IN_SCOPE,
     LISTED_KEYS,
     MAX_COUNTED,
+    MAX_SCANNED,
     CodeFilter,
     DestinationFilter,
     MatchCount,
     Scope,
     admin_paths,
     confirm_count,
+    end_listed,
     execute_indexed,
     format_count,
+    listed_keys,
     project_table,
 )
 from postseal.delivery.sweep import block_sweep
@@ -128,11 +133,6 @@ async def _find_projects(
     return await (await execute_indexed(operator.connection, PROJECTS, parameters)).fetchall()
 
 
-async def _count(operator: Operator, filters: DeadFilter, scope: Scope) -> int:
-    query = COUNT if scope.destination else COUNT_OF_PROJECTS
-    return await _fetch_count(operator.connection, query, filters.parameters(**scope.parameters(), most=MAX_COUNTED))
-
-
 @operation(
     "GET",
     *admin_paths("dead-letters/count"),
@@ -144,7 +144,9 @@ async def count_dead_letters(operator: Operator, request: DeadFilter) -> MatchCo
     """Count dead letters."""
     scope = Scope.of(operator, request.project, request.destination)
     await scope.require_destination(operator.connection)
-    return MatchCount(await _count(operator, request, scope))
+    query = COUNT if scope.destination else COUNT_OF_PROJECTS
+    parameters = request.parameters(**scope.parameters(), most=MAX_COUNTED)
+    return MatchCount(await _fetch_count(operator.connection, query, parameters))
 
 
 class DeadLettersQuery(DeadFilter):
@@ -337,14 +339,63 @@ _HAS_PAYLOAD: LiteralString = """
 """
 LOCK_ONE: LiteralString = _LOCK.replace("{found}", _NAMED + _HAS_PAYLOAD)
 REDRIVE_ONE: LiteralString = _REDRIVE.replace("{found}", _NAMED + _HAS_PAYLOAD)
-_MATCHING: LiteralString = "SELECT s.tenant, s.stream, s.sequence {filter}"
-_OLDEST: LiteralString = "ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(rows)s"
-LOCK_SOME = _filtered(_LOCK.replace("{found}", _MATCHING + _HAS_PAYLOAD + _OLDEST))
-REDRIVE_SOME = _filtered(_REDRIVE.replace("{found}", _MATCHING + _HAS_PAYLOAD + _OLDEST))
+_LISTED: LiteralString = "SELECT * FROM (SELECT * FROM {keys}) AS s WHERE true".replace("{keys}", LISTED_KEYS)
+LOCK_LISTED: LiteralString = _LOCK.replace("{found}", _LISTED + _HAS_PAYLOAD)
+REDRIVE_LISTED: LiteralString = _REDRIVE.replace("{found}", _LISTED + _HAS_PAYLOAD)
+
+# The last row that was examined is returned even if it does not match, because the next batch starts there.
+SCAN = _filtered(
+    """
+SELECT settled_at, stream, sequence, matches FROM (
+    SELECT s.settled_at, s.stream, s.sequence,
+           row_number() OVER (ORDER BY s.settled_at, s.stream, s.sequence) AS ordinal,
+           (%(wanted_code)s::text IS NULL OR s.code = %(wanted_code)s)
+           AND (NOT %(needs_payload)s::boolean OR true {has_payload}) AS matches
+    {filter} ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(scanned)s
+) AS scanned
+WHERE matches OR ordinal = %(scanned)s ORDER BY settled_at, stream, sequence LIMIT %(rows)s
+""".replace("{has_payload}", _HAS_PAYLOAD)
+)
+NEWEST: LiteralString = """
+SELECT settled_at FROM settlements WHERE tenant = %(tenant)s AND project = %(project)s AND state = 'dead'
+ORDER BY settled_at DESC LIMIT 1
+"""
 
 
-async def _redrive(connection: Connection, lock: LiteralString, change: LiteralString, values: dict[str, Any]) -> int:
-    await block_sweep(connection, values["tenant"])
+@dataclass(slots=True)
+class Scan:
+    """The progress of a bulk change through the dead letters of one project."""
+
+    after: tuple[datetime, int, int] | None = None
+    """The time, stream and sequence of the last dead letter that was examined."""
+    until: datetime | None = None
+    """Fixed by the first batch, so that the scan does not find a redriven delivery that has failed again."""
+    is_done: bool = False
+
+    async def advance(
+        self, connection: Connection, tenant: str, project: str, filters: DeadFilter, limit: int, *, needs_payload: bool
+    ) -> list[tuple[int, int]]:
+        """Examine up to MAX_SCANNED further dead letters, and return the stream and sequence of the matches."""
+        values = filters.parameters(tenant=tenant, project=project, needs_payload=needs_payload, scanned=MAX_SCANNED)
+        if self.until is None:
+            [newest] = await (await execute_indexed(connection, NEWEST, values)).fetchone() or [EPOCH]
+            end = newest + timedelta(microseconds=1)
+            self.until = min(end, values["until"] or end)
+        time, stream, sequence = self.after or (values["since"] or EPOCH, 0, 0)
+        # The index scan may start at `since` instead of the position, so both advance.
+        values |= {"since": time, "settled_at": time, "stream": stream, "sequence": sequence, "until": self.until}
+        values |= {"code": None, "wanted_code": filters.code, "rows": min(limit, MAX_CHANGED)}
+        rows = await (await execute_indexed(connection, SCAN[filters.destination is not None], values)).fetchall()
+        self.is_done = not rows
+        if rows:
+            self.after = rows[-1][:3]
+        return [(stream, sequence) for _, stream, sequence, matches in rows if matches]
+
+
+async def _redrive(
+    connection: Connection, tenant: str, lock: LiteralString, change: LiteralString, values: dict[str, Any]
+) -> int:
+    await block_sweep(connection, tenant)
     locked = [stream async for (stream,) in await execute_indexed(connection, lock, values)]
     return await _fetch_count(connection, change, values | {"locked": arrays.int8s(locked)})
 
@@ -356,16 +407,24 @@ async def redrive_one(connection: Connection, tenant: str, project: str, deliver
     history and its expiry.
     """
     parameters = {"tenant": tenant, "project": project, "delivery": delivery, "budget": budget}
-    return await _redrive(connection, LOCK_ONE, REDRIVE_ONE, parameters) == 1
+    return await _redrive(connection, tenant, LOCK_ONE, REDRIVE_ONE, parameters) == 1
 
 
 async def redrive_some(
-    connection: Connection, tenant: str, project: str, filters: DeadFilter, *, budget: int, limit: int = MAX_CHANGED
+    connection: Connection,
+    tenant: str,
+    project: str,
+    filters: DeadFilter,
+    *,
+    budget: int,
+    limit: int = MAX_CHANGED,
+    scan: Scan | None = None,
 ) -> int:
-    """Like `redrive_one`, for the oldest matches that still have a payload. Returns their number."""
-    parameters = filters.parameters(tenant=tenant, project=project, budget=budget, rows=min(limit, MAX_CHANGED))
-    is_of_one = filters.destination is not None
-    return await _redrive(connection, LOCK_SOME[is_of_one], REDRIVE_SOME[is_of_one], parameters)
+    """Like `redrive_one`, for the next matches of `scan` that still have a payload. Returns their number."""
+    if not (keys := await (scan or Scan()).advance(connection, tenant, project, filters, limit, needs_payload=True)):
+        return 0
+    values = listed_keys(tenant, keys) | {"budget": budget}
+    return await _redrive(connection, tenant, LOCK_LISTED, REDRIVE_LISTED, values)
 
 
 class RedriveOne(OneDelivery):
@@ -441,16 +500,21 @@ WITH found AS MATERIALIZED (
 SELECT count(*), max(sequence), 0 AS in_flight FROM locked
 """
 DISMISS_ONE: LiteralString = _DISMISS.replace("{found}", _NAMED)
-DISMISS_SOME = _filtered(_DISMISS.replace("{found}", _MATCHING + _OLDEST))
-DISMISS_LISTED: LiteralString = _DISMISS.replace("{found}", "SELECT * FROM {keys}").replace("{keys}", LISTED_KEYS)
+DISMISS_LISTED: LiteralString = _DISMISS.replace("{found}", _LISTED)
 
 
 async def dismiss_some(
-    connection: Connection, tenant: str, project: str, filters: DeadFilter, *, limit: int = MAX_CHANGED
+    connection: Connection,
+    tenant: str,
+    project: str,
+    filters: DeadFilter,
+    *,
+    limit: int = MAX_CHANGED,
+    scan: Scan | None = None,
 ) -> int:
-    """Cancel the oldest matching dead letters and return their number."""
-    parameters = filters.parameters(tenant=tenant, project=project, rows=min(limit, MAX_CHANGED))
-    return await _fetch_count(connection, DISMISS_SOME[filters.destination is not None], parameters)
+    """Cancel the next matching dead letters of `scan` and return their number."""
+    keys = await (scan or Scan()).advance(connection, tenant, project, filters, limit, needs_payload=False)
+    return (await end_listed(connection, DISMISS_LISTED, tenant, keys)).changed
 
 
 @operation(
@@ -502,18 +566,18 @@ async def _change_all(
     for name, time in (("since", from_milliseconds(filters.since_ms)), ("until", from_milliseconds(filters.until_ms))):
         detail[name] = time.isoformat() if time else None
 
-    async def run_batch(operator: Operator, project: str, limit: int) -> int:
-        changed = await change(operator.connection, operator.tenant, project, filters, limit=limit)
+    async def run_batch(operator: Operator, project: str, scan: Scan, limit: int) -> int:
+        changed = await change(operator.connection, operator.tenant, project, filters, limit=limit, scan=scan)
         if changed:
             await operator.audit(action, project, **detail, **{count_name: changed})
         return changed
 
     total = 0
-    for tenant, project in await operator.transact(_find_projects, filters):
-        in_tenant = operator.for_tenant(tenant)
-        # The count ends the loop even if redriven deliveries keep failing.
-        left = await in_tenant.transact(_count, filters, Scope(tenant, [project], filters.destination))
-        while left and (changed := await in_tenant.transact(run_batch, project, left)):
+    # A search by code could examine every dead letter in one statement.
+    for tenant, project in await operator.transact(_find_projects, replace(filters, code=None)):
+        scan, left = Scan(), MAX_COUNTED
+        while left and not scan.is_done:
+            changed = await operator.for_tenant(tenant).transact(run_batch, project, scan, left)
             total += changed
             left -= changed
     return total

@@ -21,7 +21,7 @@ from postseal.delivery.destination_secrets import (
     secret_ids,
     secrets_view,
 )
-from postseal.delivery.intents import cancel_intents
+from postseal.delivery.intents import IntentFilter, cancel_all_intents
 from postseal.delivery.pending import IN_SCOPE, Scope, resume
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import PushRequest
@@ -488,6 +488,7 @@ async def delete_destination(operator: Operator, request: DestinationName) -> No
     Deliveries in flight may still arrive. An interrupted call leaves the destination disabled and can be repeated.
     """
     await disable_destination(operator, request)
+    await cancel_all_intents(operator, IntentFilter(request.project, request.destination))
     while not await operator.transact(_delete_step, request):
         pass
 
@@ -495,23 +496,18 @@ async def delete_destination(operator: Operator, request: DestinationName) -> No
 async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     """Cancel one batch of each kind. If nothing is left, delete the destination and return True."""
     connection, tenant = operator.connection, operator.tenant
-    # The relay locks intents before their destination. The same order here prevents a deadlock.
-    scope = Scope(tenant, [name.project], name.destination)
-    intents = await cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
     row = await _find(operator, name, lock=True)
     cancelled = await broadcast_queue.cancel_for_destination(connection, tenant, row.stream)
     cancelled += (await pending.cancel(connection, tenant, row.stream, through=row.highest)).changed
     dismissed = await dead_letters.dismiss_some(
         connection, tenant, name.project, dead_letters.DeadFilter(name.destination)
     )
-    if intents:
-        await _audit(operator, "intent.cancel", name, intents=intents)
     if cancelled:
         await _audit(operator, "delivery.cancel", name, deliveries=cancelled)
     if dismissed:
         await _audit(operator, "dead-letter.dismiss", name, dismissed=dismissed)
     # Finish at the first partial batch. With a busy sender, an empty one would never come.
-    if max(intents, cancelled) >= pending.MAX_STEP_ROWS or dismissed >= dead_letters.MAX_CHANGED:
+    if cancelled >= pending.MAX_STEP_ROWS or dismissed >= dead_letters.MAX_CHANGED:
         return False
     await operator.execute(DELETE, stream=row.stream)
     await operator.execute(DELETE_SECRETS, stream=row.stream)

@@ -1,10 +1,10 @@
 """Operations on unsigned intents: list, count and cancel. `relay` turns intents into deliveries."""
 
 from typing import Annotated, LiteralString
+from uuid import UUID
 
 from msgspec import Struct
 
-from postseal.database.transaction import Connection
 from postseal.delivery import pending
 from postseal.delivery.pending import (
     CodeName,
@@ -72,6 +72,7 @@ class _ProjectCount(Struct):
     tenant: str
     project: str
     count: int
+    newest: int
 
 
 _CHOSEN: LiteralString = """
@@ -82,13 +83,20 @@ _CHOSEN: LiteralString = """
 """
 LIST_INTENTS: LiteralString = INTENT + _CHOSEN + "ORDER BY i.created_at, i.delivery LIMIT %(limit)s"
 COUNT_INTENTS: LiteralString = """
-SELECT i.tenant, i.project, count(*) FROM intents i WHERE {chosen} GROUP BY i.tenant, i.project ORDER BY 1, 2
+SELECT i.tenant, i.project, count(*), max(i.number) AS newest
+FROM intents i WHERE {chosen} GROUP BY i.tenant, i.project ORDER BY 1, 2
 """.replace("{chosen}", _CHOSEN)
-CANCEL_INTENTS: LiteralString = """
-DELETE FROM intents WHERE (tenant, delivery) IN (
-    SELECT i.tenant, i.delivery FROM intents i WHERE {chosen} ORDER BY i.created_at LIMIT %(limit)s
-)
+# The last row that was examined is returned even if it does not match, because the next batch starts there.
+SCAN_INTENTS: LiteralString = """
+SELECT delivery, matches FROM (
+    SELECT i.delivery, {chosen} AND i.number <= %(newest)s AS matches,
+           row_number() OVER (ORDER BY i.delivery) AS ordinal
+    FROM intents i WHERE i.tenant = %(first_tenant)s AND i.delivery >= %(start)s
+    ORDER BY i.delivery LIMIT %(scanned)s
+) AS scanned
+WHERE matches OR ordinal = %(scanned)s ORDER BY delivery LIMIT %(rows)s
 """.replace("{chosen}", _CHOSEN)
+CANCEL_INTENTS: LiteralString = "DELETE FROM intents WHERE tenant = %s AND delivery = ANY (%s::uuid[]) AND number <= %s"
 
 
 @operation(
@@ -122,11 +130,6 @@ async def count_intents(operator: Operator, request: IntentFilter) -> MatchCount
     return MatchCount(sum(row.count for row in await _count_by_project(operator, request)))
 
 
-async def cancel_intents(connection: Connection, scope: Scope, *, code: str | None, limit: int) -> int:
-    """Remove the oldest matching intents and return their number."""
-    return (await connection.execute(CANCEL_INTENTS, scope.parameters() | {"code": code, "limit": limit})).rowcount
-
-
 @operation(
     "POST",
     *admin_paths("intents/cancel"),
@@ -140,20 +143,24 @@ async def cancel_intents(connection: Connection, scope: Scope, *, code: str | No
 async def cancel_all_intents(operator: Operator, request: IntentFilter) -> CancelledIntents:
     """Remove all matching intents. Use `delivery cancel` to remove one."""
 
-    async def run_batch(operator: Operator, project: str, limit: int) -> int:
-        scope = Scope.of(operator, project, request.destination)
-        removed = await cancel_intents(operator.connection, scope, code=request.code, limit=limit)
+    async def run_batch(operator: Operator, row: _ProjectCount, start: int) -> tuple[int, int | None]:
+        values = Scope(row.tenant, [row.project], request.destination).parameters()
+        values |= {"code": request.code, "newest": row.newest, "start": UUID(int=start)}
+        values |= {"scanned": pending.MAX_SCANNED, "rows": pending.MAX_STEP_ROWS}
+        scanned = await (await pending.execute_indexed(operator.connection, SCAN_INTENTS, values)).fetchall()
+        deliveries = [delivery for delivery, matches in scanned if matches]
+        removed = (await operator.connection.execute(CANCEL_INTENTS, [row.tenant, deliveries, row.newest])).rowcount
         if removed:
             await operator.audit(
-                "intent.cancel", project, destination=request.destination, code=request.code, intents=removed
+                "intent.cancel", row.project, destination=request.destination, code=request.code, intents=removed
             )
-        return removed
+        return removed, scanned[-1][0].int + 1 if scanned else None
 
     total = 0
-    # The count ends the loop even if an application keeps adding intents.
+    # Intents that an application adds after the count are kept.
     for row in await operator.transact(_count_by_project, request):
-        in_tenant, left = operator.for_tenant(row.tenant), row.count
-        while left and (removed := await in_tenant.transact(run_batch, row.project, min(left, pending.MAX_STEP_ROWS))):
+        start = 0
+        while start is not None and start < 2**128:
+            removed, start = await operator.for_tenant(row.tenant).transact(run_batch, row, start)
             total += removed
-            left -= removed
     return CancelledIntents(total)

@@ -20,6 +20,8 @@ from postseal.registry.operation import Document, Id, Operator, ProjectFilter, R
 from postseal.rules.delivery import Code
 
 MAX_STEP_ROWS = 1_000
+MAX_SCANNED = 10_000
+"""Rows that one batch examines, however few of them match."""
 MAX_COUNTED = 100_000
 LAST_ID = "~"
 """Sorts after every id."""
@@ -172,6 +174,11 @@ ORDER BY d.tenant, d.project, d.destination
 """.replace("{scope}", IN_SCOPE)
 _HAS_QUEUED: LiteralString = "d.highest > h.settled"
 _HAS_UNSIGNED: LiteralString = "EXISTS (SELECT FROM broadcast_queue WHERE tenant = d.tenant AND stream = d.stream)"
+LAST_SCANNED: LiteralString = """
+SELECT sequence FROM queue
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND sequence > %(after)s AND sequence <= %(through)s
+ORDER BY sequence OFFSET %(scanned)s - 1 LIMIT 1
+"""
 
 
 async def _change_all(
@@ -188,22 +195,24 @@ async def _change_all(
         await scope.require_destination(operator.connection)
         return await operator.fetch(_Backlog, FIND.replace("{condition}", condition), **scope.parameters())
 
-    async def run_batch(operator: Operator, backlog: _Backlog, after: int) -> Step:
-        step = await change(
-            operator.connection, backlog.tenant, backlog.stream, after=after, through=backlog.highest, code=request.code
-        )
+    async def run_batch(operator: Operator, backlog: _Backlog, after: int) -> tuple[Step, int | None]:
+        connection, tenant, stream = operator.connection, backlog.tenant, backlog.stream
+        values = {"tenant": tenant, "stream": stream, "after": after, "through": backlog.highest}
+        scan = await execute_indexed(connection, LAST_SCANNED, values | {"scanned": MAX_SCANNED})
+        [end] = await scan.fetchone() or [None]
+        step = await change(connection, tenant, stream, after=after, through=end or backlog.highest, code=request.code)
         if step.changed:
             await operator.audit(
                 action, backlog.project, destination=backlog.destination, code=request.code, deliveries=step.changed
             )
-        return step
+        return step, step.last if step.changed == MAX_STEP_ROWS else end
 
     steps: list[Step] = []
     for backlog in await operator.transact(find):
         after = 0
         while after is not None:
-            steps.append(await operator.for_tenant(backlog.tenant).transact(run_batch, backlog, after))
-            after = steps[-1].last
+            step, after = await operator.for_tenant(backlog.tenant).transact(run_batch, backlog, after)
+            steps.append(step)
     return steps
 
 
@@ -376,12 +385,15 @@ _IS_EXPIRED: LiteralString = (
 EXPIRE_LISTED: LiteralString = _END.replace("{found}", _LISTED.format(condition=_IS_EXPIRED, wait="SKIP LOCKED"))
 
 
-async def end_listed(connection: Connection, statement: LiteralString, tenant: str, keys: Sequence[Any]) -> Step:
-    """Run a statement on LISTED_KEYS: pairs of stream and sequence, which may be of many destinations."""
+def listed_keys(tenant: str, keys: Sequence[Any]) -> dict[str, Any]:
+    """Return the parameters of LISTED_KEYS for pairs of stream and sequence, which may be of many destinations."""
     streams, sequences = (arrays.int8s([key[column] for key in keys]) for column in (0, 1))
-    return await _step(
-        connection, statement, tenant=arrays.repeated(tenant, len(keys)), stream=streams, sequence=sequences
-    )
+    return {"tenant": arrays.repeated(tenant, len(keys)), "stream": streams, "sequence": sequences}
+
+
+async def end_listed(connection: Connection, statement: LiteralString, tenant: str, keys: Sequence[Any]) -> Step:
+    """Run a statement on LISTED_KEYS."""
+    return await _step(connection, statement, **listed_keys(tenant, keys))
 
 
 FIND_EXPIRED: LiteralString = """
