@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from plane import PROJECT, Opened, Plane, require_once, running_plane, send, set_url
@@ -18,7 +19,7 @@ from postseal.database.access import Access
 from postseal.device import Command, Device, DeviceError, batches, client, http, outbox, sync
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.errors import EventConflict, NotEnrolled, Unreachable
+from postseal.errors import EventConflict, NotEnrolled, OutboxFull, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
 from until import until
@@ -249,9 +250,9 @@ def test_restored_device_resends_idempotently_without_rejections(
     assert [number for number in numbers if number] == list(range(1, 5 + more))
 
 
-@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("state", ["running", "restarted", "disk was full"])
 def test_repeats_of_a_restored_device_survive_a_restore_of_the_service(
-    access: Access, running: Running, tmp_path: Path, opened: Opened, is_running: bool
+    access: Access, running: Running, tmp_path: Path, opened: Opened, state: str
 ):
     """The service's backup has the first of the two repeated events, and lacks the second."""
     home, backup = tmp_path / "home", tmp_path / "backup"
@@ -274,11 +275,42 @@ def test_repeats_of_a_restored_device_survive_a_restore_of_the_service(
         with device._store._lock:
             device._store._repair()
         with running(older) as restored:
-            device = device if is_running else opened(backup)
+            device = device if state == "running" else opened(backup)
             send(device, 3)
+            if state == "disk was full":
+                full = patch.object(device.outbox, "_retry_selected", side_effect=OutboxFull("the disk is full"))
+                with full, pytest.raises(OutboxFull):
+                    device.sync()
             assert device.sync().pending == 0
             numbers = Plane(older, restored.url, restored.signing, plane.tenant).numbers("sensor")
             assert [number for number in numbers if number] == [1, 3, 2]
+
+
+def test_recent_repeats_do_not_keep_old_events(monkeypatch: pytest.MonkeyPatch, device: Device):
+    monkeypatch.setattr(outbox, "CHUNK_ROWS", 3)
+    send(device, *range(1, 8))
+    device.sync()
+    device._store.write("UPDATE events SET ended_ms = 1 WHERE sequence <= 4")
+    device._store.write("UPDATE events SET sequence = -sequence WHERE sequence > 4")
+    device.outbox.prune(PROJECT, time.time_ns() // 1_000_000)
+    assert [entry.number for entry in device.outbox.entries("acknowledged")] == [5, 6, 7]
+    device.outbox.prune(PROJECT, 2**52)
+    assert device.outbox.entries("acknowledged") == []
+
+
+def test_a_running_device_fills_the_sequences_of_dropped_events(plane: Plane, tmp_path: Path, opened: Opened):
+    """No sync runs while the device is outside the project."""
+    plane, home = plane.with_tenant("apollo", "zeus"), tmp_path / "home"
+    plane.enrol(home, "sensor", "apollo", "zeus")
+    device = opened(home)
+    device.sync()
+    send(device, 1, 2, project="zeus")
+    plane.enrol(home, "sensor", "apollo", adds_key=True)
+    device.outbox.drop_project("zeus")
+    plane.enrol(home, "sensor", "apollo", "zeus", adds_key=True)
+    send(device, 3, project="zeus")
+    device.sync()
+    assert plane.cursor("sensor", "zeus") == (3, 3)
 
 
 def test_events_no_longer_stored_are_replaced_by_heartbeats(monkeypatch: pytest.MonkeyPatch, device: Device):

@@ -177,8 +177,8 @@ class Checksum:
     """The checksum of the identity and the projects. SQLite cannot detect a damaged value.
 
     A device can have a thousand projects, so only a durable transaction always reads them. Other transactions reuse
-    the last reading for VERIFY_INTERVAL_S, unless another connection has written. They never put damage into the
-    checksum, because they update it from the projects that they have verified.
+    the last reading for VERIFY_INTERVAL_S, unless another connection has written. These transactions compute the
+    checksum from the last verified reading, so it never covers damage.
     """
 
     def __init__(self) -> None:

@@ -344,7 +344,8 @@ class Conditions:
     def report(self, subject: str, code: str, text: str, advice: str = "") -> None:
         """Log and store a condition. It keeps its start time while its code stays the same. Never raises."""
         previous = self.get(subject)
-        since_ms = previous.since_ms if previous and previous.code == code else time.time_ns() // 1_000_000
+        since_ms = previous.since_ms if previous and previous.code == code else None
+        since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
         condition = Condition(subject, code, text, advice, since_ms, os.getpid())
         self._log_once(subject, str(condition))
         if condition == previous:

@@ -343,22 +343,28 @@ class Outbox:
 
     def update_cursors(self, project: str, contiguous: int, highest: int, *, unblock: bool) -> bool:
         """Store the service's cursors. Return whether one moved backwards, which means the service was restored."""
+        has_regressed = self.requeue_repeats(project, contiguous, highest)
+        update = "UPDATE streams SET contiguous = ?, highest = ? WHERE project = ?"
+        self._store.write(update, contiguous, highest, project, durable=False)
+        select = "SELECT 1 FROM streams WHERE project = ? AND blocked NOTNULL AND (? OR pending = 0)"
+        if self._store.query(select, project, unblock):
+            self.block(project, None)
+        return has_regressed
+
+    def requeue_repeats(self, project: str, contiguous: int, highest: int) -> bool:
+        """If a cursor moved backwards, queue the repeats that the service had under other sequences, and return True.
+
+        Those sequences are unknown here, so only a verdict shows whether the service still has the events. Call this
+        before storing the cursors or filling the service's gaps, because both hide the restore.
+        """
+        compare = "SELECT 1 FROM streams WHERE project = ? AND (contiguous > ? OR highest > ?)"
+        if not self._store.query(compare, project, contiguous, highest):
+            return False
         select = """
-            SELECT contiguous > ? OR highest > ?, blocked NOTNULL AND (? OR pending = 0)
-            FROM streams WHERE project = ?"""
-        select_repeats = """
             SELECT id, project, payload FROM events
             WHERE project = ? AND state = 'acknowledged' AND sequence < 0 AND id > ? ORDER BY id"""
-        update = "UPDATE streams SET contiguous = ?, highest = ? WHERE project = ?"
-        [[has_regressed, ends_block]] = self._store.query(select, contiguous, highest, unblock, project)
-        if has_regressed:
-            # The service's sequences of these events are unknown here, so only a verdict shows whether it still has
-            # them. They are queued before the cursors change, because a crash must not hide the restore.
-            self._retry_selected(select_repeats, project)
-        self._store.write(update, contiguous, highest, project, durable=False)
-        if ends_block:
-            self.block(project, None)
-        return bool(has_regressed)
+        self._retry_selected(select, project)
+        return True
 
     def requeue(self, project: str, missing: Ranges) -> int:
         """Make acknowledged events that the service has lost pending again, and return their count."""
@@ -408,12 +414,16 @@ class Outbox:
         select = """
             SELECT id, sequence, size FROM (
                 SELECT id, sequence, length(payload) AS size, ended_ms FROM events
-                WHERE project = :project AND state = 'acknowledged' ORDER BY sequence LIMIT :rows)
+                WHERE project = :project AND state = 'acknowledged' AND sequence > :above ORDER BY sequence LIMIT :rows)
             WHERE ended_ms < :cutoff
                 OR abs(sequence) < (SELECT next - pending FROM streams WHERE project = :project) - :kept"""
+        has_repeats = "SELECT 1 FROM events WHERE project = ? AND state = 'acknowledged' AND sequence < 0 LIMIT 1"
         self._correct_future_times(project, -MAX_INTEGER)
         cutoff_ms = now_ms - RETENTION_S * 1_000
-        self._change_all(_DELETE, select, project=project, rows=CHUNK_ROWS, cutoff=cutoff_ms, kept=RETAINED_EVENTS)
+        limits = {"rows": CHUNK_ROWS, "cutoff": cutoff_ms, "kept": RETAINED_EVENTS}
+        self._change_all(_DELETE, select, 0, project=project, above=0, **limits)
+        if self._store.query(has_repeats, project):  # Recent repeats sort first, so they need a pass of their own.
+            self._change_all(_DELETE, select, 0, project=project, above=-MAX_INTEGER, **limits)
         # Estimate the size of the acknowledged events. The others count at the largest size, so they evict nothing.
         select = f"""
             SELECT (page_count - freelist_count) * {PAGE} - (SELECT total(pending + rejected) FROM streams) * ?

@@ -340,7 +340,8 @@ class Sender:
     def _reconcile(self, job: _Job, stream: Stream) -> bool:
         """Compare the stream with the service's, unless that was done before. Return whether it may send."""
         project, report = self.project, job.report
-        if stream.blocked is None and self.is_reconciled:
+        has_gap = stream.highest + stream.pending < stream.next - 1  # For example, after `Outbox.drop_project`.
+        if stream.blocked is None and self.is_reconciled and not has_gap:
             return True
         self._reconciled_inode = None  # Events of a blocked stream may be dropped before an enrolment unblocks it.
         try:
@@ -362,6 +363,7 @@ class Sender:
         cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
         if stream.blocked or remote.missing or cursors != {stream.next - 1}:
             missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
+            self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
             report.lost += self._outbox.requeue(project, missing)
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
