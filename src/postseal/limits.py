@@ -133,6 +133,7 @@ class LoopShare:
         """Call `read`, which processes data from `transport`. A tenant's reads get one time slice in each pass.
 
         A later read waits with its transport paused, so that neither more data nor the end of file overtakes it.
+        It is discarded if the transport closes meanwhile.
         """
         if self._read_s >= TIME_SLICE_S:
             transport.pause_reading()
@@ -201,7 +202,7 @@ def metered(work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generat
         del awaited  # A failed future would form a reference cycle with this frame.
 
 
-def read_in_turn(tenant: str, transport: asyncio.ReadTransport, read: Callable[[], None]) -> None:
+def read_in_slice(tenant: str, transport: asyncio.ReadTransport, read: Callable[[], None]) -> None:
     """Call `LoopShare.read` if there is a tenant, unless an outer protocol of the connection has done so."""
     if tenant and _steps.began_s == math.inf:
         share_of(tenant).read(transport, read)

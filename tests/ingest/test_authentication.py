@@ -14,7 +14,14 @@ from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Connection, Database, Part
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.limits import Rate
-from postseal.registry.authentication import CACHE_TTL_S, Authenticator, Role, TokenVerifier, VerifiedIdentity
+from postseal.registry.authentication import (
+    CACHE_TTL_S,
+    MIN_CACHED_S,
+    Authenticator,
+    Role,
+    TokenVerifier,
+    VerifiedIdentity,
+)
 from postseal.registry.operation import record_event
 from postseal.service.compose import running_service
 from postseal.service.status import Readiness
@@ -212,6 +219,8 @@ async def test_a_slow_verification_does_not_prolong_a_revoked_credential():
     await run_pending()
     verifier.answers[0].set_result(True)
     await before
+    assert authenticator.peek("sender")
+    now_s[0] += MIN_CACHED_S
     assert authenticator.peek("sender") is None
     await run_pending()
     verifier.answers[1].set_result(False)

@@ -335,6 +335,7 @@ class Outbox:
         with charging():
             envelope = unwrap(body, self.max_payload_bytes)
             name, ids, kind = _read_address(read_claims(envelope.payload), tenant, project)
+        await pause_if_busy(tenant)
 
         async def insert(connection: Connection) -> Enqueued | Refused:
             kinds = await self.find_kinds(connection, tenant, [kind])
@@ -348,7 +349,6 @@ class Outbox:
                 (each for each in found.by_event.values() if each.event_identity == envelope.identity), None
             )
             await _verify_signature(connection, tenant, envelope, is_repeat=original is not None)
-            await pause_if_busy(tenant)
             with charging():
                 open_delivery(envelope.payload, kinds)
             if is_sender and (problem := describe_reserved(kind)):

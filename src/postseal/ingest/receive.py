@@ -76,7 +76,7 @@ class Inbound:
     caller: VerifiedIdentity
     body: bytes = field(repr=False)
     authenticate: Callable[[], Awaitable[object]] | None = field(default=None, repr=False)
-    """Checks the credential again before the commit, because the checks' waits have no common deadline."""
+    """Checks the credential again before the commit, because validation can wait for a long time."""
 
 
 class Inbox:

@@ -34,6 +34,8 @@ from postseal.wire.identity import parse_credential, parse_signature
 CACHE_SIZE = 20_000
 CACHE_TTL_S = 5.0
 """How long a verification serves new requests, counted from its start. Operators' credentials are never cached."""
+MIN_CACHED_S = 1.0
+"""Even a slow verification is cached this long, or a request would repeat it and add to the overload."""
 ONCE_VALID_SIZE = 100_000
 ONCE_VALID_TTL_S = 86_400.0
 """How long a credential that was valid is exempt from the peer limit."""
@@ -268,7 +270,8 @@ class Authenticator:
         self._on_verified(identity)
         # Within the cache's lifetime, a revoked operator could create credentials and keys that outlast it.
         if identity.role is not Role.OPERATOR:
-            self._verified.put(digest, identity, weight=1 + len(identity.projects) // 8, age_s=self._clock() - began_s)
+            age_s = min(self._clock() - began_s, CACHE_TTL_S - MIN_CACHED_S)
+            self._verified.put(digest, identity, weight=1 + len(identity.projects) // 8, age_s=age_s)
         return identity
 
     async def _verify(self, credential: str, digest: bytes) -> tuple[VerifiedIdentity | None, float]:

@@ -23,7 +23,7 @@ import httptools
 from postseal.delivery.push.addresses import alternate_families
 from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
 from postseal.errors import StartupError
-from postseal.limits import Cache, read_in_turn
+from postseal.limits import Cache, read_in_slice
 
 MAX_HEAD_BYTES = 32_768
 MAX_BODY_BYTES = 65_536
@@ -159,7 +159,7 @@ class Connection(asyncio.Protocol):
         if self._reader is None:
             self.close()
         else:
-            read_in_turn(self.tenant, self.transport, partial(self._parse, data))
+            read_in_slice(self.tenant, self.transport, partial(self._parse, data))
 
     def _parse(self, data: bytes) -> None:
         reader = self._reader
@@ -273,7 +273,7 @@ class Pool:
         if origin not in self._idle:
             return None
         connection = next(reversed(self._idle[origin]))
-        if not connection.transport.is_reading():  # Unsolicited TLS records wait for their turn.
+        if not connection.transport.is_reading():  # Unsolicited TLS records wait for a time slice.
             connection.close()
             return None
         self._unlist(connection)

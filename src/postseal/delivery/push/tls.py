@@ -19,7 +19,7 @@ from typing import NamedTuple, cast
 from weakref import WeakValueDictionary
 
 from postseal.errors import StartupError
-from postseal.limits import Rate, RateLimiter, paused, read_in_turn
+from postseal.limits import Rate, RateLimiter, paused, read_in_slice
 
 MAX_HANDSHAKE_BYTES = 32_768
 MAX_CONTROL_BYTES = 32_768
@@ -217,7 +217,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
             if self._received.pending > 2 * MAX_HANDSHAKE_BYTES:  # The handshake will fail on these records.
                 self.abort()
             return
-        read_in_turn(self.tenant, self._transport, self._decrypt)
+        read_in_slice(self.tenant, self._transport, self._decrypt)
 
     def _decrypt(self) -> None:
         try:
@@ -258,7 +258,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         return self._transport.get_write_buffer_size()
 
     def is_reading(self) -> bool:
-        """Whether no data from the socket waits for its tenant's turn."""
+        """Whether no data from the socket waits for its tenant's time slice."""
         return self._transport.is_reading()
 
     def is_closing(self) -> bool:
