@@ -53,6 +53,34 @@ def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: 
             require_once(plane, device, "sensor", sent)
 
 
+@pytest.mark.parametrize("cause", ["refused sequence 2", "has lost events"])
+def test_a_gap_that_a_full_disk_keeps_open_is_reported(
+    plane: Plane, tmp_path: Path, caplog: pytest.LogCaptureFixture, cause: str
+):
+    """Regression: the error said that the service had received the later events, but no reader got them."""
+    if in_own_namespace(f"{__file__}::test_a_gap_that_a_full_disk_keeps_open_is_reported"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            send(device, 1)
+            if cause == "has lost events":  # As after a restore of the service.
+                device._store.write("UPDATE events SET state = 'acknowledged'")
+                device._store.write("UPDATE streams SET contiguous = 1, highest = 1")
+            else:
+                device.send_all([Event("acme.unknown", {}), Event("heartbeat", beat(3))])
+        fill(disk / "others")
+        with Device(disk / "home") as device:
+            for _ in range(2):
+                with pytest.raises(OutboxFull, match=f"apollo: the service {cause}"):
+                    device.sync()
+            assert caplog.text.count(cause) == 1
+            assert "gap_open" in [each.code for each in device.status().conditions]
+            (disk / "others").unlink()
+            assert device.sync().pending == 0
+            assert "gap_open" not in [each.code for each in device.status().conditions]
+
+
 def test_an_unknown_kind_holds_up_nothing_while_the_outbox_is_unwritable(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

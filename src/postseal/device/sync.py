@@ -223,6 +223,7 @@ class Sender:
         self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
         self._is_reconcile_due = False
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
+        self.gap_cause = ""  # Why the service has a gap that only a write to the outbox can close.
 
     @property
     def is_reconciled(self) -> bool:
@@ -304,7 +305,7 @@ class Sender:
                 if step in (_Step.PROGRESS, _Step.STUCK):
                     job.progress_s = time.monotonic()
                 if step is _Step.PROGRESS:
-                    self.pause, self._unrecorded = None, 0
+                    self.pause, self._unrecorded, self.gap_cause = None, 0, ""
                     if time.monotonic() >= deadline_s and not self._outbox.has_pending(self.project, newest):
                         return  # Waiting for later events might never end.
                 elif batcher.failure and job.idle_s > max(retry_for_s, TIMEOUTS_S):
@@ -331,6 +332,10 @@ class Sender:
                 not job.stop.is_set() and job.idle_s <= TIMEOUTS_S and (events := self.batcher.next(self._unrecorded))
             ):
                 if result := self._deliver(job, events):
+                    for event, verdict in zip(events, result[0], strict=True):
+                        needs_filler = verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable
+                        if needs_filler and not (verdict.outcome or self.gap_cause):
+                            self.gap_cause = f"the service refused sequence {event.sequence} ({verdict.reason})"
                     verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
                     job.report.acknowledged += sum(bool(each.outcome) for each in verdicts)
                     if any(each.retryable for each in verdicts) or (verdicts and not any(v.outcome for v in verdicts)):
@@ -363,8 +368,13 @@ class Sender:
         cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
         if stream.blocked or remote.missing or cursors != {stream.next - 1}:
             missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
-            self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
-            report.lost += self._outbox.requeue(project, missing)
+            try:
+                self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
+                report.lost += self._outbox.requeue(project, missing)
+            except (OutboxFull, HomeUnusable):
+                if remote.contiguous_through < stream.contiguous:
+                    self.gap_cause = "the service has lost events"
+                raise
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
                 condition_log.warning("%s: %s", project, EVENTS_LOST % filled)
@@ -522,14 +532,23 @@ class Syncer:
                     send = partial(Sender.send, retry_for_s=retry_for_s, newest=self._outbox.newest_number())
                     self._run_jobs(send, report, stop, on_round)
                     self._record(report)
+                    for sender in self._senders.values():
+                        sender.gap_cause = ""
+                    self._home.conditions.clear("closing gaps")
                     if error := self._find_error():
                         raise error
         except (OutboxFull, HomeUnusable) as error:
             with suppress(DeviceError):  # The disk is the problem to report.
                 self._run_jobs(Sender.send_unrecorded, report := SyncReport(), stop)
-            if not report.acknowledged:
+            problem = error.problem
+            if report.acknowledged:
+                problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
+            if gaps := [f"{each.project}: {each.gap_cause}" for each in self._senders.values() if each.gap_cause]:
+                text = f"{name_projects(gaps)}. Readers get no later events until the outbox is writable"
+                self._home.conditions.report("closing gaps", "gap_open", text, error.advice)
+                problem = f"{problem}. {text}"
+            elif not report.acknowledged:
                 raise
-            problem = f"the service received {report.acknowledged} events, but they stay pending here: {error.problem}"
             raise type(error)(problem, error.advice, code=error.code) from None
         return report
 
