@@ -203,10 +203,10 @@ def test_a_failed_rotation_after_an_enrolment_keeps_the_newest_key(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     enrol_and_lose(plane, home, code := plane.invite("sensor", adds_key=True))
-    newest = device.rotate_key()
+    first, newest = device.status().identity.keyid, device.rotate_key()
     monkeypatch.setattr(identity.Renewer, "_register", Mock(side_effect=Unreachable("down")))
     enrol_with(plane, home, code)
-    assert (codes(device), identity.earlier_keyids(device._store)) == (["unreachable"], [newest])
+    assert (codes(device), identity.earlier_keyids(device._store)) == (["unreachable"], [newest, first])
 
 
 def test_a_refusal_leaves_no_unfinished_enrolment_and_forgets_no_key(plane: Plane, home: Path, device: Device):

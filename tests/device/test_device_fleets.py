@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from plane import PROJECT, Opened, Plane, running_plane, send
@@ -20,7 +21,7 @@ from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Response, Session
 from postseal.device.identity import SigningKey, read_identity
-from postseal.errors import AdminError, NotEnrolled, Unreachable
+from postseal.errors import AdminError, NotEnrolled, OutboxFull, Unreachable
 from postseal.registry import authentication
 from postseal.registry.credentials import (
     CredentialFilter,
@@ -129,6 +130,22 @@ def test_an_enrolled_device_is_told_which_code_changes_its_url(plane: Plane, hom
         enrol(Home(home), url=url, tenant=plane.tenant, device="sensor", code=new_code(plane, 1))
     plane.enrol(home, "sensor", adds_key=True, url=url)
     assert Device.inspect(home).identity.url == url
+
+
+def test_a_boot_command_succeeds_after_a_change_of_url_and_on_a_full_disk(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    home, url = tmp_path / "home", plane.url.replace("127.0.0.1", "localhost")
+    words = ["init", plane.tenant, "kiosk", "--url", plane.url, "--code", new_code(plane, 1), "--home", str(home)]
+    args = own_device.parser().parse_args(words)
+    args.handler(args)
+    with monkeypatch.context() as patched:
+        patched.setattr(Device, "sync", Mock(side_effect=OutboxFull("the disk is full")))
+        args.handler(args)
+    plane.enrol(home, "kiosk", adds_key=True, url=url)
+    args.handler(args)
+    status = Device.inspect(home)
+    assert (status.identity.url, status.conditions) == (url, [])
 
 
 @pytest.mark.usefixtures("home")

@@ -357,11 +357,11 @@ def test_sync_waits_for_the_pause_of_a_project(device: Device, monkeypatch: pyte
     assert device.sync().acknowledged == 1
 
 
-@pytest.mark.parametrize("rotations", [0, 2])
+@pytest.mark.parametrize("changes", [(), ("rotation", "enrolment", "rotation")], ids=["same key", "later keys"])
 def test_a_service_restored_at_a_new_url_gets_its_lost_events(
-    access: Access, running: Running, tmp_path: Path, opened: Opened, rotations: int
+    access: Access, running: Running, tmp_path: Path, opened: Opened, changes: tuple[str, ...]
 ):
-    """Without signing keys, only a key of the device identifies the deployment. The backup may predate rotations."""
+    """Without signing keys, only a key of the device identifies the deployment. The backup may predate later keys."""
     with running(access) as fresh:
         plane = fresh.with_tenant(signs=False)
         plane.enrol(tmp_path / "home", "sensor")
@@ -370,8 +370,11 @@ def test_a_service_restored_at_a_new_url_gets_its_lost_events(
         with running(access):
             sent = send(device, 1)
             device.sync()
-            for _ in range(rotations):
-                device.rotate_key()
+            for change in changes:
+                if change == "rotation":
+                    device.rotate_key()
+                else:
+                    plane.enrol(tmp_path / "home", "sensor", adds_key=True)
         with running(older):
             moved = replace(plane, access=older, url=plane.url.replace("127.0.0.1", "localhost"))
             moved.enrol(tmp_path / "home", "sensor", adds_key=True)
@@ -463,6 +466,42 @@ def test_a_backup_from_before_the_enrolment_gets_the_events_of_a_tenant_without_
         restored.enrol(home, "sensor")
         opened(home).sync()
         assert restored.numbers("sensor") == [1, 2]
+
+
+@pytest.mark.parametrize("change", ["url", "signing keys"])
+def test_a_restored_service_without_proof_gets_the_events_if_the_user_says_so(
+    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened, change: str
+):
+    """Regression: a device that was newer than the backup could only give up its events."""
+    (plane := service.with_tenant(signs=change != "url")).enrol(home := tmp_path / "home", "sensor")
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO tenants VALUES (%s)", [plane.tenant])
+        owner.execute("INSERT INTO projects VALUES (%s, %s)", [plane.tenant, PROJECT])
+    sent = send(device := opened(home), 1)
+    device.sync()
+    sent |= send(device, 2)
+    with running(access) as fresh:
+        restored = replace(fresh, tenant=plane.tenant)
+        if change == "url":
+            set_url(device, "http://127.0.0.1:1")
+            code = restored.operate(create_fleet_code, NewFleetCode("kiosks", [PROJECT], 1, expires_in_s=600)).code
+        else:
+            set_url(device, restored.url)
+            restored.create_signing_key()
+            code = restored.invite("sensor")
+        init = partial(enrol, Home(home), url=restored.url, tenant=plane.tenant, device="sensor", code=code)
+        for skip_sync in (False, True):
+            with pytest.raises(DeviceError, match="--restored"):
+                init(skip_sync=skip_sync)
+        with Home(home).lock("receiving"), pytest.raises(DeviceError, match="--restored"):
+            init()
+        assert "--restored" in str(device.status().conditions)
+        for other in ({"tenant": "other"}, {"device": "other"}):
+            with pytest.raises(DeviceError, match="needs a home that is enrolled as"):
+                init(restored=True, **other)
+        init(restored=True)
+        device.sync()
+        require_once(restored, device, "sensor", sent)
 
 
 def test_a_fleet_code_enrols_a_device_again_only_if_the_service_has_lost_it(

@@ -99,6 +99,7 @@ def parser() -> ArgumentParser:
     option("--code", help=f"The enrolment code. Prefer {CODE_VARIABLE}, which other users cannot see.")
     option("--keyring", action="store_true", help="Store private keys in the system's keyring, not in files.")
     option("--skip-sync", action="store_true", help="Change the name, tenant or service without a last sync.")
+    option("--restored", action="store_true", help="Confirm that the service is this device's, restored from a backup.")
     option("--recover", action="store_true", help="Resume after this device was restored or cloned. Needs no code.")
 
     option = add("send", _send)
@@ -149,7 +150,7 @@ def _init(args: Namespace) -> None:
         _enrol(Home(args.home), args, code.strip())  # A code from a file may end with a line break.
     else:
         args.usage_error(f"a code from `postseal device invite` is required: use --code or {CODE_VARIABLE}")
-    with Device(args.home) as device, suppress(Unreachable):
+    with suppress(DeviceError), Device(args.home) as device:  # The sync is optional. The status shows its problem.
         device.sync(retry_for_s=0)
     _status(args)
 
@@ -169,7 +170,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> None:
             raise DeviceError("the keys of this device are in files", "Choose another --home to use the keyring.")
         os.close(open_private(home.keyring))
     try:
-        enrol(home, code=code, skip_sync=args.skip_sync, **target)
+        enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
     except DeviceError:
         if enables_keyring:
             home.keyring.unlink()

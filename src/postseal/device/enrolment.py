@@ -18,6 +18,7 @@ from postseal.device.events import readdress
 from postseal.device.home import Home, read_file, translate_disk_errors
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
+    EARLIER_KEYS,
     KEY_PROBLEMS,
     Identity,
     KeyStore,
@@ -56,7 +57,9 @@ class _Position(msgspec.Struct, frozen=True, rename="camel"):
 
 
 @retry_repaired
-def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_sync: bool = False) -> None:
+def enrol(
+    home: Home, *, url: str, tenant: str, device: str, code: str, skip_sync: bool = False, restored: bool = False
+) -> None:
     """Enrol a device in `home`. Raises DeviceError. It is safe to repeat the call with the same code.
 
     Pending events of a previous device move to the new one. If they belong to another tenant, the enrolment fails.
@@ -64,13 +67,19 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
     acknowledged event that a restored service has lost is not sent again.
     The name, the tenant and the service cannot change while a process receives commands.
 
+    `restored` states that `url` serves this device's own tenant, restored from a backup. The device then keeps all its
+    events and sends them there, without any proof. The names of the tenant and the device must stay the same.
+
     With a fleet code, an empty `device` gets a random name, and an enrolled home stays as it is unless the service
     refuses its credential. It then asks for the same name, which succeeds only if a restored service lacks the device.
+    Unless `restored` is set, a fleet code treats an earlier URL of the home's service as the current URL.
     """
     if not is_allowed_url(url):
         raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
     home.create()
     with translate_disk_errors(home.root), closing(_open_store(home)) as store:
+        if code.startswith(FLEET_CODE_PREFIX) and not restored:
+            url = _follow_url(home, store, url, tenant)
         is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code)
         if is_enrolled():  # An installer or a boot script runs again, perhaps beside an application that is syncing.
             _dismiss_failed_attempts(home, store)
@@ -79,13 +88,15 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
         with home.lock("syncing"):
             try:
                 if not is_enrolled():  # Another process may have been faster.
-                    _enrol(home, store, url=url, tenant=tenant, device=device, code=code, skip_sync=skip_sync)
+                    _enrol(home, store, url, tenant, device, code, skip_sync=skip_sync, restored=restored)
             except NotEnrolled:
                 _dismiss_failed_attempts(home, store)
                 raise
 
 
-def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code: str, skip_sync: bool) -> None:
+def _enrol(
+    home: Home, store: Store, url: str, tenant: str, device: str, code: str, *, skip_sync: bool, restored: bool
+) -> None:
     keys, attempts = KeyStore(home), _read_attempts(home)
     # A fleet code can enrol many names, but a key belongs to only one.
     attempt = f"{code} {device}" if device and code.startswith(FLEET_CODE_PREFIX) else code
@@ -95,6 +106,9 @@ def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code
             # The key stays the same after a lost response, so the name does too.
             device = _name_at(previous, url, tenant) or f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
         is_renamed = previous is not None and (previous.tenant, previous.device) != (tenant, device)
+        if restored and (previous is None or is_renamed):
+            problem = f"--restored needs a home that is enrolled as {device} of {tenant}"
+            raise DeviceError(problem, "Check the home and both names: see `postseal device status`.")
         if previous and is_renamed:
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
             if previous.tenant != tenant:  # Fail before the code is used up.
@@ -104,24 +118,27 @@ def _enrol(home: Home, store: Store, *, url: str, tenant: str, device: str, code
             key, is_own_name = _key_for_code(home, keys, attempt), previous is not None and not is_renamed
             replace_private(home.enrolling, b"")
             identity, next_sequences = _redeem(url, key, tenant, device, code, is_own_name=is_own_name)
-            is_same_tenant = previous is None or _is_same_tenant(store, keys, identity)
+            is_same_tenant = previous is None or restored or _is_same_tenant(store, keys, identity)
         is_replacement = is_renamed or not is_same_tenant
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
+            held.enter_context(_suggesting_restored(tenant))
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
         if is_replacement:
             _make_room(store, keys, is_same_tenant=is_same_tenant)
         with home.lock("renewing"):
             # Only the service's newest key can recover a credential. Since an earlier attempt registered this key,
             # a rotation or another code may have registered a newer one.
-            rotated = [] if previous is None or is_replacement else _rotated_keyids(store)
-            if key.keyid in attempts.values() and (rotated or len(attempts) > 1):
+            own = [] if previous is None or is_replacement else _own_keyids(store)
+            if key.keyid in attempts.values() and (len(own) > 1 or len(attempts) > 1):
                 identity = replace(identity, rotating=keys.generate().keyid)
+            _record_url(home, previous if is_same_tenant else None, url)
             with store.transaction() as database:
                 if not is_same_tenant:
                     _require_empty_outbox(database)
                 _save(database, identity, next_sequences, reset=is_replacement)
-                if identity.rotating:  # Until the rotation succeeds, a recovery needs one of these keys.
-                    database.execute("UPDATE device SET keyid_before = ?", [" ".join(rotated)])
+                # A restored service may know only these keys. A recovery needs one until the rotation succeeds.
+                earlier = [keyid for keyid in own if keyid != key.keyid][:EARLIER_KEYS]
+                database.execute("UPDATE device SET keyid_before = nullif(?, '')", [" ".join(earlier)])
                 if is_replacement:
                     readdress(database, keys)
                 if previous is None or is_replacement:
@@ -143,12 +160,30 @@ def _finish(home: Home, store: Store) -> None:
             home.conditions.clear(condition.subject)
 
 
-def _rotated_keyids(store: Store) -> list[str]:
-    """Return the device's latest keys if it has begun a rotation since its last enrolment."""
+def _own_keyids(store: Store) -> list[str]:
+    """Return the device's latest keys, newest first."""
     identity = read_identity(store)
-    if identity.rotating:
-        return [identity.rotating, identity.keyid]
-    return [identity.keyid] if earlier_keyids(store) else []
+    return [keyid for keyid in (identity.rotating, identity.keyid, *earlier_keyids(store)) if keyid]
+
+
+def _read_urls(home: Home) -> set[str]:
+    with suppress(FileNotFoundError, ValueError):  # A damaged file counts as missing.
+        return msgspec.json.decode(read_file(home.earlier_urls)[0], type=set[str])
+    return set()
+
+
+def _record_url(home: Home, previous: Identity | None, url: str) -> None:
+    """Remember the URL that the service moves away from. Without `previous`, the service is new to this home."""
+    if previous is None:
+        home.earlier_urls.unlink(missing_ok=True)
+    elif previous.url != url:
+        replace_private(home.earlier_urls, msgspec.json.encode(_read_urls(home) | {previous.url.rstrip("/")}))
+
+
+def _follow_url(home: Home, store: Store, url: str, tenant: str) -> str:
+    """Return the current URL if the service has moved away from `url`. A boot script may still name the old URL."""
+    identity = _find_identity(store)
+    return identity.url if identity and identity.tenant == tenant and url.rstrip("/") in _read_urls(home) else url
 
 
 def _dismiss_failed_attempts(home: Home, store: Store) -> None:
@@ -197,6 +232,21 @@ def _open_store(home: Home) -> Store:
         if not can_repair(home.database):
             create(home.database)
     return Store(home.database)
+
+
+@contextmanager
+def _suggesting_restored(tenant: str) -> Generator[None]:
+    """Add to every error that a restored service may look like another one. Only a person can tell them apart."""
+    try:
+        yield
+    except DeviceError as error:
+        error.advice = (
+            f"The device does not recognise this service. If it is the same tenant {tenant}, restored from a backup,"
+            " run this command again with --restored and the same code: the device then sends all its events there."
+            f" If it is another service: {error.advice or 'Fix the problem, and run this command again.'}"
+        )
+        error.args = (f"{error.problem}. {error.advice}",)
+        raise
 
 
 @contextmanager

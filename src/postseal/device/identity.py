@@ -174,7 +174,7 @@ def read_identity(store: Store) -> Identity:
 
 
 def earlier_keyids(store: Store) -> list[str]:
-    """Return the keys that the last rotations replaced, newest first."""
+    """Return the keys that the last rotations and enrolments replaced, newest first."""
     return [keyid for [keyids] in store.query("SELECT keyid_before FROM device") for keyid in (keyids or "").split()]
 
 
