@@ -115,7 +115,7 @@ async def test_the_documented_receiver_gets_ordered_batches_under_both_secrets(p
         await asyncio.gather(project.drain(), project.drain(), project.drain())
     assert positions(receiver) == [[1, 2], [3]]
     with as_owner(project.access) as db:
-        db.execute("CREATE TABLE events (identity text PRIMARY KEY, device text, kind text)")
+        db.execute("CREATE TABLE events (device text, event_id text, kind text, PRIMARY KEY (device, event_id))")
         for request in receiver.requests:
             assert request.headers["content-type"] == "application/json"
             for secret in (old, new.receiver):
