@@ -254,7 +254,7 @@ async def test_addresses_that_fail_at_once_take_a_pass_of_the_loop_each(
     async def fail(_sock: socket.socket, _address: tuple[str, int]) -> None:
         steps.append("connect")
         loop.call_soon(steps.append, "pass")
-        raise OSError(errno.ENETUNREACH, "")
+        raise OSError(errno.ENETUNREACH if len(steps) == 1 else errno.EHOSTUNREACH, "")  # as with IPv6 and IPv4
 
     monkeypatch.setattr(loop, "sock_connect", fail)
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]

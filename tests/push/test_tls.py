@@ -2,12 +2,13 @@
 
 import asyncio
 import math
+import socket
 import ssl
 import threading
 import time
 from asyncio.subprocess import PIPE
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -77,6 +78,26 @@ async def test_certificate_must_match_the_host_of_the_url(authority: Authority, 
             assert result.code is (None if certificate.endswith(host) else Code.TLS_FAILED)
             assert result == DELIVERED or "another host" in str(result.advice)
     assert (len(receiver.requests), names) == (2, {"a.example", "b.example", None})
+
+
+async def test_a_demand_for_a_client_certificate_is_explained(authority: Authority):
+    tls = authority.serving("IP:127.0.0.1")
+    tls.verify_mode = ssl.CERT_REQUIRED
+
+    def refuse(listener: socket.socket) -> None:
+        """Unlike asyncio, a blocking socket sends the alert. Reading to the end keeps a reset from discarding it."""
+        with listener.accept()[0] as client:
+            with pytest.raises(ssl.SSLError):
+                tls.wrap_socket(client.dup(), server_side=True)
+            with suppress(ConnectionResetError):
+                while client.recv(65_536):
+                    pass
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        pushing = push(f"https://127.0.0.1:{listener.getsockname()[1]}/", ca_file=authority.file)
+        result, _ = await asyncio.gather(pushing, asyncio.to_thread(refuse, listener))
+    assert result.code is Code.TLS_FAILED
+    assert "client certificate" in str(result.advice)
 
 
 async def test_ca_file_adds_to_the_system_authorities(
@@ -386,7 +407,7 @@ async def test_renegotiation_is_refused(authority: Authority):
             await server.stdout.readuntil(b"POST")
             server.stdin.write(b"r\n")
             await server.stderr.readuntil(b"no renegotiation")
-            assert await pushed == AttemptResult(Code.ANSWER_INVALID)
+            assert (await pushed).code is Code.TLS_FAILED
     finally:
         server.kill()
         await server.communicate()
@@ -465,11 +486,14 @@ async def test_squid_without_a_destination_for_a_name_costs_no_attempt(resolves:
     assert (result.code, result.ours) == (code, resolves)
 
 
-async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any]):
+@pytest.mark.parametrize("dns_rotates", [False, True])
+async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any], dns_rotates: bool):
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
     async with receiving(NO_CONTENT) as proxy, local_sender(proxy=proxy.url) as sender:
         for number in (1, 2, 3):
             await sender.send(to("http://a.example/", attempt=number))
+            if dns_rotates:
+                dns["a.example"].reverse()
     assert [each.line for each in proxy.requests] == [f"POST http://127.0.0.{n}/ HTTP/1.1" for n in (1, 2, 1)]
 
 
@@ -565,6 +589,13 @@ async def test_only_a_fault_of_the_proxy_is_our_fault(scheme: str, script: Scrip
     # A receiver can forge these responses, so the refund must end.
     decision = decide(result, attempt=1, attempt_limit=1, backoff=Backoff(), random=0, failing_long=True)
     assert decision.verdict is Verdict.DEAD
+
+
+@pytest.mark.parametrize("status", [403, 429, 503])
+async def test_retry_after_of_the_receivers_own_proxy_is_honoured(status: int):
+    async with receiving(response(status, "Retry-After: 120", "Proxy-Status: cdn; error=http_request_error")) as proxy:
+        result = await push("http://a.example/", proxy=proxy.url)
+    assert (result.retry_after_s, result.ours) == (120, False)
 
 
 async def test_closed_connection_costs_no_attempt_only_if_the_proxy_fails_too():

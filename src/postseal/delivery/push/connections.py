@@ -6,6 +6,7 @@ connection on unsolicited data. Such data could otherwise be read as the acknowl
 
 import asyncio
 import base64
+import errno
 import re
 import socket
 import ssl
@@ -25,6 +26,7 @@ from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads,
 from postseal.errors import StartupError
 from postseal.limits import Cache, read_in_slice
 
+NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
 MAX_HEAD_BYTES = 32_768
 MAX_BODY_BYTES = 65_536
 MAX_VALUE_BYTES = 1_024
@@ -60,7 +62,11 @@ class ResponseTooLarge(OSError):
 
 
 class NoResponse(OSError):
-    """The connection closed before the first byte of a response."""
+    """The connection closed before the first byte of a response. `alert` is the receiver's TLS alert, if any."""
+
+    def __init__(self, cause: Exception | None = None) -> None:
+        super().__init__()
+        self.alert = cause if "ALERT" in str(getattr(cause, "reason", "")) else None
 
 
 class ProxyFailed(OSError):
@@ -212,7 +218,9 @@ class _ResponseReader:
     def end(self, error: Exception | None = None) -> None:
         vars(self).pop("_parser", None)  # Breaks a reference cycle: the service rarely runs the garbage collector.
         if not self.head.done():
-            self.head.set_exception((error or OSError("The response is incomplete.")) if self.size else NoResponse())
+            self.head.set_exception(
+                (error or OSError("The response is incomplete.")) if self.size else NoResponse(error)
+            )
 
     def on_message_begin(self) -> None:
         if self.is_complete:
@@ -383,7 +391,8 @@ class Pool:
                 self._timeouts.discard(peer)
                 return sock
         # A local fault, such as a missing route, explains the failure only if it affects every address.
-        raise OSError(errors.pop() if len(errors) == 1 else None, "No address accepts the connection.")
+        cause = errors - NO_ROUTE or {errno.ENETUNREACH}
+        raise OSError(cause.pop() if len(cause) == 1 else None, "No address accepts the connection.")
 
     async def _attach(self, connection: Connection, peer: Origin, caller: Caller, **options: Any) -> None:
         layer = Layer(self._tls, peer.host.rstrip("."), peer.port, connection) if peer.tls else None
@@ -431,9 +440,11 @@ def check_proxy_response(response: Response, origin: Origin, target: str) -> Non
     error = headers.get("x-squid-error", marker[1] if marker else "")
     if not (is_connect or error or status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
         return
+    if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+        return  # The receiver's own proxy may have sent this. Waiting is right in both cases.
     if fix := _FIX_BY_REFUSAL.get(status):
         raise ProxyFailed(f"The proxy refuses to connect to {target} (status {status}). {fix}")
-    if not is_connect and (status < HTTPStatus.INTERNAL_SERVER_ERROR or "retry-after" in headers):
+    if not is_connect and status < HTTPStatus.INTERNAL_SERVER_ERROR:
         return
     # Some versions of Squid report a failed lookup as having no destination to forward to.
     if _DNS_ERROR.match(error) or (origin.address is None and error.startswith("ERR_CANNOT_FORWARD")):

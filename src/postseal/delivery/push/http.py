@@ -5,7 +5,6 @@ responses.
 """
 
 import asyncio
-import errno
 import re
 import socket
 import ssl
@@ -14,7 +13,7 @@ from calendar import timegm
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from http import HTTPStatus
 from importlib.metadata import version
 from pathlib import Path
@@ -46,7 +45,6 @@ MAX_TEST_ATTEMPTS = 4
 MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
-_NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _MIN_UNIX_TIME_S = 1e9
 _NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR code
@@ -143,6 +141,7 @@ class HttpSender:
         self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
         self._has_warned = Cache[str, bool](entries=1_000, ttl_s=3600, clock=time.monotonic)
         self._failures = Cache[Origin, int](entries=10_000, ttl_s=600, clock=time.monotonic)
+        self._address_orders = Cache[frozenset[str], list[str]](entries=10_000, ttl_s=86_400, clock=time.monotonic)
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
 
@@ -197,7 +196,9 @@ class HttpSender:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
                 return _blocked(Code.DNS_FAILED, advice)
             self._count_failure(attempt.origin)
-            result = classify_error(error, request.tenant, connected=attempt.is_connected, sent=attempt.is_sent)
+            # In TLS 1.3, a receiver that requires a client certificate says so only after the handshake.
+            classify = partial(classify_error, connected=attempt.is_connected, sent=attempt.is_sent)
+            result = classify((isinstance(error, NoResponse) and error.alert) or error, request.tenant)
             error.__traceback__ = None  # A reference cycle through this frame would keep the request's body.
             return result
 
@@ -217,6 +218,11 @@ class HttpSender:
         """Return the vetted addresses, rotated so that each attempt starts with a different one."""
         with paused(limit):
             vetted = await self._resolver.resolve(attempt.request.tenant, attempt.origin.host)
+        # A name server that rotates its answers would cancel out this rotation, so the first order is kept.
+        key = frozenset(vetted)
+        if len(vetted) > 1 and not self._address_orders.peek(key):
+            self._address_orders.put(key, vetted)
+        vetted = self._address_orders.peek(key) or vetted
         attempt.address_count = len(vetted)
         first = (attempt.request.attempt - 1) % len(vetted)
         return vetted[first:] + vetted[:first]
@@ -347,7 +353,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             return AttemptResult(Code.TLS_FAILED, ours=is_ours and not sent, advice=_explain_tls_error(error))
         case ResponseTooLarge():
             return AttemptResult(Code.ANSWER_TOO_LARGE)
-        case OSError() if error.errno in _NO_ROUTE:
+        case OSError() if error.errno in connections.NO_ROUTE:
             advice = "This machine has no route to the receiver. Check the URL and the network, or set egress_proxy."
             return AttemptResult(failed, ours=not sent, advice=advice)
         case OSError() if error.errno not in OUT_OF_RESOURCES:
@@ -373,6 +379,8 @@ def _explain_tls_error(error: ssl.SSLError) -> str | None:
             return "The receiver's TLS handshakes take too much processor time. Check its certificates and key sizes."
         case tls.TooManyRecords():
             return "The receiver sends too many TLS records. Check its TLS settings and the size of its certificates."
+        case ssl.SSLError(reason="TLSV13_ALERT_CERTIFICATE_REQUIRED"):
+            return "The receiver requires a client certificate, and postseal has none. Let it check signatures instead."
         case ssl.SSLError(reason="WRONG_VERSION_NUMBER" | "RECORD_LAYER_FAILURE" | "PACKET_LENGTH_TOO_LONG"):
             return "The port does not use TLS. Check the scheme and the port of the URL."
         case _:
