@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -320,4 +321,13 @@ def test_sign_ins_are_limited_and_refusals_audited(site: ConsoleSite, tenant: Te
 
 def test_a_form_too_large_for_its_operation_is_not_parsed(site: ConsoleSite, sample: Tenant):
     assert site.sign_in().post(sample.base + "operations/kinds.infer_kind", examples="x" * 100_000).status == 413
-    assert site.sign_in().post(sample.base + "operations/deliveries.enqueue", data="x" * 100_000).status == 413
+    assert site.sign_in().post(sample.base + "operations/deliveries.enqueue", data="x" * 300_000).status == 413
+    brackets = site.sign_in().post(sample.base + "operations/deliveries.enqueue", data="[" * 70_000)
+    assert "has more than 65536 bytes" in brackets.text
+
+
+def test_a_form_has_room_for_the_same_names_and_data_as_the_api(site: ConsoleSite, sample: Tenant):
+    send = partial(site.sign_in().post, sample.base + "operations/broadcasts.send_broadcast", kind="job.run")
+    names = " ".join(f"device-{number:05}" for number in range(10_000))
+    assert send(devices=names, data="{" + " " * 100_000 + "}").find('name="confirmed"')
+    assert "expected at most 10000 items" in send(devices=f"{names} more NOT-VALIDATED").text

@@ -24,7 +24,7 @@ from postseal.correlation import new_correlation_id
 from postseal.errors import Reason, Refusal, Refused, StartupError, Unavailable
 from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
-from postseal.http.routing import Route
+from postseal.http.routing import LARGE_BODY_BYTES, Route
 from postseal.http.server import bind
 from postseal.limits import current_caller, pause_if_busy
 from postseal.registry.authentication import RateLimited, caller_key
@@ -33,7 +33,6 @@ from postseal.settings import Settings
 
 COOKIE: Final = "__Host-postseal"
 COOKIE_ATTRIBUTES: Final = "Path=/; Secure; HttpOnly; SameSite=Strict"
-MAX_FORM_BYTES: Final = 1024 * 1024
 MAX_SIGN_IN_BYTES: Final = 16 * 1024
 MAX_FIELDS: Final = 64
 PAGE_PERMITS: Final = 25
@@ -165,7 +164,7 @@ class Console:
         grant = await self._find_session(request, cookie)
         self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS)
         if request.scope["method"] == "POST":
-            form = await self._read_form(request, cookie, MAX_FORM_BYTES)
+            form = await self._read_form(request, cookie, LARGE_BODY_BYTES)
             grant = await self._find_session(request, cookie)  # The session can end while the body arrives.
         tenant, project = request.path.get("tenant", NONE), request.path.get("project", NONE)
         query = _decode(request.scope["query_string"])

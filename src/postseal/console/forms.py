@@ -12,7 +12,7 @@ from msgspec import inspect
 from postseal.console.visit import NONE, Page, Visit, names_tenant, operations
 from postseal.delivery.sweep import sweep_now
 from postseal.errors import AdminError, Reason, Refused, broken_rule
-from postseal.http.routing import MAX_BODY_BYTES
+from postseal.http.routing import check_raw_data, max_request_bytes
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
@@ -101,6 +101,10 @@ def read_request(request_type: type[In], texts: Mapping[str, str]) -> In:
                 values[field.json_name] = _PARSERS.get(control_of(field), str)(text)
             except ValueError as error:
                 raise AdminError(Reason.REQUEST_INVALID, f"{name}: {error}") from None
+            # msgspec validates every item before it checks a list's length.
+            limit = field.type.max_length if isinstance(field.type, inspect.ListType) else None
+            if limit and control_of(field) == "list" and len(values[field.json_name]) > limit:
+                raise AdminError(Reason.REQUEST_INVALID, f"{name}: expected at most {limit} items")
         elif field.null_option:
             values[field.json_name] = None
     try:
@@ -155,9 +159,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     if not visit.may_run(name.operation):
         raise Refused(Reason.ROLE_FORBIDDEN, "this session may not run the operation: sign in with more rights")
     visit.require_tenant(operation)
-    max_size = MAX_BODY_BYTES + (operation.max_body_bytes or visit.service.settings.max_payload_bytes)
-    if sum(map(len, (visit.form or {}).values())) > max_size:
-        raise Refused(Reason.BODY_TOO_LARGE, f"the form has more than {max_size} characters: send less data")
+    _check_size(operation, visit.form or {}, visit.service.settings.max_payload_bytes)
     if names_tenant(operation) or operation is sweep_now:
         visit = replace(visit, tenant=NONE, project=NONE)
 
@@ -205,6 +207,14 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     failure = operation.failure(arguments | result) if operation.failure else None
     has_secret = issubclass(operation.result_type or object, SecretResult)
     return Page("form.html", **form, view=view, has_secret=has_secret, error=failure, next=result.get("next"))
+
+
+def _check_size(operation: AnyOperation, form: Mapping[str, str], max_payload_bytes: int) -> None:
+    """Apply the limits of the admin API before anything is parsed. Raises Refused."""
+    max_bytes = max_request_bytes(operation, max_payload_bytes)
+    if sum(len(text.encode()) for text in form.values()) > max_bytes:
+        raise Refused(Reason.BODY_TOO_LARGE, f"the form has more than {max_bytes} bytes: send less data")
+    check_raw_data(form.get("data", "").encode(), max_payload_bytes)
 
 
 def _input(visit: Visit, operation: AnyOperation, field: Field, text: str) -> Input:

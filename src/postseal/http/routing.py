@@ -427,18 +427,23 @@ class _RawData(Struct):
     data: msgspec.Raw = msgspec.Raw()
 
 
-def _operation_body(operation: Operation[Any, Any], schema: type[Struct], max_payload_bytes: int) -> Body[Struct]:
-    """Describe a body whose limit fits the operation's fields, and whose `data` is measured before it is decoded."""
+def max_request_bytes(operation: Operation[Any, Any], max_payload_bytes: int) -> int:
+    """Return the size limit of an operation's body or form, which has room for its lists of names and its `data`."""
     has_data = "data" in operation.fields
     names = sum(each.type.max_length or 0 for each in operation.fields.values() if isinstance(each.type, ListType))
     size_bytes = MAX_BODY_BYTES + names * LISTED_NAME_BYTES + (DATA_EXPANSION * max_payload_bytes if has_data else 0)
+    return operation.max_body_bytes or min(size_bytes, LARGE_BODY_BYTES)
+
+
+def _operation_body(operation: Operation[Any, Any], schema: type[Struct], max_payload_bytes: int) -> Body[Struct]:
+    """Describe a body whose `data` is measured before it is decoded."""
 
     def decode(raw: bytes) -> Struct:
-        if has_data:
+        if "data" in operation.fields:
             check_raw_data(bytes(decode_body(raw, _RawData).data), max_payload_bytes)
         return decode_body(raw, schema)
 
-    return Body(Content(JSON, schema), decode, operation.max_body_bytes or min(size_bytes, LARGE_BODY_BYTES))
+    return Body(Content(JSON, schema), decode, max_request_bytes(operation, max_payload_bytes))
 
 
 def _route(
