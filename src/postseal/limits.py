@@ -12,7 +12,7 @@ import time
 import types
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Generator, Hashable
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
@@ -40,6 +40,8 @@ KEEP_SHARE_S = 60.0
 
 current_caller = ContextVar("current_caller", default="")
 """The rate limit key of the caller that the task serves. A task that serves several callers must clear it."""
+has_connection = ContextVar("has_connection", default=False)
+"""Whether the task holds a pooled connection, which other tenants may be waiting for."""
 
 
 class FairSemaphore:
@@ -101,6 +103,7 @@ class LoopShare:
         self._repaid_at_s = 0.0
         self._beginning = FairSemaphore(1)
         self._continuing = FairSemaphore(1)
+        self._resuming = FairSemaphore(1)
         self._read_s = 0.0  # in this pass
         self._reads = deque[tuple[asyncio.ReadTransport, Callable[[], None]]]()
         # The timer only holds a reference. Its empty context keeps no request's variables alive.
@@ -118,10 +121,14 @@ class LoopShare:
         return True
 
     async def pause_if_busy(self) -> None:
-        """Await this between parts of CPU-bound work. Running requests resume before the tenant's new ones begin."""
+        """Await this between parts of CPU-bound work. Running requests resume before the tenant's new ones begin.
+
+        A pause can last for seconds, so do not hold anything that other tenants wait for. A transaction cannot avoid
+        that, so it goes ahead of the tenant's other work.
+        """
         if not self.charge():
             return
-        async with self._continuing:
+        async with nullcontext() if has_connection.get() else self._continuing, self._resuming:
             while (debt_s := self._repaid_at_s - time.monotonic()) > TIME_SLICE_S:
                 if time.monotonic() - _steps.last_light_s(except_of=self._tenant) < CONTENDED_S + debt_s:
                     await asyncio.sleep(PAUSE_S)

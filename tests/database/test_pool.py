@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import math
 import os
 import resource
 import signal
@@ -18,7 +19,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from structlog.testing import capture_logs
 
 from fleet import as_owner, enrol
-from postseal import logs
+from postseal import limits, logs
 from postseal.database import pool, transaction
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.exchange import Statement, exchange
@@ -128,8 +129,48 @@ async def test_the_log_says_why_there_is_no_connection(shared_access: Access, mo
         with capture_logs() as logs, pytest.raises(Unavailable):
             await database.transact(pid, tenant=None)
     assert 'database "missing" does not exist' in logs[0]["why"]
+    assert database.stats().timeouts == 1
     async with await connect(shared_access.owner, prepare=True):
         assert transaction.Session.last_failure is None
+
+
+async def test_a_long_wait_for_the_tenants_share_is_no_database_failure(
+    single: Database, monkeypatch: pytest.MonkeyPatch
+):
+    await single.transact(pid, tenant=None)
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 0.01)  # The share keeps its long wait, so it is granted too late.
+    async with single._shares.permit("acme"):
+        late = asyncio.create_task(single.transact(pid, tenant="acme"))
+        await asyncio.sleep(0)
+        await asyncio.sleep(0.02)
+    with capture_logs() as logged, pytest.raises(Unavailable, match="its full share"):
+        await late
+    assert (logged, single.stats().timeouts, single.failing()) == ([], 0, None)
+
+
+async def test_a_transaction_pauses_ahead_of_its_tenants_other_work(single: Database, monkeypatch: pytest.MonkeyPatch):
+    """A transaction kept its connection and its locks while each of the tenant's callers took a turn."""
+    monkeypatch.setattr(limits.LoopShare, "charge", lambda _share: True)
+    began, resumed = asyncio.Event(), list[str]()
+
+    async def pause(name: str) -> None:
+        limits.current_caller.set(name)
+        await limits.pause_if_busy("acme")
+        resumed.append(name)
+
+    async def work(_: Connection) -> None:
+        began.set()
+        await pause("transaction")
+
+    monkeypatch.setattr(limits, "TIME_SLICE_S", -math.inf)  # Nothing resumes.
+    monkeypatch.setattr(limits, "CONTENDED_S", math.inf)
+    monkeypatch.setattr(limits, "_steps", limits._Steps(light_s=0))
+    tasks = [asyncio.create_task(pause(f"caller-{number}")) for number in range(10)]
+    tasks.append(asyncio.create_task(single.transact(work, tenant="acme")))
+    await began.wait()
+    monkeypatch.setattr(limits, "TIME_SLICE_S", math.inf)
+    await asyncio.gather(*tasks)
+    assert resumed.index("transaction") == 1
 
 
 @pytest.mark.parametrize("last", ["statement", "pipeline", "exchange"])

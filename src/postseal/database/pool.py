@@ -31,7 +31,7 @@ from postseal.database.transaction import (
     within_deadline,
 )
 from postseal.errors import StartupError, Unavailable
-from postseal.limits import FairSemaphore, current_caller, metered, pause_if_busy
+from postseal.limits import FairSemaphore, current_caller, has_connection, metered, pause_if_busy
 from postseal.tasks import start_shared
 
 T = TypeVar("T")
@@ -76,6 +76,7 @@ LOG_EVERY_S = 10.0
 
 UNUSABLE = "the database cannot be used at the moment: retry, and see `database_failed` in the service's log"
 BUSY = "the request timed out because the database is busy with other work: retry it"
+SHARE_USED = "the tenant is using its full share of connections: send fewer requests at once"
 NO_SUCH_STATEMENT = ("26000", "42P05")
 """A prepared statement is missing or already exists, so a pooler shares the session between clients."""
 POOLER_ADVICE = (
@@ -124,7 +125,7 @@ class Failures:
 
 @dataclass(frozen=True, slots=True)
 class PoolStats:
-    """Pool gauges. `timeouts` is the total number of requests that got no connection."""
+    """Pool gauges. `timeouts` is the total number of requests that got no connection despite room in their share."""
 
     connections: int
     idle: int
@@ -207,9 +208,7 @@ class Shares:
                     if await held.enter_async_context(semaphore) and current_caller.get():
                         await pause_if_busy(tenant)
             except TimeoutError:
-                raise Unavailable(
-                    "the tenant is using its full share of connections: send fewer requests at once"
-                ) from None
+                raise Unavailable(SHARE_USED) from None
             yield
 
 
@@ -229,6 +228,7 @@ class Database:
         """False if the settings say that a pooler in transaction mode may share server sessions."""
         self._failures: dict[str, Failures] = {}
         self._logged_s: dict[str, float] = {}
+        self._timeouts = 0
         self._looking_up = asyncio.Lock()
         self._next_lookups: dict[str, tuple[set[str], asyncio.Task[_Rows]]] = {}
         """The keys and the task of each query that has not started yet."""
@@ -264,7 +264,7 @@ class Database:
             connections=stats["pool_size"],
             idle=stats["pool_available"],
             waiting=stats["requests_waiting"],
-            timeouts=stats.get("requests_errors", 0),
+            timeouts=self._timeouts,
         )
 
     async def transact(self, work: Callable[[Connection], Awaitable[T]], *, tenant: str | None, kind: str = "") -> T:
@@ -341,6 +341,7 @@ class Database:
         kind = kind or _name_of(work)
 
         async def run(connection: Connection) -> T:
+            has_connection.set(True)  # `within_deadline` runs this function in a task of its own.
             try:
                 if tenant:  # Probes and status reports must work while the standby is missing.
                     await require_replicated(connection)
@@ -356,9 +357,10 @@ class Database:
             return result
 
         clock = asyncio.get_running_loop().time
-        give_up_s = clock() + POOL_WAIT_S
+        give_up_s, is_late = clock() + POOL_WAIT_S, False
         try:
             async with self._shares.permit(tenant):
+                is_late = give_up_s - clock() < POOL_WAIT_S / 2
                 while True:
                     try:
                         async with self._borrow(give_up_s - clock()) as connection:
@@ -368,6 +370,10 @@ class Database:
                         if clock() > give_up_s:
                             raise
         except psycopg.OperationalError as error:
+            if isinstance(error, PoolTimeout):
+                if is_late and not Session.last_failure:  # The wait for the share took most of the time.
+                    raise Unavailable(SHARE_USED) from None
+                self._timeouts += 1
             self._log_failure(error, kind)
             is_busy = isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.QueryCanceled)
             raise Unavailable(BUSY if is_busy else UNUSABLE) from None
