@@ -10,6 +10,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 from uuid import UUID
 
 import pytest
@@ -458,6 +459,32 @@ async def test_slow_key_delays_one_tenant(outbox: Outbox, database: Database, ot
     assert waiting(other.access) == {}
 
 
+@pytest.mark.parametrize("work", ["intents", "broadcasts"])
+async def test_tenants_share_the_relay_by_time(relay: Relay, monkeypatch: pytest.MonkeyPatch, work: str):
+    """With one transaction each, a costly tenant slowed the others tenfold. A stuck tenant must stop nobody."""
+    costs_s = {"cheap": 100, "costly": 1000, "costly-too": 1000, "stuck": 0}
+    used_s = dict.fromkeys(costs_s, 0)
+
+    async def serve(tenant: str, *_: object) -> list[int]:
+        used_s[tenant] += costs_s[tenant]
+        return [1] if costs_s[tenant] else []
+
+    async def serve_intents(tenant: str) -> int:
+        return len(await serve(tenant))
+
+    monkeypatch.setattr("postseal.delivery.relay.time", Mock(monotonic=lambda: sum(used_s.values())))
+    listed = [(tenant, ("apollo",)) for tenant in costs_s]
+    monkeypatch.setattr(relay, "_database", Mock(transact=AsyncMock(return_value=listed)))
+    monkeypatch.setattr(relay, "_search", AsyncMock(return_value=list(costs_s)))
+    monkeypatch.setattr("postseal.delivery.relay.SLACK_S", 0)
+    monkeypatch.setattr(relay, "_serve", serve_intents)
+    monkeypatch.setattr(relay, "_outbox", Mock(relay_broadcasts=serve))
+    for _ in range(100):
+        assert await (relay.once() if work == "intents" else relay.serve_broadcasts())
+    del used_s["stuck"]
+    assert max(used_s.values()) < 2.5 * min(used_s.values())
+
+
 async def test_intents_beyond_the_signing_budget_stay_due(
     relay: Relay,
     application: Application,
@@ -469,8 +496,11 @@ async def test_intents_beyond_the_signing_budget_stay_due(
     monkeypatch.setattr("postseal.delivery.relay.SIGNING_BUDGET_S", 0.0)
     intents = [new_intent() for _ in range(3)]
     application.insert(*intents)
+    turns = record_turns(monkeypatch)
     for count in (1, 2, 3):
+        turns.clear()
         assert await relay.once() == 1
+        assert len(turns) == 2  # The other intents cost no pause, which would hold up the relay.
         rows = require_whole(destination, public_key)
         assert [row.delivery for row in rows] == [one.delivery for one in intents[:count]]
         assert waiting(access) == {one.delivery: (None, 0) for one in intents[count:]}

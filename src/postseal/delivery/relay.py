@@ -1,12 +1,12 @@
 """The outbox relay: turns the intents that applications committed into deliveries (protocol section 7, "Enqueueing").
 
-In each round every tenant gets one transaction, which locks up to 100 intents, enqueues and deletes them. An intent
+In each round a tenant gets one transaction, which locks up to 100 intents, enqueues and deletes them. An intent
 that cannot be enqueued is retried with backoff. If a retry cannot help, the intent stays until it is cancelled.
 On an ordered destination, later intents wait behind a refused intent, unless that intent itself is at fault.
 They have no due time and cost nothing. Every 2 seconds the relay wakes the first waiting intent of a destination.
 When that intent no longer blocks, the relay wakes the next ones.
 
-The relay also signs broadcasts, in rounds of their own.
+The relay also signs broadcasts, in rounds of their own. In both kinds of round, tenants share the time equally.
 """
 
 import asyncio
@@ -42,6 +42,8 @@ CONCURRENCY: Final = 2
 """Tenants served at once, so that one slow signing key blocks no other tenant. Less than a worker's smallest pool."""
 SIGNING_BUDGET_S: Final = 1.0
 """Per transaction. A concurrent enqueue waits at most 2 seconds for a destination's lock."""
+SLACK_S: Final = 0.1
+"""A tenant may be this far ahead of its share of time before it skips a round."""
 TENANTS_PER_PAGE: Final = 1000
 SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
@@ -95,6 +97,38 @@ class RefusedIntent(Struct, frozen=True, gc=False):
         return gives_up(self.code, self.tries + 1)
 
 
+class _Rounds:
+    """Shares time among tenants whose transactions differ in cost.
+
+    After a transaction, a tenant skips rounds until each other tenant could have had as much time. It skips no round in
+    which the others achieve nothing.
+    """
+
+    def __init__(self, concurrency: int) -> None:
+        self._concurrency = concurrency
+        self._ready_s: dict[str, float] = {}
+
+    async def run(self, tenants: Collection[str], serve: Callable[[str], Awaitable[int]], stop: asyncio.Event) -> int:
+        """Call `serve` at most once for each tenant, and return the sum of the results."""
+        self._ready_s = {tenant: self._ready_s.get(tenant, -math.inf) for tenant in tenants}
+        count, waiting = 0, dict(self._ready_s)
+
+        async def serve_each(shared: Iterator[str]) -> None:
+            nonlocal count
+            while not stop.is_set() and (tenant := next(shared, None)):
+                del waiting[tenant]
+                started_s = time.monotonic()
+                served = await serve(tenant)
+                count += served
+                self._ready_s[tenant] = started_s + (time.monotonic() - started_s) * len(tenants)
+
+        while waiting and not count and not stop.is_set():
+            until_s = max(time.monotonic(), min(waiting.values())) + SLACK_S
+            ready = iter([tenant for tenant, ready_s in waiting.items() if ready_s <= until_s])
+            await asyncio.gather(*(serve_each(ready) for _ in range(self._concurrency)))
+        return count
+
+
 class Relay:
     """Enqueues due intents and calls `on_commit` afterwards. Any number of relays can run concurrently.
 
@@ -120,7 +154,8 @@ class Relay:
         self._failed_tenants = Cache[str, bool](entries=10_000, ttl_s=BROADCAST_RETRY_S, clock=time.monotonic)
         self._last_streams = Cache[tuple[str, str], int](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
         self._last_woken = Cache[str, tuple[str, str]](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
-        self._broadcast_rounds = 0
+        self._first_projects = Cache[str, int](entries=10_000, ttl_s=math.inf, clock=time.monotonic)
+        self._intent_rounds, self._broadcast_rounds = _Rounds(CONCURRENCY), _Rounds(1)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set, polling at least every `poll_s` when idle. Errors are logged and retried."""
@@ -155,48 +190,46 @@ class Relay:
                 self._last_woken.put(tenant, await self._database.transact(wake, tenant=tenant))
 
     async def serve_broadcasts(self, stop: asyncio.Event | None = None) -> int:
-        """Give each tenant with broadcasts one transaction. Returns the number of destinations. Raises Unavailable.
+        """Run one round of broadcasts and return the number of destinations. Raises Unavailable.
 
         A tenant's projects take turns, and so do a project's destinations. A backlog then starves no other device.
         """
-        count = 0
-        self._broadcast_rounds += 1
-        for tenant, projects in await self._database.transact(broadcast_queue.list_projects, tenant=None):
-            if self._failed_tenants.peek(tenant) or (stop and stop.is_set()):
-                continue
+        listed = await self._database.transact(broadcast_queue.list_projects, tenant=None)
+        due = {tenant: projects for tenant, projects in listed if not self._failed_tenants.peek(tenant)}
+
+        async def serve(tenant: str) -> int:
             try:
                 if self._is_disk_low():
                     raise Unavailable("the database's disk is low: free some space, or cancel the broadcast")
-                first = self._broadcast_rounds % len(projects)
+                projects = due[tenant]
+                first = (self._first_projects.peek(tenant) or 0) % len(projects)
+                self._first_projects.put(tenant, first + 1)
                 for project in projects[first:] + projects[:first]:
                     after = self._last_streams.peek((tenant, project)) or 0
                     if streams := await self._outbox.relay_broadcasts(tenant, project, after):
                         self._last_streams.put((tenant, project), max(streams))
-                        count += len(streams)
-                        break
+                        return len(streams)
             except Exception as error:  # noqa: BLE001 - one tenant's error must not block the other tenants
                 self._failed_tenants.put(tenant, value=True)
                 _log.warning("broadcast_not_enqueued", tenant=tenant, **cause_of(error))
-        return count
+            return 0
+
+        return await self._broadcast_rounds.run(due, serve, stop or asyncio.Event())
 
     async def once(self, stop: asyncio.Event | None = None) -> int:
         """Run one round and return the number of intents enqueued, refused or postponed. Raises Unavailable."""
         stop = stop or asyncio.Event()
-        count, after = 0, ""
+        due, after = list[str](), ""
 
         async def next_page(connection: Connection) -> list[str]:
             return [tenant async for (tenant,) in await connection.execute(ACTIVE_TENANTS, [after, TENANTS_PER_PAGE])]
 
-        async def serve(shared: Iterator[str]) -> int:
-            return sum([await self._serve(tenant) for tenant in shared if not stop.is_set()])
-
         while not stop.is_set() and (page := await self._database.transact(next_page, tenant=None)):
-            due = iter(await self._search([tenant for tenant in page if tenant not in self._slow_tenants]))
-            count += sum(await asyncio.gather(*(serve(due) for _ in range(CONCURRENCY))))
+            due += await self._search([tenant for tenant in page if tenant not in self._slow_tenants])
             if len(page) < TENANTS_PER_PAGE:
                 break
             after = page[-1]
-        return count
+        return await self._intent_rounds.run(due, self._serve, stop)
 
     async def _search(self, tenants: list[str]) -> list[str]:
         """Return the tenants with due intents. After a timeout, bisect the list to find the slow tenant."""
@@ -276,8 +309,10 @@ class Relay:
         enqueued: list[UUID] = []
         refused: list[RefusedIntent] = []
         requests: dict[WaitingIntent, DeliveryRequest] = {}
-        max_bytes = self._outbox.max_payload_bytes
+        max_bytes, deadline_s = self._outbox.max_payload_bytes, time.monotonic() + SIGNING_BUDGET_S
         for intent in intents:
+            if (requests or refused) and time.monotonic() >= deadline_s:  # The pauses hold up the other tenants.
+                break
             await pause_if_busy(tenant)
             try:
                 data = _DATA.decode(intent.data)
