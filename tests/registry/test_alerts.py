@@ -330,3 +330,26 @@ async def test_logging_a_change_waits_for_the_tenants_turn(watched: Watched, mon
     watched.execute(CLONE)
     await watched.evaluator().once()
     assert turns[without_change:] == ["acme"] * (without_change + 1)
+
+
+async def test_a_busy_tenant_logs_and_pushes_without_a_turn(watched: Watched, monkeypatch: pytest.MonkeyPatch):
+    """Two tenants that paused during their turns delayed the alerts of all others."""
+    monkeypatch.setattr(alerts, "CONCURRENT_TURNS", 1)
+    new_destination(watched.access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    watched.execute(CLONE)
+    evaluator, has_turn = watched.evaluator(), list[bool]()
+    record_turns(monkeypatch, lambda: has_turn.append(evaluator._turns.locked()))
+    await evaluator.once()
+    assert set(has_turn) == {False}
+
+
+async def test_short_turns_rest_after_the_last_rule(watched: Watched, monkeypatch: pytest.MonkeyPatch):
+    """Other tenants' load lengthens every turn, and the rests between the rules multiplied that delay."""
+    monkeypatch.setattr(alerts, "REST_FACTOR", 1e6)
+    monkeypatch.setattr(alerts, "SHORT_TURN_S", 60.0)
+    watched.is_disk_low = True
+    with capture_logs() as logged:
+        async with (evaluator := watched.evaluator()).running():
+            await until_async(lambda: any(line["event"] == "alert_firing" for line in logged))
+            assert "acme" in evaluator._evaluations

@@ -11,8 +11,8 @@ The webhook is an ordinary push destination. Feed entries are enqueued with idem
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from copy import copy
 from enum import StrEnum
 from typing import Annotated, Final, Literal, LiteralString
@@ -51,8 +51,11 @@ RESOLVE_AFTER_S: Final = 300
 MAX_CHANGES: Final = 5_000
 """Per rule and evaluation. A larger incident takes several evaluations."""
 REST_FACTOR: Final = 4
-"""After each turn a tenant's evaluation rests this many times as long as it worked."""
+"""A tenant's evaluation rests this many times as long as it worked."""
+SHORT_TURN_S: Final = 0.5
+"""The rest for a shorter turn follows the last rule. Otherwise it would multiply the delays of a loaded process."""
 CONCURRENT_TURNS: Final = 2
+LOG_LINES_PER_STEP: Final = 50
 HEAD_START_S: Final = 1.0
 """How long a process waits for a tenant's evaluation before it also starts the next tenant's."""
 ACCOUNT: Final = "service:alerts"
@@ -397,29 +400,42 @@ class Evaluator:
             del self._evaluations[tenant]
 
     async def _evaluate(self, tenant: str) -> None:
-        operator = self._operator.for_tenant(tenant)
+        operator, rests_s = self._operator.for_tenant(tenant), list[float]()
         for rule in RULES:
-            async with self._turn(tenant=tenant, kind=rule.kind):
-                for change in await operator.transact(self._apply, rule):
-                    await pause_if_busy(tenant)  # A whole fleet can change at once.
+            async with self._turn(rests_s, tenant=tenant, kind=rule.kind) as end_turn:
+                changes = await operator.transact(self._apply, rule)
+                await end_turn()
+                for index, change in enumerate(changes):
+                    if index % LOG_LINES_PER_STEP == 0:  # A whole fleet can change at once.
+                        await pause_if_busy(tenant)
                     log = _log.bind(tenant=tenant, project=change.project, kind=rule.kind, subject=change.subject)
                     if change.is_firing:
                         log.warning("alert_firing", detail=change.detail)
                     else:
                         log.info("alert_resolved")
-        async with self._turn(tenant=tenant):
-            await self._push(operator)
+        with logging_errors("alerts_not_evaluated", tenant=tenant):
+            await self._push(operator)  # Enqueueing pauses while the tenant is busy, so it takes no turn.
+        async with self._turn(rests_s, tenant=tenant):
             await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES)
             await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
+        await asyncio.sleep(sum(rests_s))
 
     @asynccontextmanager
-    async def _turn(self, **fields: str) -> AsyncGenerator[None]:
-        """Wait for a turn, log the block's errors with `fields`, and then rest while other tenants take theirs."""
-        async with self._turns:
+    async def _turn(self, rests_s: list[float], **fields: str) -> AsyncGenerator[Callable[[], Awaitable[None]]]:
+        """Wait for a turn, log the block's errors with `fields`, and then rest while other tenants take theirs.
+
+        A short turn adds its rest to `rests_s` instead.
+        Yields a function that ends the turn early. Call it before work that pauses while the tenant is busy.
+        """
+        async with AsyncExitStack() as turn:
+            await turn.enter_async_context(self._turns)
             started_s = time.monotonic()
             with logging_errors("alerts_not_evaluated", **fields):
-                yield
-        await asyncio.sleep((time.monotonic() - started_s) * REST_FACTOR)
+                yield turn.aclose
+        if (worked_s := time.monotonic() - started_s) < SHORT_TURN_S:
+            rests_s.append(worked_s * REST_FACTOR)
+        else:
+            await asyncio.sleep(worked_s * REST_FACTOR)
 
     async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
         await operator.execute(LOCK_FEED)
