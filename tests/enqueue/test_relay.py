@@ -24,7 +24,7 @@ from postseal.database.pool import Database
 from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.failover import detect_rollback
-from postseal.delivery.relay import Relay, WaitingIntent, drop_intents, take_intents
+from postseal.delivery.relay import Relay, WaitingIntent, _Rounds, drop_intents, take_intents
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
@@ -477,12 +477,28 @@ async def test_tenants_share_the_relay_by_time(relay: Relay, monkeypatch: pytest
     monkeypatch.setattr(relay, "_database", Mock(transact=AsyncMock(return_value=listed)))
     monkeypatch.setattr(relay, "_search", AsyncMock(return_value=list(costs_s)))
     monkeypatch.setattr("postseal.delivery.relay.SLACK_S", 0)
+    monkeypatch.setattr("postseal.delivery.relay.MAX_SKIP_S", 10_000)
     monkeypatch.setattr(relay, "_serve", serve_intents)
     monkeypatch.setattr(relay, "_outbox", Mock(relay_broadcasts=serve))
     for _ in range(100):
         assert await (relay.once() if work == "intents" else relay.serve_broadcasts())
     del used_s["stuck"]
     assert max(used_s.values()) < 2.5 * min(used_s.values())
+
+
+async def test_one_stall_costs_a_tenant_only_a_few_rounds(monkeypatch: pytest.MonkeyPatch):
+    now_s, served = [0.0], list[str]()
+
+    async def serve(tenant: str) -> int:
+        now_s[0] += 0.005 if served else 5
+        served.append(tenant)
+        return 1
+
+    monkeypatch.setattr("postseal.delivery.relay.time", Mock(monotonic=lambda: now_s[0]))
+    rounds = _Rounds(1)
+    while now_s[0] < 20:
+        await rounds.run([f"tenant-{n}" for n in range(1_000)], serve, asyncio.Event())
+    assert served.count("tenant-0") > 1
 
 
 async def test_intents_beyond_the_signing_budget_stay_due(

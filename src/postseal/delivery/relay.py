@@ -44,6 +44,8 @@ SIGNING_BUDGET_S: Final = 1.0
 """Per transaction. A concurrent enqueue waits at most 2 seconds for a destination's lock."""
 SLACK_S: Final = 0.1
 """A tenant may be this far ahead of its share of time before it skips a round."""
+MAX_SKIP_S: Final = 10.0
+"""Among a thousand tenants, one stall of the database would otherwise cost a tenant many minutes."""
 TENANTS_PER_PAGE: Final = 1000
 SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
@@ -120,7 +122,7 @@ class _Rounds:
                 started_s = time.monotonic()
                 served = await serve(tenant)
                 count += served
-                self._ready_s[tenant] = started_s + (time.monotonic() - started_s) * len(tenants)
+                self._ready_s[tenant] = started_s + min((time.monotonic() - started_s) * len(tenants), MAX_SKIP_S)
 
         while waiting and not count and not stop.is_set():
             until_s = max(time.monotonic(), min(waiting.values())) + SLACK_S
