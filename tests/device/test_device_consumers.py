@@ -4,17 +4,15 @@ import re
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from hostile import answer, between, forward, listening
 from plane import PROJECT, Plane, beat, run_program, send
 
 from fleet import issue
-from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable, transport
+from postseal.consumer import AsyncCommands, Commands, Feed, Refused, Unavailable
 from postseal.consumer import feed as feed_module
 from postseal.device import Device
-from postseal.errors import RequestLost
 
 TIMEOUT = answer("504 Gateway Timeout", b"<html>")
 
@@ -117,20 +115,6 @@ def test_a_proxy_that_drops_parameters_repeats_no_event(plane: Plane, device: De
         pytest.raises(Unavailable, match=message),
     ):
         next(feed)
-
-
-def test_a_request_that_hangs_counts_as_part_of_the_outage(monkeypatch: pytest.MonkeyPatch):
-    now_s = [0.0]
-
-    def hang(*_: object) -> None:
-        now_s[0] += 15
-        raise RequestLost("no response")
-
-    monkeypatch.setattr(transport, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
-    monkeypatch.setattr(transport._Client, "request", hang)
-    with Commands("http://127.0.0.1:1", "secret", PROJECT, retry_for_s=5) as commands, pytest.raises(Unavailable):
-        commands.send("sensor", "heartbeat", beat(1))
-    assert now_s == [15]
 
 
 @pytest.mark.usefixtures("device")

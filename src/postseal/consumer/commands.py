@@ -115,6 +115,7 @@ class Commands:
     """Sends commands with a sender's credential. Threads and forked children may share it.
 
     All methods raise Refused if a retry cannot help, and Unavailable after retrying for `retry_for_s` seconds.
+    That time begins at the first failure, so a request that hangs is retried.
     A malformed idempotency key raises ValueError.
 
     Example:

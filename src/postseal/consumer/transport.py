@@ -129,9 +129,7 @@ class Transport:
                 if scaled and isinstance(error, RequestLost):
                     self._on_lost(time.monotonic() - started_s)
                 advice = error.advice.replace(RETRIES, "If this persists,") or "If this persists, check the service."
-                # A request that hangs is part of the outage, apart from the time for which it may wait.
-                failing_since_s = min(started_s + scaled.get("wait", 0) + work_s, time.monotonic())
-                deadline_s = deadline_s or failing_since_s + self._retry_for_s
+                deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
                     advice = f"{advice} {doubt}" if doubt else f"Try again. {advice}"
