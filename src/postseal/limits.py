@@ -123,8 +123,8 @@ class LoopShare:
     async def pause_if_busy(self) -> None:
         """Await this between parts of CPU-bound work. Running requests resume before the tenant's new ones begin.
 
-        A pause can last for seconds, so do not hold anything that other tenants wait for. A transaction cannot avoid
-        that, so it goes ahead of the tenant's other work.
+        A pause can last for seconds, so do not hold anything that other tenants wait for. A transaction holds a
+        connection, so it resumes before the tenant's other work.
         """
         if not self.charge():
             return

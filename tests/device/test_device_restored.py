@@ -423,10 +423,13 @@ def test_another_service_at_the_same_url_gets_no_events(plane: Plane, home: Path
         (other := replace(fresh, tenant=plane.tenant)).create_signing_key()
         set_url(device, other.url)
         init = partial(enrol, Home(home), url=other.url, tenant=other.tenant, device="sensor")
+        (earlier_urls := Home(home).earlier_urls).write_text("[]")
         with pytest.raises(DeviceError, match="--skip-sync"):
             init(code=(code := other.invite("sensor")))
         assert len(device.outbox.entries("acknowledged")) == 1
+        assert earlier_urls.exists()
         init(code=code, skip_sync=True)
+        assert not earlier_urls.exists()
         with Device(home) as enrolled:
             enrolled.sync()
         assert other.retained("sensor") == {}

@@ -143,7 +143,9 @@ def _between(low: int, high: int) -> Callable[[str], int]:
 
 
 def _init(args: Namespace) -> None:
-    if args.recover:
+    if args.recover and args.restored:
+        args.usage_error("use --recover after a restore of this device, or --restored after a restore of the service")
+    elif args.recover:
         with Device(args.home) as device:
             device.recover()
     elif code := args.code or os.environ.get(CODE_VARIABLE):

@@ -141,7 +141,7 @@ async def count_intents(operator: Operator, request: IntentFilter) -> MatchCount
     show="{cancelled} cancelled",
 )
 async def cancel_all_intents(operator: Operator, request: IntentFilter) -> CancelledIntents:
-    """Remove all matching intents. Use `delivery cancel` to remove one."""
+    """Remove all matching intents, in any order. Repeat an interrupted call. Use `delivery cancel` to remove one."""
 
     async def run_batch(operator: Operator, row: _ProjectCount, start: int) -> tuple[int, int | None]:
         values = Scope(row.tenant, [row.project], request.destination).parameters()

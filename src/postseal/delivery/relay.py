@@ -6,7 +6,7 @@ On an ordered destination, later intents wait behind a refused intent, unless th
 They have no due time and cost nothing. Every 2 seconds the relay wakes the first waiting intent of a destination.
 When that intent no longer blocks, the relay wakes the next ones.
 
-The relay also signs broadcasts, in rounds of their own. In both kinds of round, tenants share the time equally.
+The relay also signs broadcasts, in rounds of their own. In both kinds of round, tenants share the time.
 """
 
 import asyncio
@@ -102,8 +102,8 @@ class RefusedIntent(Struct, frozen=True, gc=False):
 class _Rounds:
     """Shares time among tenants whose transactions differ in cost.
 
-    After a transaction, a tenant skips rounds until each other tenant could have had as much time. It skips no round in
-    which the others achieve nothing.
+    After a transaction, a tenant skips rounds until each other tenant could have had as much time, but for at most
+    MAX_SKIP_S. It skips no round in which the others achieve nothing.
     """
 
     def __init__(self, concurrency: int) -> None:

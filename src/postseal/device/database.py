@@ -178,7 +178,7 @@ class Checksum:
 
     A device can have a thousand projects, so only a durable transaction always reads them. Other transactions reuse
     the last reading for VERIFY_INTERVAL_S, unless another connection has written. These transactions compute the
-    checksum from the last verified reading, so it never covers damage.
+    checksum from the last verified reading, so the checksum never includes damaged values.
     """
 
     def __init__(self) -> None:

@@ -102,13 +102,12 @@ def _enrol(
     attempt = f"{code} {device}" if device and code.startswith(FLEET_CODE_PREFIX) else code
     with ExitStack() as held:
         previous = _find_identity(store)
-        if not device and code.startswith(FLEET_CODE_PREFIX):
+        if restored:
+            device = _require_own_name(previous, tenant, device)
+        elif not device and code.startswith(FLEET_CODE_PREFIX):
             # The key stays the same after a lost response, so the name does too.
             device = _name_at(previous, url, tenant) or f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
         is_renamed = previous is not None and (previous.tenant, previous.device) != (tenant, device)
-        if restored and (previous is None or is_renamed):
-            problem = f"--restored needs a home that is enrolled as {device} of {tenant}"
-            raise DeviceError(problem, "Check the home and both names: see `postseal device status`.")
         if previous and is_renamed:
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
             if previous.tenant != tenant:  # Fail before the code is used up.
@@ -131,8 +130,7 @@ def _enrol(
             own = [] if previous is None or is_replacement else _own_keyids(store)
             if key.keyid in attempts.values() and (len(own) > 1 or len(attempts) > 1):
                 identity = replace(identity, rotating=keys.generate().keyid)
-            _record_url(home, previous if is_same_tenant else None, url)
-            with store.transaction() as database:
+            with _recording_url(home, previous if is_same_tenant else None, url), store.transaction() as database:
                 if not is_same_tenant:
                     _require_empty_outbox(database)
                 _save(database, identity, next_sequences, reset=is_replacement)
@@ -148,6 +146,14 @@ def _enrol(
     if identity.rotating:
         with closing(HttpClient(StoredSession(store, keys, read_identity(store)))) as http:
             Renewer(home, store, keys, http).renew_if_due(threading.Event())
+
+
+def _require_own_name(previous: Identity | None, tenant: str, device: str) -> str:
+    """Return the home's device name. Raises DeviceError if the arguments name another device or tenant."""
+    if previous is None or (previous.tenant, previous.device) != (tenant, device or previous.device):
+        problem = f"--restored needs a home that is enrolled as {device or 'a device'} of {tenant}"
+        raise DeviceError(problem, "Check the home and both names: see `postseal device status`.")
+    return previous.device
 
 
 def _finish(home: Home, store: Store) -> None:
@@ -172,18 +178,24 @@ def _read_urls(home: Home) -> set[str]:
     return set()
 
 
-def _record_url(home: Home, previous: Identity | None, url: str) -> None:
-    """Remember the URL that the service moves away from. Without `previous`, the service is new to this home."""
+@contextmanager
+def _recording_url(home: Home, previous: Identity | None, url: str) -> Generator[None]:
+    """Remember the URL that the service moves away from. Without `previous`, forget all URLs if the block succeeds."""
+    if previous and previous.url != url:
+        replace_private(home.earlier_urls, msgspec.json.encode(_read_urls(home) | {previous.url.rstrip("/")}))
+    yield
     if previous is None:
         home.earlier_urls.unlink(missing_ok=True)
-    elif previous.url != url:
-        replace_private(home.earlier_urls, msgspec.json.encode(_read_urls(home) | {previous.url.rstrip("/")}))
 
 
 def _follow_url(home: Home, store: Store, url: str, tenant: str) -> str:
     """Return the current URL if the service has moved away from `url`. A boot script may still name the old URL."""
     identity = _find_identity(store)
-    return identity.url if identity and identity.tenant == tenant and url.rstrip("/") in _read_urls(home) else url
+    if identity is None or identity.tenant != tenant or url.rstrip("/") not in _read_urls(home) or url == identity.url:
+        return url
+    advice = f"To enrol with another service at the old address, delete {home.earlier_urls} first."
+    _log.warning("the service has moved from %s to %s, so the device uses that address. %s", url, identity.url, advice)
+    return identity.url
 
 
 def _dismiss_failed_attempts(home: Home, store: Store) -> None:

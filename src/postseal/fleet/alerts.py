@@ -53,7 +53,7 @@ MAX_CHANGES: Final = 5_000
 REST_FACTOR: Final = 4
 """A tenant's evaluation rests this many times as long as it worked."""
 SHORT_TURN_S: Final = 0.5
-"""The rest for a shorter turn follows the last rule. Otherwise it would multiply the delays of a loaded process."""
+"""After a shorter turn, the evaluation postpones its pause until all rules have run, so that delays do not multiply."""
 CONCURRENT_TURNS: Final = 2
 LOG_LINES_PER_STEP: Final = 50
 HEAD_START_S: Final = 1.0

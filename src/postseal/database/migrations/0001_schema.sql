@@ -591,7 +591,8 @@ CREATE TABLE intents (
     destination     text COLLATE "C" NOT NULL CHECK (destination ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
     idempotency_key text COLLATE "C" NOT NULL CHECK (idempotency_key ~ '^[A-Za-z0-9._:-]{1,128}$'),
     -- A restore parses the text again, so it must be valid UTF-8 and JSON whichever function built it. The parser's
-    -- own limit on nesting depends on the server's stack, so the pattern allows 100 levels. It skips strings.
+    -- own limit on nesting depends on the server's stack, so the pattern allows 100 levels.
+    -- The pattern ignores brackets inside strings.
     data            json NOT NULL
                     CHECK (octet_length(convert_to(data::text, 'UTF8')) <= 524288 AND data::text::json IS NOT NULL)
                     CONSTRAINT intents_data_at_most_100_levels CHECK (data::text ~ (
