@@ -272,10 +272,8 @@ def test_device_with_a_lost_home_resumes_its_stream_and_fills_gaps(plane: Plane,
     plane.enrol(tmp_path / "old", "sensor")
     with Device(tmp_path / "old") as old:
         send(old, *range(1, 6))
-        old._store.write(
-            "UPDATE events SET state = 'rejected' WHERE sequence IN (2, 4)"
-        )  # 2 and 4 are held up, the others arrive
-        old._workers.syncer._streams()[0][0]._reconciled_inode = old._store.inode
+        old._store.write("UPDATE events SET state = 'rejected' WHERE sequence IN (2, 4)")
+        old._workers.syncer._streams()[0][0]._reconcile = lambda *_: True  # The old device leaves these two gaps.
         old.sync()
     assert plane.cursor("sensor") == (1, 5)
     plane.enrol(tmp_path / "new", "sensor", adds_key=True)

@@ -270,7 +270,7 @@ class Authenticator:
         self._on_verified(identity)
         # Within the cache's lifetime, a revoked operator could create credentials and keys that outlast it.
         if identity.role is not Role.OPERATOR:
-            age_s = min(self._clock() - began_s, CACHE_TTL_S - MIN_CACHED_S)
+            age_s = min(self._clock() - began_s, max(CACHE_TTL_S - MIN_CACHED_S, 0.0))
             self._verified.put(digest, identity, weight=1 + len(identity.projects) // 8, age_s=age_s)
         return identity
 
