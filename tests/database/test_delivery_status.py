@@ -29,6 +29,7 @@ from postseal.delivery.deliveries import (
     FailedAttempt,
     OneDelivery,
     cancel,
+    cancel_delivery,
     find_delivery,
     send_delivery_now,
 )
@@ -244,6 +245,26 @@ def test_other_tenants_and_projects_cannot_cancel(access: Access):
         assert cancelled(orders, each, project="gemini") is Cancelled.NOT_QUEUED
         assert cancelled(other, each) is Cancelled.NOT_QUEUED
     assert orders.lease().delivery == delivery
+
+
+def test_an_intent_with_the_id_of_a_delivery_does_not_hide_the_delivery(access: Access):
+    """Cancelling removed only the abandoned intent, and reported success."""
+    orders = new_recipient(access)
+    [dead], [in_flight, waiting, elsewhere] = orders.kill(), orders.publish(3)
+    orders.claim(fresh=1)
+    for delivery in (dead, in_flight, waiting):
+        insert_intent(access, delivery=delivery, code="idempotency_conflict", due_at="infinity")
+    insert_intent(access, delivery=elsewhere, project="gemini")
+
+    assert cancelled(orders, waiting) is Cancelled.CANCELLED
+    insert_intent(access, delivery=waiting)
+    assert cancelled(orders, waiting) is Cancelled.INTENT_CANCELLED
+    assert cancelled(orders, elsewhere, project="gemini") is Cancelled.INTENT_CANCELLED
+    for delivery, problem in ((dead, "is dead"), (in_flight, "is being sent")):
+        with pytest.raises(AdminError, match=problem):
+            run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))
+    assert orders.rows("sequence", "queue") == [(2,), (4,)]
+    assert len(run_operation(access, list_intents, IntentQuery()).items) == 2
 
 
 def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):

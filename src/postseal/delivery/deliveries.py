@@ -510,12 +510,15 @@ FOR UPDATE OF q
 
 
 async def cancel(connection: Connection, tenant: str, project: str, delivery: UUID) -> Cancelled:
-    """Cancel a pending delivery or an intent."""
+    """Cancel a pending delivery or an intent. If both have this id, the outcome is that of the delivery."""
     key = {"tenant": tenant, "project": project, "delivery": delivery}
     # The intent comes first. If a worker is signing it, this waits until the delivery exists.
-    if (await execute_indexed(connection, CANCEL_INTENT, key)).rowcount:
-        return Cancelled.INTENT_CANCELLED
+    has_intent = (await execute_indexed(connection, CANCEL_INTENT, key)).rowcount > 0
     row = await (await connection.execute(LOCK_QUEUED, key)).fetchone()
+    if has_intent and row is None:
+        signed = await find_delivery(connection, tenant, delivery)
+        if signed is None or signed.project != project or signed.state == "cancelled":
+            return Cancelled.INTENT_CANCELLED
     outcome = Cancelled(row[2]) if row else Cancelled.NOT_QUEUED
     if outcome in (Cancelled.CANCELLED, Cancelled.EXPIRED):
         await pending.end_listed(connection, pending.CANCEL_LISTED, tenant, [row])
