@@ -28,6 +28,7 @@ from postseal.delivery.dead_letters import (
     SCAN,
 )
 from postseal.delivery.deliveries import LOCK_QUEUED, SHOW
+from postseal.delivery.destinations import FIND_REMAINS
 from postseal.delivery.intents import SCAN_INTENTS
 from postseal.delivery.listing import PAGE as FOUND
 from postseal.delivery.listing import PAGE_BY_KEY, PAGE_OF_BROADCAST, PAGE_OF_LEASED, PAGE_OF_QUEUE
@@ -238,6 +239,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("dismiss one", DISMISS_ONE, [ID, SETTLEMENT, SETTLEMENT, SETTLEMENT]),
     ("dismiss listed", DISMISS_LISTED, [SETTLEMENT, SETTLEMENT]),
     ("lock queued", LOCK_QUEUED, [ID, DESTINATION, QUEUE]),
+    ("remains", FIND_REMAINS, [("broadcast_queue_pkey", NEXT_STREAM), HEAD, (DEAD_OF_ONE[0], NEXT_STREAM)]),
 ]
 SCANS = {
     "Index Scan",

@@ -266,6 +266,7 @@ CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = f.tenant AND d.stream BETWEEN f.stream AND f.stream
     ORDER BY d.stream LIMIT 1 FOR SHARE
 ) AS d
+WHERE d.disabled_reason IS DISTINCT FROM 'deleted'
 """
 # The state is checked again under the row lock, because the dead letter may have been dismissed since this snapshot.
 # The payload's expiry is cleared even if this snapshot shows none, because a sweep may have set it since.
@@ -587,6 +588,8 @@ async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminErr
     found = await find_delivery(operator.connection, operator.tenant, UUID(request.delivery))
     if found is None or found.project != request.project:
         advice = "see `postseal dead-letter list`"
+    elif found.destination_disabled_reason == "deleted":
+        advice = "its destination was deleted"
     elif found.state == "dead":
         return AdminError(
             Reason.CONFLICT, "the payload has expired and was deleted: enqueue a new delivery, and dismiss this one"

@@ -467,6 +467,16 @@ UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), 
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 DELETE_SECRETS: LiteralString = "DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = %(stream)s"
+# The size of a batch proves nothing, because concurrent changes shorten it. The destination's lock keeps out enqueueing
+# and redrives. A worker needs no such lock to dead-letter a delivery, so all tables are read in one snapshot.
+FIND_REMAINS: LiteralString = """
+(SELECT FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = %(stream)s ORDER BY number LIMIT 1)
+UNION ALL
+(SELECT FROM queue WHERE tenant = %(tenant)s AND stream = %(stream)s ORDER BY sequence LIMIT 1)
+UNION ALL
+(SELECT FROM settlements WHERE tenant = %(tenant)s AND stream = %(stream)s AND state = 'dead'
+ ORDER BY settled_at, sequence LIMIT 1)
+"""
 GETS_ALERTS: LiteralString = """
 SELECT FROM alert_feeds WHERE tenant = %(tenant)s AND project = %(project)s AND destination = %(destination)s
 """
@@ -506,8 +516,8 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
         await _audit(operator, "delivery.cancel", name, deliveries=cancelled)
     if dismissed:
         await _audit(operator, "dead-letter.dismiss", name, dismissed=dismissed)
-    # Finish at the first partial batch. With a busy sender, an empty one would never come.
-    if cancelled >= pending.MAX_STEP_ROWS or dismissed >= dead_letters.MAX_CHANGED:
+    remains = await pending.execute_indexed(connection, FIND_REMAINS, {"tenant": tenant, "stream": row.stream})
+    if remains.rowcount:
         return False
     await operator.execute(DELETE, stream=row.stream)
     await operator.execute(DELETE_SECRETS, stream=row.stream)
