@@ -577,10 +577,11 @@ async def _change_all(
     # A search by code could examine every dead letter in one statement.
     for tenant, project in await operator.transact(_find_projects, replace(filters, code=None)):
         scan, left = Scan(), MAX_COUNTED
-        while left and not scan.is_done:
-            changed = await operator.for_tenant(tenant).transact(run_batch, project, scan, left)
-            total += changed
-            left -= changed
+        with operator.skip_if_fenced(tenant):
+            while left and not scan.is_done:
+                changed = await operator.for_tenant(tenant).transact(run_batch, project, scan, left)
+                total += changed
+                left -= changed
     return total
 
 

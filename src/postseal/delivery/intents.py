@@ -160,7 +160,8 @@ async def cancel_all_intents(operator: Operator, request: IntentFilter) -> Cance
     # Intents that an application adds after the count are kept.
     for row in await operator.transact(_count_by_project, request):
         start = 0
-        while start is not None and start < 2**128:
-            removed, start = await operator.for_tenant(row.tenant).transact(run_batch, row, start)
-            total += removed
+        with operator.skip_if_fenced(row.tenant):
+            while start is not None and start < 2**128:
+                removed, start = await operator.for_tenant(row.tenant).transact(run_batch, row, start)
+                total += removed
     return CancelledIntents(total)

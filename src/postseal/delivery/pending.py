@@ -210,12 +210,14 @@ async def _change_all(
     steps: list[Step] = []
     for backlog in await operator.transact(find):
         after = 0
-        while after is not None:
-            step, after = await operator.for_tenant(backlog.tenant).transact(run_batch, backlog, after)
-            steps.append(step)
+        with operator.skip_if_fenced(backlog.tenant):
+            while after is not None:
+                step, after = await operator.for_tenant(backlog.tenant).transact(run_batch, backlog, after)
+                steps.append(step)
     return steps
 
 
+# LIMIT counts rows after locking them, so a short batch means that the range has no further match.
 _FOUND: LiteralString = """
 WITH target AS (
     SELECT %(tenant)s::text AS tenant, %(stream)s::bigint AS stream

@@ -14,7 +14,8 @@ Times are milliseconds since 1970, in fields whose names end in `_ms`.
 import json
 import re
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -30,7 +31,7 @@ from psycopg import AsyncCursor
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
-from postseal.errors import AdminError, Reason, Refused, broken_rule
+from postseal.errors import AdminError, Reason, Refused, TenantFenced, broken_rule
 from postseal.limits import pause_if_busy, share_of
 from postseal.registry import OPERATION_MODULES
 from postseal.settings import Settings
@@ -289,6 +290,18 @@ class Operator:
         narrowed = copy(self)
         narrowed.tenant_filter = tenant
         return narrowed
+
+    @contextmanager
+    def skip_if_fenced(self, tenant: str) -> Generator[None]:
+        """Turn TenantFenced into a warning if the operator covers all tenants, so that the others are still served."""
+        try:
+            yield
+        except TenantFenced:
+            if self.tenant_filter is not None:
+                raise
+            self.warnings.add(
+                f"tenant {tenant!r} was skipped because it is not active here: see `postseal tenant list`"
+            )
 
     async def transact(
         self, step: Callable[Concatenate["Operator", P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs

@@ -1,0 +1,110 @@
+"""Bulk changes finish their work beside concurrent changes and fenced tenants."""
+
+import asyncio
+from typing import Any
+
+import pytest
+from orders import assert_consistent, empty, new_recipient, run_operation
+
+from fleet import as_owner, local_operator
+from outgoing import insert_intent
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.delivery.dead_letters import DeadFilter, RedriveAll, RedriveOne, dismiss_all, redrive, redrive_all
+from postseal.delivery.destinations import DELETE, DestinationName, delete_destination
+from postseal.delivery.intents import IntentFilter, cancel_all_intents
+from postseal.delivery.pending import PendingDeliveries, cancel_all, send_all_now
+from postseal.errors import AdminError, TenantFenced
+from postseal.registry.operation import Operation, document_of
+from until import until_async, waits_for_lock
+
+DISMISS_FIRST = "UPDATE settlements SET state = 'cancelled', code = NULL, project = NULL WHERE sequence = 1"
+KILL_FIRST = """
+WITH ended AS (DELETE FROM queue WHERE sequence = 1 RETURNING *),
+     counted AS (UPDATE destination_health SET settled = settled + 1)
+INSERT INTO settlements (tenant, stream, sequence, state, code, project, attempt, attempt_limit)
+SELECT tenant, stream, sequence, 'dead', 'status_4xx', 'apollo', attempt, attempt_limit FROM ended
+"""
+
+
+@pytest.fixture
+def access(shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> Access:
+    """A database that the tests of this module share, emptied. A batch has two rows."""
+    monkeypatch.setattr("postseal.delivery.dead_letters.MAX_CHANGED", 2)
+    monkeypatch.setattr("postseal.delivery.pending.MAX_STEP_ROWS", 2)
+    with as_owner(shared_access) as owner:
+        owner.execute("DELETE FROM fences")
+    empty(shared_access)
+    return shared_access
+
+
+def run_behind(access: Access, statement: str, operation: Operation[Any, Any], request: Any) -> None:
+    """Run an operation, and commit a concurrent statement once the operation waits for it."""
+
+    async def run() -> None:
+        async with Database(access.of(Part.ADMIN), prepare=False, size=1) as database:
+            with as_owner(access) as owner, owner.transaction():
+                owner.execute(statement.encode())
+                running = asyncio.ensure_future(operation(local_operator(database), request))
+                await until_async(lambda: waits_for_lock(access))
+            await running
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("concurrent", [DISMISS_FIRST, KILL_FIRST], ids=["dismissed", "dead"])
+def test_deleting_a_destination_leaves_nothing_behind(access: Access, concurrent: str):
+    """A concurrent dismissal shortened a batch, which counted as the last one."""
+    orders = new_recipient(access)
+    (orders.kill if concurrent == DISMISS_FIRST else orders.publish)(5)
+    run_behind(access, concurrent, delete_destination, DestinationName("apollo", "orders"))
+    assert orders.rows("state", "settlements") == [("cancelled",)] * 5
+    assert_consistent(access)
+
+
+def test_cancelling_all_continues_after_a_delivery_that_ends_meanwhile(access: Access):
+    orders = new_recipient(access)
+    orders.publish(5)
+    run_behind(access, KILL_FIRST, cancel_all, PendingDeliveries())
+    assert orders.rows("state", "settlements") == [("dead",)] + [("cancelled",)] * 4
+
+
+def test_redrive_never_queues_on_a_deleted_destination(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.kill()
+    orders.as_owner(DELETE)
+    with pytest.raises(AdminError, match="destination was deleted"):
+        run_operation(access, redrive, RedriveOne("apollo", str(delivery)))
+    assert orders.rows("sequence", "queue") == []
+
+
+@pytest.mark.parametrize(
+    ("operation", "filters"),
+    [
+        (send_all_now, PendingDeliveries()),
+        (cancel_all, PendingDeliveries()),
+        (redrive_all, RedriveAll()),
+        (dismiss_all, DeadFilter()),
+        (cancel_all_intents, IntentFilter()),
+    ],
+    ids=["send-now", "cancel", "redrive", "dismiss", "intents"],
+)
+def test_a_change_of_all_tenants_skips_a_fenced_tenant(access: Access, operation: Operation[Any, Any], filters: Any):
+    for tenant in ("acme", "other"):
+        orders = new_recipient(access, tenant=tenant)
+        orders.kill()
+        orders.publish()
+        insert_intent(access, tenant=tenant)
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO fences VALUES ('acme', 'leaving', gen_random_uuid(), 2)")
+
+    async def run() -> None:
+        async with Database(access.of(Part.ADMIN), prepare=False, size=1) as database:
+            operator = local_operator(database, None)
+            assert sum(document_of(await operation(operator, filters)).values()) == 1
+            [warning] = operator.warnings
+            assert "'acme'" in warning
+            with pytest.raises(TenantFenced):
+                await operation(local_operator(database), filters)
+
+    asyncio.run(run())
