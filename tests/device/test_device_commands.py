@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 from uuid import uuid4
 
+import msgspec
 import pytest
 from hostile import between, forward, listening
 from plane import PROJECT, Opened, Plane, beat, run_program, running_plane, set_url
@@ -30,7 +31,9 @@ from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
 from postseal.device import Command, Device, DeviceError, HomeUnusable, OutboxFull, Reject, enrolment, results
+from postseal.device.events import Event
 from postseal.device.home import Home
+from postseal.device.identity import read_identity
 from postseal.device.store import Store
 from postseal.errors import AdminError, PostsealError
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
@@ -264,6 +267,54 @@ def test_commands_run_once_on_a_full_disk(
     assert [commands.result(command, wait_s=0) for command in sent] == [{"number": n} for n in range(3)]
 
 
+def large_result(number: int) -> results.Result:
+    """Return a result with the largest sequence and nearly the largest value."""
+    identity, data = number.to_bytes(32), {"status": "succeeded", "command": str(uuid4()), "value": "x" * 16_000}
+    event = Event("command-result", data, f"result:{identity.hex()}", PROJECT)
+    return results.Result(2**53 - 1, identity, identity, event)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_values_that_overflow_the_reserved_file_displace_no_record(
+    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, is_restarted: bool
+):
+    """Regression: commands ran twice, values in memory became `result_lost`, and the file counted as damaged."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    handled = [large_result(number) for number in range(24)]
+    with mounted(tmp_path / "disk", 4) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            device.receive(echo)
+            (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free))
+            assert all(device._results.store(result) for result in handled)
+            assert not device._results.has_room(1)
+            (disk / "filler").unlink()
+            later = results.Results(device._home, device.outbox, lambda: None) if is_restarted else device._results
+            waiting = later.waiting()
+            assert [each.fingerprint for each in waiting] == [each.fingerprint for each in handled]
+            assert sum("value" in each.event.data for each in waiting) == (15 if is_restarted else 24)
+            later.resume(read_identity(device._store))
+            assert (later.waiting(), len(list(device.outbox.entries("pending")))) == ([], 24)
+            assert device.status().conditions == []
+
+
+def test_reserved_file_has_a_record_for_each_of_1000_projects(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    assert not device._results.has_room(1_000)
+    monkeypatch.setattr(device.outbox, "streams", lambda: [None] * 1_000)
+    device._results.resume(read_identity(device._store))
+    assert device._results.has_room(1_000)
+    size = (home / "results").stat().st_size
+    handled = [
+        msgspec.structs.replace(each, tenant="t" * 63, event=replace(each.event, project="p" * 63))
+        for each in map(large_result, range(1_000))
+    ]
+    assert results.write_waiting(Home(home), handled)
+    assert (len(device._results.waiting()), (home / "results").stat().st_size) == (1_000, size)
+
+
 def test_command_with_a_waiting_result_does_not_run_again(
     plane: Plane, home: Path, opened: Opened, commands: Commands, monkeypatch: pytest.MonkeyPatch
 ):
@@ -280,7 +331,7 @@ def test_each_running_handler_needs_room_for_its_result(
 ):
     send(commands)
     monkeypatch.setattr(Store, "growing", full)
-    monkeypatch.setattr(results, "FILE_BYTES", 5 * MAX_VALUE_BYTES)
+    monkeypatch.setattr(results, "RESULTS_BYTES", 5 * MAX_VALUE_BYTES)
     receiver = device._workers.receiver
     assert device.receive(echo).handled == 1
     receiver._handlers.projects |= {"apollo", "gemini"}
@@ -294,7 +345,7 @@ def test_commands_wait_when_no_further_result_fits(plane: Plane, device: Device,
     sent = [send(commands, number) for number in (1, 2)]
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)
-        patched.setattr(results, "FILE_BYTES", 2 * MAX_VALUE_BYTES + 100)
+        patched.setattr(results, "RESULTS_BYTES", 2 * MAX_VALUE_BYTES + 100)
         assert device.receive(echo).handled == 1
         with pytest.raises(OutboxFull, match="too many results"):
             device.receive(echo)
@@ -941,7 +992,7 @@ def test_a_waiting_result_survives_a_power_cut_while_others_come_and_go(
     device.receive(echo)
     assert len(device._results.waiting()) == 3 - is_first_stored
     after = (home / "results").read_bytes()
-    for cut in (*range(0, 2_048, 64), *range(len(after) - 2_048, len(after), 64)):
+    for cut in (*range(0, 2_048, 64), *range(results.RESULTS_BYTES, results.RESULTS_BYTES + 2_048, 64)):
         for content in (after[:cut] + before[cut:], before[:cut] + after[cut:]):  # A disk writes in any order.
             (home / "results").write_bytes(content)
             assert second in device._results.waiting()
@@ -949,7 +1000,7 @@ def test_a_waiting_result_survives_a_power_cut_while_others_come_and_go(
 
 @pytest.mark.parametrize(
     ("blocks", "code"),
-    [(range(50, 51), None), (range(1), "result_lost"), (range(64), None)],
+    [(range(50, 51), None), (range(1), "result_lost"), (range(128), None)],
     ids=["padding", "result", "whole disk"],
 )
 def test_bad_blocks_hide_no_waiting_result(home: Path, device: Device, commands: Commands, blocks: range, code: str):
@@ -982,7 +1033,7 @@ for _ in range(2):
     except HomeUnusable as error:
         print(error.problem)
     time.monotonic = lambda read=time.monotonic: read() + 601"""
-    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "results", range(64)))
+    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "results", range(128)))
     assert output.splitlines() == [f"{home / 'results'} cannot be read, so a command could run twice", "1"]
 
 

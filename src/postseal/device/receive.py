@@ -304,11 +304,14 @@ class Receiver:
             if self._results.is_unreadable():
                 problem = f"{self._home.results} cannot be read, so a command could run twice"
                 raise HomeUnusable(problem, "Check its owner, and this disk: see `dmesg`. To go on, delete the file.")
+            if not self._results.waiting():
+                problem = f"{self._home.results} cannot be allocated, so a command could run twice"
+                raise OutboxFull(problem, "Free some space, and check that this account can write the file.")
             problem = "too many results of commands wait outside the outbox"
             raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
 
     def _record(self, result: Result) -> str:
-        """Store a result and return its verdict. The service must keep a command whose result is only in memory."""
+        """Store a result and return its verdict. The service must keep a command that the disk does not record."""
         with self._handlers.lock:
             if not self._results.store(result):
                 return "retry"
@@ -579,9 +582,10 @@ class Receiver:
             finally:
                 self._handlers.ended.put((project, settlements, downloaded))
 
-        if project not in self._handlers.projects:
-            start_timer(0, run)
-            self._handlers.projects.add(project)
+        with self._handlers.lock:  # `_has_room` must count the new thread.
+            if project not in self._handlers.projects:
+                start_timer(0, run)
+                self._handlers.projects.add(project)
 
     def _settle(self, settlements: _Settlements) -> None:
         """Send these settlements and the unconfirmed ones. A lost request is repeated in smaller parts."""

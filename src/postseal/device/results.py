@@ -3,9 +3,12 @@
 One transaction marks a command as handled and puts its result into the outbox. If that fails, the result waits in a
 file that was allocated in advance and is overwritten in place. If that fails too, the result waits in memory.
 
-Each line of the file has a checksum. Each result has a second line without its value, which replaces a damaged first
-line. The command then does not run again, and its sender gets `result_lost`. Results fill the file from the start and
-their substitutes from the end, so that one bad block does not destroy both.
+Each line of the file has a checksum. Each result has a second line without its value, the substitute, which records
+that the command has run. If the first line is damaged or does not fit, the command does not run again, and its sender
+gets `result_lost`. A value that does not fit stays in memory, and replaces its substitute while the process lives.
+
+Results fill the start of the file. Substitutes follow in slots of a fixed size, so that values cannot take their room
+and one bad block does not destroy both lines. A handler starts only if a slot is free for it.
 """
 
 import logging
@@ -29,7 +32,9 @@ from postseal.errors import DeviceError
 from postseal.private_files import open_private, rewrite_in_place
 from postseal.wire.payload import MAX_VALUE_BYTES, RESULT_KEY_PREFIX
 
-FILE_BYTES: Final = 256 << 10  # About 14 of the largest results, or 250 small ones.
+RESULTS_BYTES: Final = 256 << 10  # About 15 of the largest results, or 500 small ones.
+SLOT_BYTES: Final = 640  # A substitute with the longest names, and its line breaks.
+SPARE_SLOTS: Final = 250  # The file also has one slot per project, because all their handlers may run at once.
 DAMAGE_SHOWN_S: Final = 86_400
 WAITING: Final = "results of commands wait outside the outbox"
 
@@ -44,7 +49,8 @@ class Result(msgspec.Struct, frozen=True):
     fingerprint: bytes
     event: Event
     tenant: str = ""  # Set by `Results.store`. The file may outlive a change of tenant.
-    is_substitute: bool = False  # It replaces a damaged result.
+    is_substitute: bool = False  # It replaces a result that is damaged or dropped.
+    is_dropped: bool = False  # The result of this substitute did not fit into the file.
 
     @property
     def is_rejected(self) -> bool:
@@ -57,13 +63,27 @@ class Result(msgspec.Struct, frozen=True):
         data = {name: value for name, value in self.event.data.items() if name in ("command", "status")}
         return replace(self.event, data=data | {"code": "result_lost"})
 
+    def make_substitute(self, *, is_dropped: bool) -> "Result":
+        """Return the record that the command has run, without the value."""
+        return msgspec.structs.replace(self, event=self.lost_event, is_substitute=True, is_dropped=is_dropped)
 
-def _encode(results: list[Result]) -> dict[bytes, bool]:
-    """Return the lines of the results and of their substitutes, and whether each is a substitute."""
-    substitutes = [msgspec.structs.replace(result, event=result.lost_event, is_substitute=True) for result in results]
-    lines = {msgspec.json.encode(result): result.is_substitute for result in results + substitutes}
-    # With two line breaks, a damaged one cannot join two lines.
-    return {b"%08x%b\n\n" % (zlib.crc32(line), line): is_substitute for line, is_substitute in lines.items()}
+
+def _encode(result: Result) -> bytes:
+    line = msgspec.json.encode(result)
+    return b"%08x%b" % (zlib.crc32(line), line)
+
+
+def _merge(results: list[Result]) -> list[Result]:
+    """Return one result per command. A substitute counts only if its result is missing."""
+    merged = dict[bytes, Result]()
+    for result in results:
+        if not result.is_substitute or result.event_identity not in merged:
+            merged[result.event_identity] = result
+    return list(merged.values())
+
+
+def _list_slots(size: int) -> range:
+    return range(RESULTS_BYTES, size - SLOT_BYTES + 1, SLOT_BYTES)
 
 
 def _read(home: Home) -> tuple[bytes, bool]:
@@ -77,33 +97,62 @@ def _read(home: Home) -> tuple[bytes, bool]:
 
 def _decode(content: bytes) -> tuple[list[Result], bool]:
     """Return the results in the file's content, and whether a line is damaged."""
-    results, is_damaged = dict[bytes, Result](), b"\0" in content
+    results, is_damaged = list[Result](), b"\0" in content
     for checksum, line in re.findall(rb"(.{8})(.+)", content.replace(b"\0", b"\n").strip(b"\n")):
         if checksum == b"%08x" % zlib.crc32(line):
-            result = msgspec.json.decode(line, type=Result)
-            if not result.is_substitute or result.event_identity not in results:
-                results[result.event_identity] = result
+            results.append(msgspec.json.decode(line, type=Result))
         else:
             is_damaged = True
-    return list(results.values()), is_damaged
+    return _merge(results), is_damaged
 
 
-def write_waiting(home: Home, results: list[Result]) -> bool:
-    """Replace the waiting results. Return whether they are on disk.
+def _arrange(before: bytes, results: list[Result]) -> bytearray | None:
+    """Return the file's next content, of the same size, or None if a substitute has no slot.
 
     A line that stays keeps its place and its bytes, so that a power cut during the write cannot damage it.
+    Two line breaks separate the lines, so that a damaged one cannot join two lines.
     """
-    with suppress(OSError), os.fdopen(open_private(home.results), "r+b") as file:
-        before, _ = read_file(home.results)
-        content, start = bytearray(b"\n" * max(FILE_BYTES, len(before))), 0
-        for line, is_substitute in sorted(_encode(results).items(), key=lambda item: item[0] not in before):
-            if (place := before.find(line)) < 0:
-                gap = b"\n" * (2 + len(line))
-                found = -1 if is_substitute else content.find(gap, start)  # Results keep their order if possible.
-                found = content.rfind(gap) if found < 0 else found
-                place = len(content) if found < 0 else found + 2
+    content = bytearray(b"\n" * len(before))
+    places = {found[0]: found.start() for found in re.finditer(rb"[^\n\0]+", before)}
+
+    def put(result: Result, place: int | None = None) -> bool:
+        """Write the line at `place`, or else where it was before. Return whether it has a place."""
+        line = _encode(result)
+        if (place := places.get(line) if place is None else place) is not None:
             content[place : place + len(line)] = line
-            start = start if is_substitute else max(start, place)
+        return place is not None
+
+    kept = [
+        (result, result.is_substitute or put(result), put(result.make_substitute(is_dropped=False)))
+        for result in results
+        if not put(result.make_substitute(is_dropped=True))
+    ]
+    slots = (at for at in _list_slots(len(content)) if content.startswith(b"\n" * SLOT_BYTES, at))
+    end = len(content[:RESULTS_BYTES].rstrip(b"\n"))
+    for result, is_placed, has_slot in kept:
+        found = 0
+        if not is_placed:
+            gap = b"\n" * (len(_encode(result)) + 4)
+            found = content.find(gap, end, RESULTS_BYTES)  # Results keep their order if possible.
+            found = content.find(gap, 0, RESULTS_BYTES) if found < 0 else found
+            if found >= 0:
+                put(result, found + 2)
+        if not has_slot:
+            if (slot := next(slots, None)) is None:
+                return None
+            put(result.make_substitute(is_dropped=found < 0), slot)
+    return content
+
+
+def write_waiting(home: Home, results: list[Result], projects: int = 0) -> bool:
+    """Replace the waiting results. Return whether at least the substitute of each is on disk."""
+    with suppress(OSError), os.fdopen(open_private(home.results), "r+b") as file:
+        missing = RESULTS_BYTES + (SPARE_SLOTS + projects) * SLOT_BYTES - os.lseek(file.fileno(), 0, os.SEEK_END)
+        with suppress(OSError):  # On a full disk, the results use the space that the file already has.
+            os.write(file.fileno(), b"\n" * missing)
+        if (content := _arrange(read_file(home.results)[0], results)) is None:
+            return False
+        os.lseek(file.fileno(), 0, os.SEEK_SET)
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
@@ -116,23 +165,23 @@ class Results:
 
     def __init__(self, home: Home, outbox: Outbox, on_stored: Callable[[], None]) -> None:
         self._home, self._outbox, self._on_stored = home, outbox, on_stored
-        self._in_memory: list[Result] = []
+        self._in_memory: list[Result] = []  # The file lacks these results, but may have their substitutes.
+        self._projects = 0
         self._owner: Identity | None = None  # The device that handled the commands of `_in_memory`.
 
     def waiting(self) -> list[Result]:
         """Return the results that are not in the outbox yet, oldest first."""
-        return self._list_waiting(_decode(_read(self._home)[0])[0])
-
-    def _list_waiting(self, results: list[Result]) -> list[Result]:
-        return results + [result for result in self._in_memory if result not in results]
+        return _merge(_decode(_read(self._home)[0])[0] + self._in_memory)
 
     def has_room(self, count: int) -> bool:
-        """Whether the file is unused, or can take `count` more results of any size."""
-        if self._in_memory or self.is_unreadable():
+        """Whether `count` handlers may run. Each needs a slot and, once results are waiting, room for any value."""
+        content, is_readable = _read(self._home)
+        if self._in_memory or not is_readable:
+            return not (self._in_memory or self.is_unreadable())
+        waiting, _ = _decode(content)
+        if len(waiting) + count > len(_list_slots(len(content))):
             return False
-        content, _ = _read(self._home)
-        used = len(content) - max(map(len, re.findall(rb"\n+", content)), default=0)
-        return not _decode(content)[0] or used + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
+        return not waiting or b"\n" * (count * 2 * MAX_VALUE_BYTES) in content[:RESULTS_BYTES]
 
     def is_unreadable(self) -> bool:
         """Whether a read fault may hide the results of handled commands, and has lasted less than POSTPONE_S."""
@@ -144,7 +193,7 @@ class Results:
         """Whether the file can be overwritten. On a full disk, a copy-on-write file system refuses that."""
         with suppress(OSError):
             rewrite_in_place(self._home.results)
-            return self._is_allocated() and not self._in_memory
+            return self.count_slots() > 0 and not self._in_memory
         return False
 
     def resume(self, identity: Identity) -> None:
@@ -152,14 +201,14 @@ class Results:
         if self._in_memory and not (self._owner and self._owner.is_same_device(identity)):
             _log.warning("%d results are dropped, because this home is now another device", len(self._in_memory))
             self._in_memory = []
-        self._owner = identity
+        self._owner, self._projects = identity, len(self._outbox.streams())
         self.store()
 
     def store(self, *new: Result) -> bool:
-        """Put the waiting and the new results into the outbox if possible. Return whether all of them are on disk."""
+        """Put the waiting and the new results into the outbox if possible. Return whether the disk records them all."""
         content, is_readable = _read(self._home)
         on_disk, is_damaged = _decode(content)
-        waiting = self._list_waiting(on_disk)
+        waiting = _merge(on_disk + self._in_memory)
         tenant = self._owner.tenant if self._owner else ""
         results = [result for result in waiting if result.tenant == tenant]
         if len(results) < len(waiting):
@@ -167,7 +216,7 @@ class Results:
         is_damaged = self._report_damage(results, is_damaged=is_damaged)
         known = {result.event_identity for result in results}
         results += [msgspec.structs.replace(each, tenant=tenant) for each in new if each.event_identity not in known]
-        left = results.copy()
+        left, is_recorded = results.copy(), True
         try:
             for result in results:
                 self._insert(result)
@@ -180,15 +229,20 @@ class Results:
             text = f"{WAITING}: internal error in postseal ({type(error).__name__})"
             self._home.conditions.report("results", "fault", text, "Report it with the log.")
         finally:  # The handlers have run, so even an interrupt must not lose their results.
-            if left != waiting or is_damaged or self._in_memory or not self._is_allocated():
-                self._in_memory = [] if is_readable and write_waiting(self._home, left) else left
+            if left != waiting or is_damaged or self._in_memory or self.count_slots() < SPARE_SLOTS + self._projects:
+                self._in_memory = left
+                if is_recorded := is_readable and write_waiting(self._home, left, self._projects):
+                    whole = {each.event_identity for each in _decode(_read(self._home)[0])[0] if not each.is_substitute}
+                    self._in_memory = [
+                        each for each in left if not (each.is_substitute or each.event_identity in whole)
+                    ]
         if not left:
             self._home.conditions.clear("results")
-        return not self._in_memory
+        return is_recorded or not left
 
     def _report_damage(self, results: list[Result], *, is_damaged: bool) -> bool:
         """Report damage until the substitutes leave the file, because a full disk cannot store a condition."""
-        lost = ", ".join(result.event.data["command"] for result in results if result.is_substitute)
+        lost = ", ".join(each.event.data["command"] for each in results if each.is_substitute and not each.is_dropped)
         if is_damaged := bool(lost) or is_damaged:
             effect = f"the results of these commands are lost: {lost}" if lost else "results of commands may be lost"
             advice = "A command that is not named here may run again. Check this disk for faults: see `dmesg`."
@@ -214,7 +268,8 @@ class Results:
                     update = "UPDATE received SET sequence = ?, event_identity = ? WHERE id = ?"
                     database.execute(update, [result.sequence, result.event_identity, number])
 
-    def _is_allocated(self) -> bool:
+    def count_slots(self) -> int:
+        """Return how many commands the file can record."""
         with suppress(OSError):
-            return self._home.results.stat().st_size >= FILE_BYTES
-        return False
+            return len(_list_slots(self._home.results.stat().st_size))
+        return 0
