@@ -310,7 +310,7 @@ def test_a_repair_on_a_small_disk_loses_no_pending_event(
     if in_own_namespace(f"{__file__}::{request.node.name}"):
         return
     saved = 1 + count * (state == "pending")
-    with mounted(tmp_path / "disk", 16) as disk:
+    with mounted(tmp_path / "disk", 17) as disk:
         plane.enrol(home := disk / "home", "sensor")
         with Device(home) as device:
             send(device, 1, idempotency_key="first")
