@@ -554,3 +554,41 @@ def test_a_project_that_a_code_left_out_gets_its_events_back(
             plane.enrol(home, "sensor", PROJECT, "zeus", adds_key=True)
             report = opened(home).sync()
     assert (report.lost, report.acknowledged, report.filled) == (2, 2, 0)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_service_restored_from_before_the_device_left_a_project_gets_its_events(
+    access: Access, running: Running, tmp_path: Path, opened: Opened, is_restarted: bool
+):
+    home = tmp_path / "home"
+    with running(access) as fresh:
+        plane = fresh.with_tenant(PROJECT, "zeus")
+        plane.enrol(home, "sensor", PROJECT, "zeus")
+    with copied(access) as older:
+        with running(access):
+            send(device := opened(home), 1, 2, project="zeus")
+            device.sync()
+            plane.enrol(home, "sensor", PROJECT, adds_key=True)
+            (device := opened(home)).sync()
+        with running(older), patch.object(sync, "RECONCILE_INTERVAL_S", 0):
+            (opened(home) if is_restarted else device).sync()
+            assert replace(plane, access=older).cursor("sensor", "zeus") == (2, 2)
+
+
+def test_a_left_project_is_quiet_and_keeps_its_events_for_a_week(plane: Plane, tmp_path: Path, opened: Opened):
+    plane, home = plane.with_tenant(PROJECT, "zeus"), tmp_path / "home"
+    plane.enrol(home, "sensor", PROJECT, "zeus")
+    send(device := opened(home), 1, 2, project="zeus")
+    device.sync()
+    plane.enrol(home, "sensor", PROJECT, adds_key=True)
+    device._store.write("UPDATE events SET ended_ms = ended_ms - (9 - 1.5 * sequence) * 86400000")
+    assert (device := opened(home)).sync() == sync.SyncReport()
+    assert [entry.sequence for entry in device.outbox.entries("acknowledged")] == [2]
+    status = device.status()
+    assert ([stream.project for stream in status.streams], status.conditions) == ([PROJECT], [])
+    with patch.object(sync, "_fetch_stream", wraps=sync._fetch_stream) as fetch:
+        device.sync()
+        assert fetch.call_count == 0
+        plane.enrol(home, "sensor", PROJECT, "zeus", adds_key=True)
+        device.sync()
+        assert fetch.call_count == 1

@@ -451,7 +451,8 @@ def _save(database: sqlite3.Connection, identity: Identity, next_sequences: dict
     database.execute(insert, list(row.values()))
     for [project] in database.execute("SELECT project FROM streams WHERE open").fetchall():
         if project not in next_sequences:
-            _log.warning("this device has left project %s, because the code does not include it", project)
+            advice = "If the service was restored, enrol again with all projects, so that it gets their lost events."
+            _log.warning("this device has left project %s, because the code does not include it. %s", project, advice)
     database.execute("UPDATE streams SET open = 0")
     if reset:
         database.execute("DELETE FROM received")  # Idempotency keys of commands belong to the previous device.

@@ -76,9 +76,7 @@ class Stream:
     blocked: str | None  # The reason why the service refuses the whole stream.
 
 
-_STREAMS: Final = """
-    SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams
-    WHERE (open OR pending + rejected > 0)"""
+_STREAMS: Final = "SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams"
 _DELETE: Final = "DELETE FROM events WHERE id = :id"
 _HAS_LEFT: Final = "EXISTS (SELECT 1 FROM streams s WHERE s.project = events.project AND NOT open)"
 _UNBLOCK_LEFT: Final = "UPDATE streams SET blocked = NULL WHERE NOT open AND pending = 0"
@@ -119,14 +117,26 @@ class Outbox:
         self._store, self._keys, self._max_pending = store, keys, max_pending
 
     @retry_repaired
-    def streams(self) -> list[Stream]:
-        """Return the streams, ordered by project. A project that the device has left needs unsent events to appear."""
-        return [Stream(*row) for row in self._store.query(f"{_STREAMS} ORDER BY project")]
+    def streams(self, *, with_retained: bool = False) -> list[Stream]:
+        """Return the streams, ordered by project.
+
+        A project that the device has left needs unsent events to appear. With `with_retained`, any event is enough.
+        """
+        select = f"""
+            {_STREAMS} WHERE open OR pending + rejected > 0
+                OR (? AND EXISTS (SELECT 1 FROM events WHERE project = streams.project AND state = 'acknowledged'))
+            ORDER BY project"""  # noqa: S608 - a constant
+        return [Stream(*row) for row in self._store.query(select, with_retained)]
 
     @retry_repaired
     def find_stream(self, project: str) -> Stream | None:
-        """Return one of the `streams`, without reading the others."""
-        return next((Stream(*row) for row in self._store.query(f"{_STREAMS} AND project = ?", project)), None)
+        """Return a project's stream, even if the device has left the project."""
+        return next((Stream(*row) for row in self._store.query(f"{_STREAMS} WHERE project = ?", project)), None)
+
+    @retry_repaired
+    def has_left(self, project: str) -> bool:
+        """Whether the device has left the project, and has no pending event for it."""
+        return bool(self._store.query("SELECT 1 FROM streams WHERE project = ? AND NOT open AND pending = 0", project))
 
     @retry_repaired
     def entries(self, state: State, *, after: int = 0, limit: int = 100) -> list[Entry]:

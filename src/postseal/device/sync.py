@@ -222,6 +222,7 @@ class Sender:
         self.pruned_at: tuple[Stream, int] | None = None  # The stream and `compared_ms` at the last pruning.
         self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
         self._is_reconcile_due = False
+        self._is_not_found = False  # At the last reconciliation, the credential did not cover the project.
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
         self.gap_cause = ""  # Why the service has a gap that only a write to the outbox can close.
 
@@ -231,6 +232,11 @@ class Sender:
         return self._reconciled_inode == self._store.inode
 
     @property
+    def is_dormant(self) -> bool:
+        """Whether both sides agree that the device has left the project. A restore of the service can undo that."""
+        return self._is_not_found and self._outbox.has_left(self.project)
+
+    @property
     def error(self) -> Unreachable | None:
         """Why the project or one of its events waits."""
         pauses = filter(None, [self.pause, *self.batcher.paused.values()])
@@ -238,7 +244,7 @@ class Sender:
 
     def request_reconcile(self) -> None:
         """Compare the stream with the service's again, even if no event is pending."""
-        self._reconciled_inode, self._is_reconcile_due = None, True
+        self._reconciled_inode, self._is_reconcile_due, self._is_not_found = None, True, False
 
     def check(self, http: HttpClient) -> None:
         """Request a reconciliation if the service's stream differs. An idle stream gets no verdicts that show this."""
@@ -248,7 +254,8 @@ class Sender:
         except DeviceError as error:
             self.check_error = Unreachable(error.problem, advice=error.advice, code=error.code)
             return
-        if remote and remote.contiguous_through == remote.highest == self.batcher.read_stream().next - 1:
+        last = self.batcher.read_stream().next - 1
+        if (remote.contiguous_through == remote.highest == last) if remote else self.is_dormant:
             self._on_compared()
         else:
             self.check_error = None
@@ -261,7 +268,8 @@ class Sender:
 
     def needs_sync(self, stream: Stream) -> bool:
         """Whether a sync that starts now includes this project."""
-        return bool(stream.pending or stream.blocked or self.error or self._is_reconcile_due or not self.is_reconciled)
+        has_work = stream.pending or stream.blocked or self.error or self._is_reconcile_due
+        return bool(has_work) or not (self.is_reconciled or self.is_dormant)
 
     def has_due(self, stream: Stream) -> bool:
         """Whether this project is a reason to start a sync now."""
@@ -349,6 +357,7 @@ class Sender:
         if stream.blocked is None and self.is_reconciled and not has_gap:
             return True
         self._reconciled_inode = None  # Events of a blocked stream may be dropped before an enrolment unblocks it.
+        self._is_not_found = False
         try:
             remote = _fetch_stream(job.http, self._store, project)
         except RequestLost as error:
@@ -359,6 +368,9 @@ class Sender:
             ) from None
         if remote is None:
             self._outbox.block(project, Reason.ROUTE_MISMATCH)
+            self._is_not_found = True
+            if self.is_dormant:
+                self._on_compared()  # Otherwise its acknowledged events would never expire.
             return False
         if remote.highest >= stream.next:
             if remote.highest > remote.replay_floor:
@@ -561,7 +573,7 @@ class Syncer:
     def resume_streams(self, http: HttpClient) -> None:
         """Unblock every stream and continue after the service's highest sequence."""
         with self._home.lock("syncing"):
-            for stream in self._outbox.streams():
+            for stream in self._outbox.streams(with_retained=True):
                 if (remote := _fetch_stream(http, self._store, stream.project)) is not None:
                     self._outbox.resume_at(stream.project, remote.highest + 1)
                     self._home.conditions.clear(f"project {stream.project}")
@@ -617,7 +629,7 @@ class Syncer:
 
     def _streams(self) -> list[tuple[Sender, Stream]]:
         """Return the current streams with their senders."""
-        streams = self._outbox.streams()
+        streams = self._outbox.streams(with_retained=True)
         senders = self._senders = {
             each.project: self._senders.get(each.project) or Sender(self._store, self._outbox, each.project)
             for each in streams
@@ -690,15 +702,14 @@ class Syncer:
     def check_streams(self, http: HttpClient, failed_s: float, stop: threading.Event) -> bool:
         """Check the streams that are due, and return whether one must be reconciled again."""
         conditions, subject, has_changed = self._home.conditions, "checking streams", False
-        reconciled = [
-            sender for sender in self._senders.values() if sender.is_reconciled
-        ]  # A sync compares the others.
-        for sender in sorted(reconciled, key=attrgetter("checked_s")):
+        # A sync compares the other streams.
+        idle = [sender for sender in self._senders.values() if sender.is_reconciled or sender.is_dormant]
+        for sender in sorted(idle, key=attrgetter("checked_s")):
             is_suspect = sender.check_error or failed_s >= sender.checked_s
             interval_s = RECHECK_INTERVAL_S if is_suspect else RECONCILE_INTERVAL_S
             if time.monotonic() - sender.checked_s >= interval_s and not stop.is_set():
                 sender.check(http)
-                has_changed |= not sender.is_reconciled
+                has_changed |= not (sender.is_reconciled or sender.is_dormant)
                 if sender.check_error and upkeep_pause_s(sender.checked_s):
                     break  # Timeouts must not add up. The next upkeep starts with the other streams.
         if not (error := self._find_error(attrgetter("check_error"))):
