@@ -124,28 +124,33 @@ def test_an_installer_can_repeat_after_a_lost_response_and_after_success(plane: 
         enrol(Home(tmp_path / "other"), url=plane.url, tenant=plane.tenant, device="", code=code)
 
 
-def test_an_enrolled_device_is_told_which_code_changes_its_url(plane: Plane, home: Path):
-    url = plane.url.replace("127.0.0.1", "localhost")
-    with pytest.raises(NotEnrolled, match=f"already enrolled as sensor.* invite {plane.tenant} sensor .*--add-key"):
-        enrol(Home(home), url=url, tenant=plane.tenant, device="sensor", code=new_code(plane, 1))
-    plane.enrol(home, "sensor", adds_key=True, url=url)
-    assert Device.inspect(home).identity.url == url
-
-
-def test_a_boot_command_succeeds_after_a_change_of_url_and_on_a_full_disk(
-    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("change", ["url", "name", "tenant"])
+def test_a_boot_command_succeeds_on_a_full_disk_and_undoes_no_change(
+    plane: Plane,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    capsys: pytest.CaptureFixture[str],
+    change: str,
 ):
-    home, url = tmp_path / "home", plane.url.replace("127.0.0.1", "localhost")
-    words = ["init", plane.tenant, "kiosk", "--url", plane.url, "--code", new_code(plane, 1), "--home", str(home)]
+    home = tmp_path / "home"
+    words = ["init", plane.tenant, "kiosk", "--url", plane.url, "--code", new_code(plane, 9), "--home", str(home)]
     args = own_device.parser().parse_args(words)
     args.handler(args)
     with monkeypatch.context() as patched:
         patched.setattr(Device, "sync", Mock(side_effect=OutboxFull("the disk is full")))
         args.handler(args)
-    plane.enrol(home, "kiosk", adds_key=True, url=url)
+    if change == "url":
+        plane.enrol(home, "kiosk", adds_key=True, url=plane.url.replace("127.0.0.1", "localhost"))
+    else:
+        (plane if change == "name" else plane.with_tenant()).enrol(home, "lobby")
+        args.device = "kiosk" if change == "name" else None
+    keyid = Device.inspect(home).identity.keyid
     args.handler(args)
     status = Device.inspect(home)
-    assert (status.identity.url, status.conditions) == (url, [])
+    assert (status.identity.keyid, status.conditions) == (keyid, [])
+    assert caplog.text.count("a fleet code does not change") == 1
+    assert "this home was" not in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("home")

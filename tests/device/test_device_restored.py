@@ -423,13 +423,10 @@ def test_another_service_at_the_same_url_gets_no_events(plane: Plane, home: Path
         (other := replace(fresh, tenant=plane.tenant)).create_signing_key()
         set_url(device, other.url)
         init = partial(enrol, Home(home), url=other.url, tenant=other.tenant, device="sensor")
-        (earlier_urls := Home(home).earlier_urls).write_text("[]")
         with pytest.raises(DeviceError, match="--skip-sync"):
             init(code=(code := other.invite("sensor")))
         assert len(device.outbox.entries("acknowledged")) == 1
-        assert earlier_urls.exists()
         init(code=code, skip_sync=True)
-        assert not earlier_urls.exists()
         with Device(home) as enrolled:
             enrolled.sync()
         assert other.retained("sensor") == {}
@@ -471,9 +468,9 @@ def test_a_backup_from_before_the_enrolment_gets_the_events_of_a_tenant_without_
         assert restored.numbers("sensor") == [1, 2]
 
 
-@pytest.mark.parametrize("change", ["url", "signing keys"])
+@pytest.mark.parametrize(("change", "is_fleet"), [("url", False), ("signing keys", False), ("signing keys", True)])
 def test_a_restored_service_without_proof_gets_the_events_if_the_user_says_so(
-    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened, change: str
+    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened, change: str, is_fleet: bool
 ):
     """Regression: a device that was newer than the backup could only give up its events."""
     (plane := service.with_tenant(signs=change != "url")).enrol(home := tmp_path / "home", "sensor")
@@ -487,14 +484,14 @@ def test_a_restored_service_without_proof_gets_the_events_if_the_user_says_so(
         restored = replace(fresh, tenant=plane.tenant)
         if change == "url":
             set_url(device, "http://127.0.0.1:1")
-            code = restored.operate(create_fleet_code, NewFleetCode("kiosks", [PROJECT], 1, expires_in_s=600)).code
         else:
             set_url(device, restored.url)
             restored.create_signing_key()
-            code = restored.invite("sensor")
+        fleet = NewFleetCode("kiosks", [PROJECT], 1, expires_in_s=600)
+        code = restored.operate(create_fleet_code, fleet).code if is_fleet else restored.invite("sensor")
         init = partial(enrol, Home(home), url=restored.url, tenant=plane.tenant, device="sensor", code=code)
         for skip_sync in (False, True):
-            with pytest.raises(DeviceError, match="--restored"):
+            with pytest.raises(DeviceError, match="--restored.*fleet code" if is_fleet else "--restored"):
                 init(skip_sync=skip_sync)
         with Home(home).lock("receiving"), pytest.raises(DeviceError, match="--restored"):
             init()
@@ -525,6 +522,10 @@ def test_a_fleet_code_enrols_a_device_again_only_if_the_service_has_lost_it(
             init(url=f"{plane.url}/")  # A boot without the service changes nothing.
         plane = replace(plane, access=older)
         with running(older):
+            set_url(device, url := plane.url.replace("127.0.0.1", "localhost"))
+            init()
+            assert device.status().identity.url == url
+            set_url(device, plane.url)
             init()
             opened(tmp_path / "home").sync()
             require_once(plane, device, name, sent)

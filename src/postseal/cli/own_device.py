@@ -163,7 +163,8 @@ def _enrol(home: Home, args: Namespace, code: str) -> None:
         with suppress(NotEnrolled), closing(Store(home.database)) as store:
             old = read_identity(store)
     target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
-    required = ("url", "tenant") if code.startswith(FLEET_CODE_PREFIX) else target
+    is_fleet_code = code.startswith(FLEET_CODE_PREFIX)
+    required = ("url", "tenant") if is_fleet_code else target
     if missing := [name for name in required if not target[name]]:
         args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE")
     home.create()
@@ -177,7 +178,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> None:
         if enables_keyring:
             home.keyring.unlink()
         raise
-    if old and (old.tenant, old.device) != (target["tenant"], target["device"]):
+    if old and not is_fleet_code and (old.tenant, old.device) != (target["tenant"], target["device"]):
         say(f"this home was {old.device} of {old.tenant}: pending events are sent under the new name")
 
 

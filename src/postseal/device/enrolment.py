@@ -60,7 +60,7 @@ class _Position(msgspec.Struct, frozen=True, rename="camel"):
 def enrol(
     home: Home, *, url: str, tenant: str, device: str, code: str, skip_sync: bool = False, restored: bool = False
 ) -> None:
-    """Enrol a device in `home`. Raises DeviceError. It is safe to repeat the call with the same code.
+    """Enrol a device in `home`. Raises DeviceError. A failed call can be repeated with the same code.
 
     Pending events of a previous device move to the new one. If they belong to another tenant, the enrolment fails.
     The previous device syncs first, unless `skip_sync`: an event may then arrive under both names, and an
@@ -70,17 +70,16 @@ def enrol(
     `restored` states that `url` serves this device's own tenant, restored from a backup. The device then keeps all its
     events and sends them there, without any proof. The names of the tenant and the device must stay the same.
 
-    With a fleet code, an empty `device` gets a random name, and an enrolled home stays as it is unless the service
-    refuses its credential. It then asks for the same name, which succeeds only if a restored service lacks the device.
-    Unless `restored` is set, a fleet code treats an earlier URL of the home's service as the current URL.
+    A one-time code is refused after a successful call. A fleet code is safe to repeat, and gives an empty `device` a
+    random name. It never changes the tenant, the name or the service of an enrolled home, and changes the URL only with
+    `restored`. If the service refuses the home's credential, the call asks for the same name again. That succeeds only
+    if a restored service lacks the device.
     """
     if not is_allowed_url(url):
         raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
     home.create()
     with translate_disk_errors(home.root), closing(_open_store(home)) as store:
-        if code.startswith(FLEET_CODE_PREFIX) and not restored:
-            url = _follow_url(home, store, url, tenant)
-        is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code)
+        is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code, restored=restored)
         if is_enrolled():  # An installer or a boot script runs again, perhaps beside an application that is syncing.
             _dismiss_failed_attempts(home, store)
             return
@@ -106,7 +105,7 @@ def _enrol(
             device = _require_own_name(previous, tenant, device)
         elif not device and code.startswith(FLEET_CODE_PREFIX):
             # The key stays the same after a lost response, so the name does too.
-            device = _name_at(previous, url, tenant) or f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
+            device = previous.device if previous else f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
         is_renamed = previous is not None and (previous.tenant, previous.device) != (tenant, device)
         if previous and is_renamed:
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
@@ -121,6 +120,9 @@ def _enrol(
         is_replacement = is_renamed or not is_same_tenant
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
             held.enter_context(_suggesting_restored(tenant))
+            if code.startswith(FLEET_CODE_PREFIX):
+                advice = f"Use a code from `postseal device invite {tenant} {device} --project PROJECT --add-key`."
+                raise DeviceError("the home stays with its service", f"A fleet code cannot move it there. {advice}")
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
         if is_replacement:
             _make_room(store, keys, is_same_tenant=is_same_tenant)
@@ -130,7 +132,7 @@ def _enrol(
             own = [] if previous is None or is_replacement else _own_keyids(store)
             if key.keyid in attempts.values() and (len(own) > 1 or len(attempts) > 1):
                 identity = replace(identity, rotating=keys.generate().keyid)
-            with _recording_url(home, previous if is_same_tenant else None, url), store.transaction() as database:
+            with store.transaction() as database:
                 if not is_same_tenant:
                     _require_empty_outbox(database)
                 _save(database, identity, next_sequences, reset=is_replacement)
@@ -172,32 +174,6 @@ def _own_keyids(store: Store) -> list[str]:
     return [keyid for keyid in (identity.rotating, identity.keyid, *earlier_keyids(store)) if keyid]
 
 
-def _read_urls(home: Home) -> set[str]:
-    with suppress(FileNotFoundError, ValueError):  # A damaged file counts as missing.
-        return msgspec.json.decode(read_file(home.earlier_urls)[0], type=set[str])
-    return set()
-
-
-@contextmanager
-def _recording_url(home: Home, previous: Identity | None, url: str) -> Generator[None]:
-    """Remember the URL that the service moves away from. Without `previous`, forget all URLs if the block succeeds."""
-    if previous and previous.url != url:
-        replace_private(home.earlier_urls, msgspec.json.encode(_read_urls(home) | {previous.url.rstrip("/")}))
-    yield
-    if previous is None:
-        home.earlier_urls.unlink(missing_ok=True)
-
-
-def _follow_url(home: Home, store: Store, url: str, tenant: str) -> str:
-    """Return the current URL if the service has moved away from `url`. A boot script may still name the old URL."""
-    identity = _find_identity(store)
-    if identity is None or identity.tenant != tenant or url.rstrip("/") not in _read_urls(home) or url == identity.url:
-        return url
-    advice = f"To enrol with another service at the old address, delete {home.earlier_urls} first."
-    _log.warning("the service has moved from %s to %s, so the device uses that address. %s", url, identity.url, advice)
-    return identity.url
-
-
 def _dismiss_failed_attempts(home: Home, store: Store) -> None:
     """Stop showing an unfinished enrolment if no attempt gave this device a key that it does not use.
 
@@ -220,17 +196,23 @@ def _find_identity(store: Store) -> Identity | None:
     return None
 
 
-def _name_at(identity: Identity | None, url: str, tenant: str) -> str | None:
-    """Return the device's name if it belongs to this tenant. Another name would let a revoked device back in."""
-    is_there = identity and (identity.url.rstrip("/"), identity.tenant) == (url.rstrip("/"), tenant)
-    return identity.device if identity and is_there else None
-
-
-def _is_enrolled(home: Home, store: Store, url: str, tenant: str, device: str, code: str) -> bool:
-    """Whether a fleet code has nothing to do: the home is this device, and the service does not refuse it."""
-    name = _name_at(identity := _find_identity(store), url, tenant)
-    if not code.startswith(FLEET_CODE_PREFIX) or name is None or device not in ("", name):
+def _is_enrolled(home: Home, store: Store, url: str, tenant: str, device: str, code: str, *, restored: bool) -> bool:
+    """Whether a fleet code has nothing to do: the home is another device, or its service does not refuse it."""
+    if not code.startswith(FLEET_CODE_PREFIX) or (identity := _find_identity(store)) is None:
         return False
+    current = (identity.url.rstrip("/"), identity.tenant, identity.device)
+    if current != (url.rstrip("/"), tenant, device or identity.device):
+        if restored:
+            return False
+        # A boot script must not undo an operator's change, and another name would let a revoked device back in.
+        _log.warning(
+            "this home stays %s of %s at %s, because a fleet code does not change a name, tenant or URL."
+            " To change them, use a code from `postseal device invite`, or add --restored for a restored service.",
+            identity.device,
+            identity.tenant,
+            identity.url,
+        )
+        return True
     with closing(HttpClient(StoredSession(store, KeyStore(home), identity))) as http, suppress(Unreachable):
         try:
             http.get("/v1/device/kinds")

@@ -166,7 +166,6 @@ class Home:
         self.keyring = self.root / "keyring"  # Exists if the private keys are in the system's keyring.
         self.enrolling = self.root / "enrolling"  # Exists while an enrolment is unfinished.
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
-        self.earlier_urls = self.root / "earlier-urls"  # The addresses from which the service has moved.
         self.handling = self.root / "handling"  # Exists while a handler runs, and after its process crashed.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.conditions = Conditions(self.root)
