@@ -2,8 +2,10 @@
 
 import shutil
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
@@ -17,8 +19,9 @@ from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.device import Command, Device, DeviceError, batches, client, http, outbox, sync
+from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home
+from postseal.device.home import FileLock, Home
 from postseal.errors import EventConflict, NotEnrolled, OutboxFull, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
@@ -593,3 +596,28 @@ def test_a_left_project_is_quiet_and_keeps_its_events_for_a_week(plane: Plane, t
         plane.enrol(home, "sensor", PROJECT, "zeus", adds_key=True)
         device.sync()
         assert fetch.call_count == 1
+
+
+def test_recovery_keeps_the_key_until_it_has_the_lock(device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0)
+    keyid = device.status().identity.keyid
+    with device._home.lock("syncing"), pytest.raises(Unreachable) as raised:
+        device.recover()
+    assert device.status().identity.keyid == keyid
+    assert "stop the application" in raised.value.advice
+
+
+@pytest.mark.parametrize("action", ["enrol", "recover"])
+def test_a_sync_lets_a_waiting_change_go_first(plane: Plane, home: Path, device: Device, action: str):
+    """A connected application took the lock again at once, so `init` timed out."""
+    change = device.recover if action == "recover" else partial(plane.enrol, home, "sensor", adds_key=True)
+    keyid, stop = device.status().identity.keyid, threading.Event()
+    with ThreadPoolExecutor() as pool:
+        with device._home.lock("syncing"):
+            changed = pool.submit(change)
+            until(FileLock(home / "reconfiguring").is_held)
+            with patch.object(stop, "wait", side_effect=lambda _: stop.set()) as wait:
+                device._workers.syncer.sync(retry_for_s=0, stop=stop, upkeep=bool)
+        changed.result()
+    wait.assert_called_once_with(home_module.GIVE_WAY_S)
+    assert device.status().identity.keyid != keyid

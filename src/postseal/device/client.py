@@ -341,8 +341,9 @@ class Device:
 
     def recover(self) -> None:
         """After a restore or a clone, rotate the key and resume the streams. Raises Unreachable and NotEnrolled."""
-        self.rotate_key()
-        self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))
+        with self._home.pause_syncing():  # A device has a limited number of keys, so the lock comes first.
+            self.rotate_key()
+            self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))
 
 
 def _wake(wakeup: threading.Lock) -> None:

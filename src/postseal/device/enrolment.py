@@ -84,7 +84,7 @@ def enrol(
             _dismiss_failed_attempts(home, store)
             return
         # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
-        with home.lock("syncing"):
+        with home.pause_syncing():
             try:
                 if not is_enrolled():  # Another process may have been faster.
                     _enrol(home, store, url, tenant, device, code, skip_sync=skip_sync, restored=restored)

@@ -24,6 +24,7 @@ from postseal.private_files import close_to_group, make_private_folder, open_pri
 HOME_VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
 LOCK_POLL_S: Final = 0.1
 LOCK_TIMEOUT_S: Final = 30.0
+GIVE_WAY_S: Final = 5 * LOCK_POLL_S  # Long enough for a waiting process to take a free lock.
 STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no activity, probably hangs.
 # A successful request does not disprove these conditions, because it may not have used the key.
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
@@ -194,7 +195,7 @@ class Home:
         except OSError as error:
             raise file_error(self.root, "created", error) from None
 
-    def idle_s(self, activity: Literal["syncing", "receiving", "renewing", "handling"]) -> float:
+    def idle_s(self, activity: Literal["syncing", "receiving", "renewing", "reconfiguring", "handling"]) -> float:
         """Seconds since any process last started or continued the activity, or 0 if unknown."""
         with suppress(OSError):
             return time.time() - (self.root / activity).stat().st_mtime
@@ -212,7 +213,7 @@ class Home:
 
     def lock(
         self,
-        activity: Literal["syncing", "receiving", "renewing"],
+        activity: Literal["syncing", "receiving", "renewing", "reconfiguring"],
         stop: threading.Event | None = None,
         *,
         waits: bool = True,
@@ -227,10 +228,22 @@ class Home:
             if lock.holder_pid and min(time.monotonic() - lock.held_since_s, self.idle_s(activity)) > STUCK_S:
                 problem = f"process {lock.holder_pid} of this device has been {activity} for more than 5 minutes"
                 return Unreachable(problem, advice="If it hangs, stop it.", code="stuck")
-            return Busy(f"another process of this device is still {activity}", advice="Try again later.")
+            advice = "Try again later. If this persists, stop the application that uses this device."
+            return Busy(f"another process of this device is still {activity}", advice=advice)
 
         lock = FileLock(self.root / activity, explain, records_holder=True)
         return lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop)
+
+    @interruptible
+    def pause_syncing(self) -> Generator[None]:
+        """Hold the `syncing` lock for an enrolment or a recovery. The first lock asks other syncs to `give_way`."""
+        with self.lock("reconfiguring"), self.lock("syncing"):
+            yield
+
+    def give_way(self, stop: threading.Event) -> None:
+        """Wait briefly if a caller of `pause_syncing` needs the lock. A busy application leaves no gap otherwise."""
+        if FileLock(self.root / "reconfiguring").is_held():
+            stop.wait(GIVE_WAY_S)
 
     def find_suspended(self) -> Generator["Condition"]:
         """Describe the suspended processes that hold a lock. They cannot report that themselves."""

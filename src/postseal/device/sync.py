@@ -538,6 +538,7 @@ class Syncer:
             if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
                 stop.set()
 
+        self._home.give_way(stop)
         try:
             with self._home.conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
@@ -571,12 +572,11 @@ class Syncer:
             raise error
 
     def resume_streams(self, http: HttpClient) -> None:
-        """Unblock every stream and continue after the service's highest sequence."""
-        with self._home.lock("syncing"):
-            for stream in self._outbox.streams(with_retained=True):
-                if (remote := _fetch_stream(http, self._store, stream.project)) is not None:
-                    self._outbox.resume_at(stream.project, remote.highest + 1)
-                    self._home.conditions.clear(f"project {stream.project}")
+        """Unblock every stream and continue after the service's highest sequence. The caller holds `syncing`."""
+        for stream in self._outbox.streams(with_retained=True):
+            if (remote := _fetch_stream(http, self._store, stream.project)) is not None:
+                self._outbox.resume_at(stream.project, remote.highest + 1)
+                self._home.conditions.clear(f"project {stream.project}")
 
     def _run_jobs(
         self,
