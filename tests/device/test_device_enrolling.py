@@ -219,7 +219,7 @@ def test_a_refusal_leaves_no_unfinished_enrolment_and_forgets_no_key(plane: Plan
 
 def test_a_fleet_code_clears_its_failed_attempt(plane: Plane, home: Path, device: Device):
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(enrolment, "_is_enrolled", lambda *_: False)
+        patched.setattr(enrolment, "_is_enrolled", lambda *_, **__: False)
         enrol_and_lose(plane, home, code := FLEET_CODE_PREFIX + "0" * 43)
     assert codes(device) == ["enrolment_unfinished"]
     enrol_with(plane, home, code)

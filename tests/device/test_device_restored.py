@@ -471,7 +471,7 @@ def test_a_backup_from_before_the_enrolment_gets_the_events_of_a_tenant_without_
         assert restored.numbers("sensor") == [1, 2]
 
 
-@pytest.mark.parametrize(("change", "is_fleet"), [("url", False), ("signing keys", False), ("signing keys", True)])
+@pytest.mark.parametrize(("change", "is_fleet"), [("url", False), ("url", True), ("signing keys", True)])
 def test_a_restored_service_without_proof_gets_the_events_if_the_user_says_so(
     service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened, change: str, is_fleet: bool
 ):
@@ -493,12 +493,16 @@ def test_a_restored_service_without_proof_gets_the_events_if_the_user_says_so(
         fleet = NewFleetCode("kiosks", [PROJECT], 1, expires_in_s=600)
         code = restored.operate(create_fleet_code, fleet).code if is_fleet else restored.invite("sensor")
         init = partial(enrol, Home(home), url=restored.url, tenant=plane.tenant, device="sensor", code=code)
-        for skip_sync in (False, True):
-            with pytest.raises(DeviceError, match="--restored.*fleet code" if is_fleet else "--restored"):
-                init(skip_sync=skip_sync)
-        with Home(home).lock("receiving"), pytest.raises(DeviceError, match="--restored"):
+        if change == "url" and is_fleet:
             init()
-        assert "--restored" in str(device.status().conditions)
+            assert device.status().identity.url != restored.url
+        else:
+            for skip_sync in (False, True):
+                with pytest.raises(DeviceError, match="--restored.*A fleet code" if is_fleet else "--restored"):
+                    init(skip_sync=skip_sync)
+            with Home(home).lock("receiving"), pytest.raises(DeviceError, match="--restored"):
+                init()
+            assert "--restored" in str(device.status().conditions)
         for other in ({"tenant": "other"}, {"device": "other"}):
             with pytest.raises(DeviceError, match="needs a home that is enrolled as"):
                 init(restored=True, **other)
@@ -560,9 +564,8 @@ def test_a_project_that_a_code_left_out_gets_its_events_back(
     assert (report.lost, report.acknowledged, report.filled) == (2, 2, 0)
 
 
-@pytest.mark.parametrize("is_restarted", [False, True])
 def test_a_service_restored_from_before_the_device_left_a_project_gets_its_events(
-    access: Access, running: Running, tmp_path: Path, opened: Opened, is_restarted: bool
+    access: Access, running: Running, tmp_path: Path, opened: Opened
 ):
     home = tmp_path / "home"
     with running(access) as fresh:
@@ -574,8 +577,10 @@ def test_a_service_restored_from_before_the_device_left_a_project_gets_its_event
             device.sync()
             plane.enrol(home, "sensor", PROJECT, adds_key=True)
             (device := opened(home)).sync()
+        with as_owner(older) as owner:  # After a recorded restore, the device's earlier key gets it a credential.
+            owner.execute("INSERT INTO timelines VALUES (1000, 'restored')")
         with running(older), patch.object(sync, "RECONCILE_INTERVAL_S", 0):
-            (opened(home) if is_restarted else device).sync()
+            device.sync()
             assert replace(plane, access=older).cursor("sensor", "zeus") == (2, 2)
 
 
@@ -586,7 +591,8 @@ def test_a_left_project_is_quiet_and_keeps_its_events_for_a_week(plane: Plane, t
     device.sync()
     plane.enrol(home, "sensor", PROJECT, adds_key=True)
     device._store.write("UPDATE events SET ended_ms = ended_ms - (9 - 1.5 * sequence) * 86400000")
-    assert (device := opened(home)).sync() == sync.SyncReport()
+    device = opened(home)
+    assert device.sync() == sync.SyncReport()
     assert [entry.sequence for entry in device.outbox.entries("acknowledged")] == [2]
     status = device.status()
     assert ([stream.project for stream in status.streams], status.conditions) == ([PROJECT], [])

@@ -120,9 +120,7 @@ def _enrol(
         is_replacement = is_renamed or not is_same_tenant
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
             held.enter_context(_suggesting_restored(tenant))
-            if code.startswith(FLEET_CODE_PREFIX):
-                advice = f"Use a code from `postseal device invite {tenant} {device} --project PROJECT --add-key`."
-                raise DeviceError("the home stays with its service", f"A fleet code cannot move it there. {advice}")
+            _require_invitation(tenant, device, code)
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
         if is_replacement:
             _make_room(store, keys, is_same_tenant=is_same_tenant)
@@ -156,6 +154,12 @@ def _require_own_name(previous: Identity | None, tenant: str, device: str) -> st
         problem = f"--restored needs a home that is enrolled as {device or 'a device'} of {tenant}"
         raise DeviceError(problem, "Check the home and both names: see `postseal device status`.")
     return previous.device
+
+
+def _require_invitation(tenant: str, device: str, code: str) -> None:
+    if code.startswith(FLEET_CODE_PREFIX):
+        advice = f"Use a code from `postseal device invite {tenant} {device} --project PROJECT --add-key`."
+        raise DeviceError("the home stays with its service", f"A fleet code cannot move it there. {advice}")
 
 
 def _finish(home: Home, store: Store) -> None:
