@@ -54,7 +54,6 @@ def service(lasting_access: Access, tmp_path_factory: pytest.TempPathFactory) ->
     """A service that notices an expiry at once."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(authentication, "CACHE_TTL_S", 0)
-        patched.setattr(authentication, "MIN_CACHED_S", 0)
         with running_plane(lasting_access, tmp_path_factory.mktemp("keys"), peer_burst=10_000) as plane:
             yield plane
 
