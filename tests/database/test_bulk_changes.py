@@ -10,6 +10,7 @@ from fleet import as_owner, local_operator
 from outgoing import insert_intent
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.delivery import destinations
 from postseal.delivery.dead_letters import DeadFilter, RedriveAll, RedriveOne, dismiss_all, redrive, redrive_all
 from postseal.delivery.destinations import DELETE, DestinationName, delete_destination
 from postseal.delivery.intents import IntentFilter, cancel_all_intents
@@ -60,6 +61,20 @@ def test_deleting_a_destination_leaves_nothing_behind(access: Access, concurrent
     run_behind(access, concurrent, delete_destination, DestinationName("apollo", "orders"))
     assert orders.rows("state", "settlements") == [("cancelled",)] * 5
     assert_consistent(access)
+
+
+def test_deleting_a_destination_outpaces_its_senders(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """Senders added more than a batch between two steps, so the deletion never ended."""
+    orders, delete_step, steps = new_recipient(access), destinations._delete_step, iter(range(3))
+
+    async def after_senders(*arguments: Any) -> bool:
+        assert next(steps, None) is not None
+        await asyncio.to_thread(orders.publish, 5)
+        return await delete_step(*arguments)
+
+    monkeypatch.setattr(destinations, "_delete_step", after_senders)
+    run_operation(access, delete_destination, DestinationName("apollo", "orders"))
+    assert orders.rows("state", "settlements") == [("cancelled",)] * 5
 
 
 def test_cancelling_all_continues_after_a_delivery_that_ends_meanwhile(access: Access):

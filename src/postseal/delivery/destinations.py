@@ -467,8 +467,11 @@ UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), 
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 DELETE_SECRETS: LiteralString = "DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = %(stream)s"
+DELETE_BATCHES = 10
+"""Batches of deliveries that one step cancels. Senders can enqueue between two steps, so a step must outpace them."""
 # The size of a batch proves nothing, because concurrent changes shorten it. The destination's lock keeps out enqueueing
 # and redrives. A worker needs no such lock to dead-letter a delivery, so all tables are read in one snapshot.
+# A broadcast takes no such lock either. The relay refuses its command if the destination is still deleted.
 FIND_REMAINS: LiteralString = """
 (SELECT FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = %(stream)s ORDER BY number LIMIT 1)
 UNION ALL
@@ -504,11 +507,15 @@ async def delete_destination(operator: Operator, request: DestinationName) -> No
 
 
 async def _delete_step(operator: Operator, name: DestinationName) -> bool:
-    """Cancel one batch of each kind. If nothing is left, delete the destination and return True."""
+    """Cancel some deliveries and dead letters. If nothing is left, delete the destination and return True."""
     connection, tenant = operator.connection, operator.tenant
     row = await _find(operator, name, lock=True)
     cancelled = await broadcast_queue.cancel_for_destination(connection, tenant, row.stream)
-    cancelled += (await pending.cancel(connection, tenant, row.stream, through=row.highest)).changed
+    after: int | None = 0
+    for _ in range(DELETE_BATCHES):
+        if after is not None:
+            step = await pending.cancel(connection, tenant, row.stream, after=after, through=row.highest)
+            cancelled, after = cancelled + step.changed, step.last
     dismissed = await dead_letters.dismiss_some(
         connection, tenant, name.project, dead_letters.DeadFilter(name.destination)
     )
