@@ -3,7 +3,7 @@
 import shutil
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Response, Session
 from postseal.device.identity import SigningKey, read_identity
-from postseal.errors import AdminError, NotEnrolled, OutboxFull, Unreachable
+from postseal.errors import AdminError, DeviceError, NotEnrolled, OutboxFull, Unreachable
 from postseal.registry import authentication
 from postseal.registry.credentials import (
     CredentialFilter,
@@ -146,10 +146,11 @@ def test_a_boot_command_succeeds_on_a_full_disk_and_undoes_no_change(
         (plane if change == "name" else plane.with_tenant()).enrol(home, "lobby")
         args.device = "kiosk" if change == "name" else None
     keyid = Device.inspect(home).identity.keyid
-    args.handler(args)
+    with pytest.raises(DeviceError, match="a fleet code does not change") if change == "tenant" else nullcontext():
+        args.handler(args)
     status = Device.inspect(home)
     assert (status.identity.keyid, status.conditions) == (keyid, [])
-    assert caplog.text.count("a fleet code does not change") == 1
+    assert caplog.text.count("a fleet code does not change") == (change != "tenant")
     assert "this home was" not in capsys.readouterr().err
 
 

@@ -209,13 +209,14 @@ def _is_enrolled(home: Home, store: Store, url: str, tenant: str, device: str, c
         if restored:
             return False
         # A boot script must not undo an operator's change, and another name would let a revoked device back in.
-        _log.warning(
-            "this home stays %s of %s at %s, because a fleet code does not change a name, tenant or URL."
-            " To change them, use a code from `postseal device invite`, or add --restored for a restored service.",
-            identity.device,
-            identity.tenant,
-            identity.url,
-        )
+        problem = f"this home stays {identity.device} of {identity.tenant} at {identity.url}"
+        problem += ", because a fleet code does not change a name, tenant or URL"
+        advice = "Correct this command, or make the change with a code from `postseal device invite`."
+        if identity.tenant != tenant:  # After a success, the application would send its events to the wrong tenant.
+            raise DeviceError(problem, advice)
+        if device in ("", identity.device):
+            advice += " If the service was restored at the new URL, add --restored."
+        _log.warning("%s. %s", problem, advice)
         return True
     with closing(HttpClient(StoredSession(store, KeyStore(home), identity))) as http, suppress(Unreachable):
         try:
@@ -382,7 +383,7 @@ def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) 
         )
     if is_own_name:
         return NotEnrolled(
-            f"this home is already enrolled as {device}, and a fleet code cannot change its URL or its credential",
+            f"this home is already enrolled as {device}, and a fleet code cannot replace its credential",
             f"Ask an operator to run `postseal device invite {tenant} {device} --project PROJECT --add-key`, and use"
             " that code. If the service should not know this device yet, check `postseal fleet-code list`.",
         )

@@ -50,7 +50,7 @@ class Result(msgspec.Struct, frozen=True):
     event: Event
     tenant: str = ""  # Set by `Results.store`. The file may outlive a change of tenant.
     is_substitute: bool = False  # It replaces a result that is damaged or dropped.
-    is_dropped: bool = False  # The result of this substitute did not fit into the file.
+    is_dropped: bool = False  # The full result did not fit into the file.
 
     @property
     def is_rejected(self) -> bool:
