@@ -306,6 +306,8 @@ def test_reserved_file_has_a_record_for_each_of_1000_projects(
     monkeypatch.setattr(device.outbox, "streams", lambda: [None] * 1_000)
     device._results.resume(read_identity(device._store))
     assert device._results.has_room(1_000)
+    assert results.write_waiting(Home(home), [large_result(0)], 1_000)
+    assert device._results.has_room(999)  # Handlers that hang must not stop the other projects.
     size = (home / "results").stat().st_size
     handled = [
         msgspec.structs.replace(each, tenant="t" * 63, event=replace(each.event, project="p" * 63))

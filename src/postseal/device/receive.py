@@ -234,7 +234,7 @@ class Receiver:
                 with self._conditions.watch("receiving", stop):
                     if downloaded:
                         self._handle_claim(downloaded, handler, report, stop)
-                    if any(stream.project not in busy for stream in self._outbox.streams()):
+                    if self._list_projects() - busy:
                         self._claim_and_handle(handler, 0, report, stop)  # A long poll would delay the settlements.
                 pause_s, backoff = BUSY_POLL_S, Backoff()
             except Exception as error:  # noqa: BLE001 - it is reported as a condition
@@ -395,10 +395,14 @@ class Receiver:
             self._claim_number = claim["number"] = max(self._claim_number, self._http.session.now_ms() + lead_ms)
         return self._post("/v1/deliveries/claim", claim, wait_s)
 
+    def _list_projects(self) -> set[str]:
+        """Return the projects that may get commands. A restored service may serve one that the device has left."""
+        return {stream.project for stream in self._outbox.streams(with_retained=True)}
+
     def _find_orphans(self) -> set[str]:
         """Report and return the projects whose `--exec` program has outlived an earlier receiver."""
         orphaned: set[str] = set()
-        for project in {stream.project for stream in self._outbox.streams()} - self._handlers.projects:
+        for project in self._list_projects() - self._handlers.projects:
             file, subject = self._home.program_lock(project), f"program in {project}"
             if (lock := FileLock(file)).is_held():
                 orphaned.add(project)

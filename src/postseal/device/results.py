@@ -35,6 +35,7 @@ from postseal.wire.payload import MAX_VALUE_BYTES, RESULT_KEY_PREFIX
 RESULTS_BYTES: Final = 256 << 10  # About 15 of the largest results, or 500 small ones.
 SLOT_BYTES: Final = 640  # A substitute with the longest names, and its line breaks.
 SPARE_SLOTS: Final = 250  # The file also has one slot per project, because all their handlers may run at once.
+RESERVED_VALUES: Final = 4  # Reserving room for every handler's value would let a few that hang stop all others.
 DAMAGE_SHOWN_S: Final = 86_400
 WAITING: Final = "results of commands wait outside the outbox"
 
@@ -174,14 +175,14 @@ class Results:
         return _merge(_decode(_read(self._home)[0])[0] + self._in_memory)
 
     def has_room(self, count: int) -> bool:
-        """Whether `count` handlers may run. Each needs a slot and, once results are waiting, room for any value."""
+        """Whether `count` handlers may run. Each needs a slot. Once results are waiting, large values must fit too."""
         content, is_readable = _read(self._home)
         if self._in_memory or not is_readable:
             return not (self._in_memory or self.is_unreadable())
         waiting, _ = _decode(content)
         if len(waiting) + count > len(_list_slots(len(content))):
             return False
-        return not waiting or b"\n" * (count * 2 * MAX_VALUE_BYTES) in content[:RESULTS_BYTES]
+        return not waiting or b"\n" * (min(count, RESERVED_VALUES) * 2 * MAX_VALUE_BYTES) in content[:RESULTS_BYTES]
 
     def is_unreadable(self) -> bool:
         """Whether a read fault may hide the results of handled commands, and has lasted less than POSTPONE_S."""
