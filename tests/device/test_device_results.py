@@ -1,4 +1,4 @@
-"""A command whose handler has finished does not run again, whatever happens to its result."""
+"""A command whose handler has finished does not run again, even if its result is lost."""
 
 import sqlite3
 from contextlib import suppress

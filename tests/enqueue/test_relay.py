@@ -461,7 +461,7 @@ async def test_slow_key_delays_one_tenant(outbox: Outbox, database: Database, ot
 
 @pytest.mark.parametrize("work", ["intents", "broadcasts"])
 async def test_tenants_share_the_relay_by_time(relay: Relay, monkeypatch: pytest.MonkeyPatch, work: str):
-    """With one transaction each, a costly tenant slowed the others tenfold. A stuck tenant must stop nobody."""
+    """With one transaction each, a costly tenant slowed the others tenfold. A stuck tenant must stop no other."""
     costs_s = {"cheap": 100, "costly": 1000, "costly-too": 1000, "stuck": 0}
     used_s = dict.fromkeys(costs_s, 0)
 
