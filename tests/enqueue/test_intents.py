@@ -162,8 +162,10 @@ INVALID = {
     "no attempt": {"attempt_limit": 0},
     "an empty key": {"idempotency_key": ""},
     "too much data": {"data": {"kind": "x" * 524_288}},
-    "too many levels": {"data": {"kind": "x", "a": json.loads("[" * 100 + "]" * 100)}},
-    "levels behind brackets in text": {"data": {"kind": ']}"]\\', "a": json.loads('{"]":' * 100 + "1" + "}" * 100)}},
+    "too many levels": {"data": {"kind": "[" * 4000, "a": json.loads("[" * 100 + "]" * 100)}},
+    "levels behind brackets in text": {
+        "data": {"kind": ']}"]\\', "b": [[]] * 4000, "a": json.loads('{"]":' * 100 + "1" + "}" * 100)}
+    },
     "a destination that is no name": {"destination": "No Such\n"},
     "a destination without end": {"destination": "x" * 64},
 }

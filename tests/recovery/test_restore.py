@@ -45,6 +45,8 @@ def taken(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Pa
     new_destination(shared_access)
     # The most unusual data that an application can insert.
     insert_intent(shared_access, data="[" * 100 + r'"[{\"\u0000\udc00\ud800\\",' + "\r\n\t1e9999999" + "]" * 100)
+    insert_intent(shared_access, data='{"a":' * 4000 + "1" + "}" * 4000)
+    insert_intent(shared_access, data="[" * 99 + "[]," * 4000 + "1" + "]" * 99)
     with as_owner(shared_access) as owner:
         owner.execute("INSERT INTO enqueue_logins VALUES ('no_such_login', 'acme', '{apollo}')")
     archive = tmp_path_factory.mktemp("archives") / "taken"

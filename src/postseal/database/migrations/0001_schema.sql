@@ -591,14 +591,17 @@ CREATE TABLE intents (
     destination     text COLLATE "C" NOT NULL CHECK (destination ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
     idempotency_key text COLLATE "C" NOT NULL CHECK (idempotency_key ~ '^[A-Za-z0-9._:-]{1,128}$'),
     -- A restore parses the text again, so it must be valid UTF-8 and JSON whichever function built it. The parser's
-    -- own limit on nesting depends on the server's stack, so the pattern allows 100 levels.
-    -- The pattern ignores brackets inside strings.
+    -- own limit on nesting depends on the server's stack, and is about 14,000 levels. Data with up to 4,000 opening
+    -- brackets is therefore safe. Other data must match the pattern, which allows 100 levels and skips strings.
     data            json NOT NULL
                     CHECK (octet_length(convert_to(data::text, 'UTF8')) <= 524288 AND data::text::json IS NOT NULL)
-                    CONSTRAINT intents_data_at_most_100_levels CHECK (data::text ~ (
-                        '^' || repeat('(?:[^][{}"]|"(?:[^"\\]|\\.)*"|[[{]', 100)
-                            || '(?:[^][{}"]|"(?:[^"\\]|\\.)*")*' || repeat('[]}])*', 100) || '$'
-                    )),
+                    CONSTRAINT intents_data_at_most_100_levels CHECK (
+                        octet_length(data::text) - octet_length(translate(data::text, '[{', '')) <= 4000
+                        OR data::text ~ (
+                            '^' || repeat('(?:[^][{}"]|"(?:[^"\\]|\\.)*"|[[{]', 100)
+                                || '(?:[^][{}"]|"(?:[^"\\]|\\.)*")*' || repeat('[]}])*', 100) || '$'
+                        )
+                    ),
     attempt_limit   integer CHECK (attempt_limit BETWEEN 1 AND 100),
     expires_at      timestamptz CHECK (expires_at BETWEEN '1970-01-01Z' AND '2100-01-01Z'),
     created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
