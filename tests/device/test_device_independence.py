@@ -85,6 +85,31 @@ def test_a_hanging_handler_holds_up_only_its_project(
     assert started[3:] == [("apollo", 2)]
 
 
+def test_a_hanging_handler_does_not_hold_up_a_left_project(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """A restored service serves the project again. The device made no claim while all its own projects were busy."""
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.02)
+    send(device, 1, project="zeus")
+    device.sync()
+    device._store.write("UPDATE streams SET open = 0 WHERE project <> 'apollo'")
+    may_return, started = threading.Event(), list[str]()
+
+    def handle(command: Command) -> None:
+        started.append(command.project)
+        if command.project == "apollo":
+            may_return.wait()
+
+    plane.deliver("sensor")
+    with device.connected(handle):
+        try:
+            until(lambda: started != [])
+            plane.deliver("sensor", project="zeus")
+            until(lambda: started == ["apollo", "zeus"])
+        finally:
+            may_return.set()
+
+
 @pytest.mark.parametrize("is_connected", [False, True])
 def test_a_command_that_a_firewall_refuses_holds_up_only_its_project(
     plane: Plane, home: Path, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch, is_connected: bool
