@@ -75,7 +75,8 @@ def test_a_gap_that_a_full_disk_keeps_open_is_reported(
                 with pytest.raises(OutboxFull, match=f"apollo: the service {cause}"):
                     device.sync()
             assert caplog.text.count(cause) == 1
-            assert "gap_open" in [each.code for each in device.status().conditions]
+            [gap] = [str(each) for each in device.status().conditions if each.code == "gap_open"]
+            assert all(part in gap for part in ("no later events", "is full", "Free some space"))
             (disk / "others").unlink()
             assert device.sync().pending == 0
             assert "gap_open" not in [each.code for each in device.status().conditions]

@@ -391,7 +391,9 @@ class Conditions:
                 return None
             return Condition(subject, "unknown", f"{self._file(subject)} cannot be read", "Delete this file.")
         text = f"The disk under {self._folder} is full, so further problems appear only in the log"
-        if (code := SPARSE_CODES[len(raw) - 1]) != "disk_full":
+        if (code := SPARSE_CODES[len(raw) - 1]) == "gap_open":
+            text = f"The disk under {self._folder} is full, so a gap stays open, and readers get no later events"
+        elif code != "disk_full":
             text = f"{subject}: {code}. The disk under {self._folder} is full, so the details appear only in the log"
         return Condition(subject, code, text, DISK_ADVICE[errno.ENOSPC])
 
