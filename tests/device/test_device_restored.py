@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -584,12 +584,19 @@ def test_a_service_restored_from_before_the_device_left_a_project_gets_its_event
             assert replace(plane, access=older).cursor("sensor", "zeus") == (2, 2)
 
 
-def test_a_left_project_is_quiet_and_keeps_its_events_for_a_week(plane: Plane, tmp_path: Path, opened: Opened):
+@pytest.mark.parametrize("has_conflict", [False, True])
+def test_a_left_project_is_quiet_and_keeps_its_events_for_a_week(
+    plane: Plane, tmp_path: Path, opened: Opened, has_conflict: bool
+):
     plane, home = plane.with_tenant(PROJECT, "zeus"), tmp_path / "home"
     plane.enrol(home, "sensor", PROJECT, "zeus")
     send(device := opened(home), 1, 2, project="zeus")
     device.sync()
-    plane.enrol(home, "sensor", PROJECT, adds_key=True)
+    if has_conflict:  # A restored service serves the project again, and has an event of a clone.
+        device._store.write("UPDATE streams SET open = 0 WHERE project = 'zeus'")
+        plane.query("UPDATE streams SET contiguous = 3, highest = 3 WHERE tenant = %s AND project = 'zeus'")
+    else:
+        plane.enrol(home, "sensor", PROJECT, adds_key=True)
     device._store.write("UPDATE events SET ended_ms = ended_ms - (9 - 1.5 * sequence) * 86400000")
     device = opened(home)
     assert device.sync() == sync.SyncReport()
@@ -599,9 +606,91 @@ def test_a_left_project_is_quiet_and_keeps_its_events_for_a_week(plane: Plane, t
     with patch.object(sync, "_fetch_stream", wraps=sync._fetch_stream) as fetch:
         device.sync()
         assert fetch.call_count == 0
+        with patch.object(sync, "RECONCILE_INTERVAL_S", 0):
+            assert not device._workers._check_streams(threading.Event())
+        fetch.reset_mock()
         plane.enrol(home, "sensor", PROJECT, "zeus", adds_key=True)
         device.sync()
         assert fetch.call_count == 1
+
+
+@pytest.fixture
+def left(service: Plane, tmp_path: Path) -> Plane:
+    """The tenant of a device that has left zeus. Its acknowledged event there is older than a week."""
+    (plane := service.with_tenant(PROJECT, "zeus")).enrol(home := tmp_path / "home", "sensor", PROJECT, "zeus")
+    with Device(home) as device:
+        send(device, 1, project="zeus")
+        device._store.write("UPDATE events SET state = 'acknowledged', ended_ms = 1")  # The service has lost it.
+    plane.enrol(home, "sensor", PROJECT, adds_key=True)
+    return plane
+
+
+def lose_event(device: Device) -> None:
+    """Make the device remember an acknowledgement in apollo that the service lacks, as after a restore."""
+    send(device, 2)
+    device._store.write("UPDATE events SET state = 'acknowledged' WHERE project = ?", PROJECT)
+    device._store.write("UPDATE streams SET contiguous = 1, highest = 1 WHERE project = ?", PROJECT)
+
+
+@pytest.mark.parametrize("sign", ["another project", "--restored", "fleet code"])
+def test_a_restore_keeps_and_reports_the_events_of_a_left_project(
+    left: Plane,
+    access: Access,
+    running: Running,
+    tmp_path: Path,
+    opened: Opened,
+    sign: str,
+    caplog: pytest.LogCaptureFixture,
+):
+    """Regression: the device deleted the only copies without a message."""
+    plane, device = left, opened(home := tmp_path / "home")
+    init = partial(enrol, Home(home), tenant=plane.tenant, device="sensor")
+    with ExitStack() as held:
+        if sign == "another project":
+            lose_event(device)
+        elif sign == "--restored":
+            init(url=plane.url, code=plane.invite("sensor", adds_key=True), restored=True)
+        else:
+            with as_owner(access) as owner:
+                owner.execute("INSERT INTO tenants VALUES (%s)", [plane.tenant])
+                owner.execute(
+                    "INSERT INTO projects VALUES (%s, %s), (%s, 'zeus')", [plane.tenant, PROJECT, plane.tenant]
+                )
+            plane = replace(held.enter_context(running(access)), tenant=plane.tenant)
+            set_url(device, plane.url)
+            init(
+                url=plane.url, code=plane.operate(create_fleet_code, NewFleetCode("all", [PROJECT], 1, 4 * 10**12)).code
+            )
+        for _ in range(2):
+            assert device.sync().blocked == {"zeus": "service_restored"}
+            [condition] = device.status().conditions
+            assert (condition.code, str(condition) in caplog.text) == ("service_restored", True)
+            plane.enrol(home, "sensor", PROJECT, adds_key=True)  # Neither this nor a restart ends the condition.
+            device = opened(home)
+        with pytest.raises(DeviceError, match=r"zeus is blocked.*--skip-sync"):
+            plane.enrol(home, "renamed")
+        plane.enrol(home, "sensor", PROJECT, "zeus", adds_key=True)
+        assert (device.sync().lost, device.status().conditions, plane.cursor("sensor", "zeus")) == (1, [], (1, 1))
+
+
+def test_a_left_project_keeps_its_events_until_the_others_are_checked_or_it_is_dropped(
+    left: Plane, tmp_path: Path, opened: Opened
+):
+    lose_event(device := opened(tmp_path / "home"))
+
+    def fetch(_http: object, _store: object, project: str) -> None:
+        if project == PROJECT:
+            raise Unreachable("the service is down")
+
+    with patch.object(sync, "_fetch_stream", fetch), pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    assert device.sync().blocked == {"zeus": "service_restored"}
+    device.send("acme.unknown", {})
+    device.sync()
+    device.outbox.drop(device.outbox.entries("rejected")[0].number)
+    assert [condition.code for condition in device.status().conditions] == ["service_restored"]
+    assert device.outbox.drop_project("zeus") == 1
+    assert (device.status().conditions, device.sync().blocked, left.cursor("sensor", "zeus")) == ([], {}, (0, 0))
 
 
 def test_recovery_keeps_the_key_until_it_has_the_lock(device: Device, monkeypatch: pytest.MonkeyPatch):

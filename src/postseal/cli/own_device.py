@@ -129,7 +129,7 @@ def parser() -> ArgumentParser:
     option("numbers", metavar="NUMBER", type=event_number, nargs="+", help="An event number from `outbox list`.")
     option = add("outbox drop", _drop, "Delete rejected events, or pending events of a project that the device left.")
     option("numbers", metavar="NUMBER", type=event_number, nargs="*", help="An event number from `outbox list`.")
-    option("--project", help="Delete all pending and rejected events of this project. The device must have left it.")
+    option("--project", help="Delete this project's unsent and possibly lost events. The device must have left it.")
     return root
 
 

@@ -29,12 +29,12 @@ from postseal.device.identity import (
     read_identity,
     renewal_time_ms,
 )
-from postseal.device.outbox import Outbox
+from postseal.device.outbox import BLOCK_LEFT, RESTORED, Outbox
 from postseal.device.receive import Settlements
 from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.results import Results, write_waiting
 from postseal.device.store import Store, retry_repaired
-from postseal.device.sync import Syncer
+from postseal.device.sync import Syncer, explain_blocked
 from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
@@ -133,7 +133,8 @@ def _enrol(
             with store.transaction() as database:
                 if not is_same_tenant:
                     _require_empty_outbox(database)
-                _save(database, identity, next_sequences, reset=is_replacement)
+                is_restored = restored or code.startswith(FLEET_CODE_PREFIX)  # Only a restore frees a name again.
+                _save(database, identity, next_sequences, reset=is_replacement, is_restored=is_restored)
                 # A restored service may know only these keys. A recovery needs one until the rotation succeeds.
                 earlier = [keyid for keyid in own if keyid != key.keyid][:EARLIER_KEYS]
                 database.execute("UPDATE device SET keyid_before = nullif(?, '')", [" ".join(earlier)])
@@ -294,6 +295,9 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
             f"{problem}: it was cloned, or restored from a backup",
             f"Run `postseal device init --recover` first. {advice}",
         )
+    if rows := store.query("SELECT project FROM streams WHERE blocked = ?", RESTORED):
+        cause, fix = explain_blocked(rows[0][0], RESTORED)
+        raise DeviceError(f"{problem}: {cause}", f"{fix} {advice}")
 
 
 def _make_room(store: Store, keys: KeyStore, *, is_same_tenant: bool) -> None:
@@ -430,7 +434,9 @@ def _is_key_known(http: HttpClient, key: SigningKey) -> bool:
     return response.reason != Reason.KEY_UNKNOWN
 
 
-def _save(database: sqlite3.Connection, identity: Identity, next_sequences: dict[str, int], *, reset: bool) -> None:
+def _save(
+    database: sqlite3.Connection, identity: Identity, next_sequences: dict[str, int], *, reset: bool, is_restored: bool
+) -> None:
     [generation] = database.execute("SELECT coalesce(max(generation) + ?, 1) FROM device", [reset]).fetchone()
     trusted = msgspec.json.encode(identity.trusted).decode()
     row = asdict(identity) | {"one": 1, "generation": generation, "trusted": trusted}
@@ -453,3 +459,5 @@ def _save(database: sqlite3.Connection, identity: Identity, next_sequences: dict
     # The same device keeps the projects that it has left: a restored service may need their acknowledged events.
     if reset:
         database.execute("DELETE FROM streams WHERE NOT open AND pending + rejected = 0")
+    elif is_restored:
+        database.execute(BLOCK_LEFT)

@@ -35,7 +35,7 @@ ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job agai
 SPARSE_CODES: Final = (
     *("disk_full", "unreachable", "proxy_failed", "not_the_service", "credential_refused", "handler_failed"),
     *("key_unknown", "key_revoked", "key_retired", "stream_retired", "sequence_conflict", "route_mismatch"),
-    "gap_open",
+    *("gap_open", "service_restored"),
 )
 BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
 MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.

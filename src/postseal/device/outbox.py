@@ -38,6 +38,8 @@ STEP_BYTES: Final = RESERVE_BYTES // 4
 """The size of a transaction. Even a deletion needs that room in the WAL, and a full disk has only the reserve."""
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
+RESTORED: Final = "service_restored"
+"""Blocks a project that the device has left, until the device has checked its events with the restored service."""
 
 T = TypeVar("T")
 State = Literal["pending", "acknowledged", "rejected"]
@@ -73,13 +75,17 @@ class Stream:
     rejected: int
     contiguous: int
     highest: int
-    blocked: str | None  # The reason why the service refuses the whole stream.
+    blocked: str | None  # The reason why the service refuses the whole stream, or `service_restored`.
 
 
 _STREAMS: Final = "SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams"
 _DELETE: Final = "DELETE FROM events WHERE id = :id"
 _HAS_LEFT: Final = "EXISTS (SELECT 1 FROM streams s WHERE s.project = events.project AND NOT open)"
-_UNBLOCK_LEFT: Final = "UPDATE streams SET blocked = NULL WHERE NOT open AND pending = 0"
+_RETAINS: Final = "EXISTS (SELECT 1 FROM events WHERE project = streams.project AND state = 'acknowledged')"
+_UNBLOCK_LEFT: Final = f"""
+    UPDATE streams SET blocked = NULL
+    WHERE NOT open AND pending = 0 AND NOT (blocked = '{RESTORED}' AND {_RETAINS})"""  # noqa: S608 - constants
+BLOCK_LEFT: Final = f"UPDATE streams SET blocked = '{RESTORED}' WHERE NOT open AND {_RETAINS}"  # noqa: S608 - constants
 _SIZED: Final = "SELECT id, sequence, length(payload) FROM events"
 # The oldest events of all projects. Each project contributes no more than a step can take.
 _EVICTABLE: Final = f"""
@@ -120,13 +126,10 @@ class Outbox:
     def streams(self, *, with_retained: bool = False) -> list[Stream]:
         """Return the streams, ordered by project.
 
-        A project that the device has left needs unsent events to appear. With `with_retained`, any event is enough.
+        A project that the device has left needs unsent or possibly lost events. With `with_retained`, any event counts.
         """
-        select = f"""
-            {_STREAMS} WHERE open OR pending + rejected > 0
-                OR (? AND EXISTS (SELECT 1 FROM events WHERE project = streams.project AND state = 'acknowledged'))
-            ORDER BY project"""  # noqa: S608 - a constant
-        return [Stream(*row) for row in self._store.query(select, with_retained)]
+        select = f"{_STREAMS} WHERE open OR pending + rejected > 0 OR blocked = ? OR (? AND {_RETAINS}) ORDER BY 1"
+        return [Stream(*row) for row in self._store.query(select, RESTORED, with_retained)]
 
     @retry_repaired
     def find_stream(self, project: str) -> Stream | None:
@@ -176,15 +179,15 @@ class Outbox:
 
     @retry_repaired
     def drop_project(self, project: str) -> int:
-        """Delete the pending and rejected events of a project that the device has left, and return their count.
+        """Delete the unsent and possibly lost events of a project that the device has left, and return their count.
 
         If the project is added again, fillers take their sequences. Raises DeviceError for any other project.
         """
-        if not self._store.query("SELECT 1 FROM streams WHERE project = ? AND NOT open", project):
+        if not (rows := self._store.query("SELECT blocked FROM streams WHERE project = ? AND NOT open", project)):
             advice = "Check the name. To leave a project, enrol again with a code that omits it."
             raise DeviceError(f"this device has not left project {project}", advice)
         count = 0
-        for state in ("pending", "rejected"):
+        for state in get_args(State) if rows[0][0] == RESTORED else ("pending", "rejected"):
             select = f"{_SIZED} WHERE state = '{state}' AND project = :project AND {_HAS_LEFT}"
             count += self._change_all(_DELETE, select, project=project)
         self._store.write(_UNBLOCK_LEFT)
@@ -366,10 +369,12 @@ class Outbox:
 
         Those sequences are unknown here, so only a verdict shows whether the service still has the events. Call this
         before storing the cursors or filling the service's gaps, because both hide the restore.
+        The restore may also have lost events of projects that the device has left, so this blocks them.
         """
         compare = "SELECT 1 FROM streams WHERE project = ? AND (contiguous > ? OR highest > ?)"
         if not self._store.query(compare, project, contiguous, highest):
             return False
+        self._store.write(BLOCK_LEFT)
         select = """
             SELECT id, project, payload FROM events
             WHERE project = ? AND state = 'acknowledged' AND sequence < 0 AND id > ? ORDER BY id"""
@@ -407,8 +412,9 @@ class Outbox:
 
     def block(self, project: str, reason: str | None) -> None:
         """Record why the service refuses the whole stream. A project that the device has left blocks only events."""
-        select = "SELECT 1 FROM streams WHERE blocked IS NOT iif(open OR pending, ?, NULL) AND project = ?"
-        update = "UPDATE streams SET blocked = iif(open OR pending, ?, NULL) WHERE project = ?"
+        value = f"CASE WHEN blocked = '{RESTORED}' AND ?1 NOTNULL THEN blocked WHEN open OR pending THEN ?1 END"
+        select = f"SELECT 1 FROM streams WHERE blocked IS NOT {value} AND project = ?2"  # noqa: S608 - a constant
+        update = f"UPDATE streams SET blocked = {value} WHERE project = ?2"  # noqa: S608 - a constant
         if self._store.query(select, reason, project):  # Every sync repeats this, and a durable write is slow.
             self._store.write(update, reason, project)
 

@@ -37,7 +37,7 @@ from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, Home, condition_log
 from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Unsigned, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
-from postseal.device.outbox import Outbox, Stream
+from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import (
     DeviceError,
@@ -80,6 +80,13 @@ BLOCKED: Final = {
         (
             "Ask an operator for a code that names all of this device's projects. If the device has left this project"
             " permanently, delete its unsent events: `postseal device outbox drop --project {project}`."
+        ),
+    ),
+    RESTORED: (
+        "the service was restored, and may have lost events of this project, which this device has left",
+        (
+            "The device keeps them. To resend them, enrol again with a code that also names {project}."
+            " To delete them, run `postseal device outbox drop --project {project}`."
         ),
     ),
     "schema_version_unsupported": ("the service uses another protocol version", "Update this device or the service."),
@@ -222,7 +229,7 @@ class Sender:
         self.pruned_at: tuple[Stream, int] | None = None  # The stream and `compared_ms` at the last pruning.
         self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
         self._is_reconcile_due = False
-        self._is_not_found = False  # At the last reconciliation, the credential did not cover the project.
+        self._is_refused = False  # The last reconciliation found no access to the project, or a sequence conflict.
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
         self.gap_cause = ""  # Why the service has a gap that only a write to the outbox can close.
 
@@ -233,8 +240,8 @@ class Sender:
 
     @property
     def is_dormant(self) -> bool:
-        """Whether both sides agree that the device has left the project. A restore of the service can undo that."""
-        return self._is_not_found and self._outbox.has_left(self.project)
+        """Whether the device has left the project and cannot check it. A restore of the service can undo that."""
+        return self._is_refused and self._outbox.has_left(self.project)
 
     @property
     def error(self) -> Unreachable | None:
@@ -244,7 +251,7 @@ class Sender:
 
     def request_reconcile(self) -> None:
         """Compare the stream with the service's again, even if no event is pending."""
-        self._reconciled_inode, self._is_reconcile_due, self._is_not_found = None, True, False
+        self._reconciled_inode, self._is_reconcile_due, self._is_refused = None, True, False
 
     def check(self, http: HttpClient) -> None:
         """Request a reconciliation if the service's stream differs. An idle stream gets no verdicts that show this."""
@@ -255,10 +262,10 @@ class Sender:
             self.check_error = Unreachable(error.problem, advice=error.advice, code=error.code)
             return
         last = self.batcher.read_stream().next - 1
-        if (remote.contiguous_through == remote.highest == last) if remote else self.is_dormant:
+        self.check_error = None
+        if remote and remote.contiguous_through == remote.highest == last:
             self._on_compared()
-        else:
-            self.check_error = None
+        elif not self.is_dormant or (remote and remote.highest <= last):
             self.request_reconcile()
 
     def _on_compared(self) -> None:
@@ -357,7 +364,7 @@ class Sender:
         if stream.blocked is None and self.is_reconciled and not has_gap:
             return True
         self._reconciled_inode = None  # Events of a blocked stream may be dropped before an enrolment unblocks it.
-        self._is_not_found = False
+        self._is_refused = False
         try:
             remote = _fetch_stream(job.http, self._store, project)
         except RequestLost as error:
@@ -366,16 +373,11 @@ class Sender:
             raise RequestLost(
                 problem, None, f"{error.advice} A proxy must allow GET {path}.", code=error.code
             ) from None
-        if remote is None:
-            self._outbox.block(project, Reason.ROUTE_MISMATCH)
-            self._is_not_found = True
-            if self.is_dormant:
-                self._on_compared()  # Otherwise its acknowledged events would never expire.
+        if remote is None or remote.highest > max(stream.next - 1, remote.replay_floor):
+            self._outbox.block(project, Reason.SEQUENCE_CONFLICT if remote else Reason.ROUTE_MISMATCH)
+            self._is_refused, self.check_error = True, None
             return False
         if remote.highest >= stream.next:
-            if remote.highest > remote.replay_floor:
-                self._outbox.block(project, Reason.SEQUENCE_CONFLICT)
-                return False
             self._outbox.resume_at(project, remote.highest + 1)  # An operator has raised the replay floor.
         cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
         if stream.blocked or remote.missing or cursors != {stream.next - 1}:
@@ -651,9 +653,13 @@ class Syncer:
         """Prune the outbox, and put the state of the streams into `report` and the conditions."""
         conditions = self._home.conditions
         report.pending, report.blocked = 0, {}
+        # Only the other projects can show a restore to a dormant one. Their comparison blocks it first, so the streams
+        # must be read after this time.
+        others_ms = min((each.compared_ms for each in self._senders.values() if not each.is_dormant), default=0)
         for sender, stream in self._streams():
-            if stream.next > 1 and (state := (stream, sender.compared_ms)) != sender.pruned_at:
-                self._outbox.prune(stream.project, sender.compared_ms)  # The service may have been restored since then.
+            compared_ms = 0 if stream.blocked == RESTORED else others_ms if sender.is_dormant else sender.compared_ms
+            if stream.next > 1 and (state := (stream, compared_ms)) != sender.pruned_at:
+                self._outbox.prune(stream.project, compared_ms)  # The service may have been restored since then.
                 sender.pruned_at = state
             report.pending += stream.pending
             if reason := stream.blocked:
