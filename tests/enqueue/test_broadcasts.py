@@ -231,6 +231,33 @@ async def test_cancelling_ends_unsigned_and_queued_commands_of_one_broadcast(
         assert sum(detail["devices"] for (detail,) in audited) == 5
 
 
+async def test_only_a_late_intent_reaches_another_receiver_with_a_deleted_name(
+    outbox: Outbox, devices: list[Destination], access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    delete_step = destinations._delete_step
+
+    async def send_both(key: str) -> None:
+        await send(outbox, f"{key}-broadcast", ["a"])
+        insert_intent(access, destination="a", data=json.dumps(decision()), idempotency_key=f"{key}-intent")
+
+    async def after_senders(*arguments: Any) -> bool:
+        await send_both("during")
+        return await delete_step(*arguments)
+
+    monkeypatch.setattr(destinations, "_delete_step", after_senders)
+    await send_both("before")
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        operator = Operator(admin, Settings(), "owner-1", TENANT, [PROJECT])
+        await destinations.delete_destination(operator, DestinationName(PROJECT, "a"))
+        await send_both("after")
+        values = {"project": PROJECT, "destination": "a", "mode": "push", "url": "https://other.example/"}
+        values |= {"tenant": TENANT, "unordered": True, "max_pending": 10}
+        await admin.transact(lambda connection: connection.execute(destinations.CREATE, values), tenant=TENANT)
+    await drain(outbox)
+    await Relay(outbox, outbox.database, poll_s=1).once()
+    assert keys(devices[0]) == ["during-intent", "after-intent"]
+
+
 async def test_unsigned_commands_are_counted_listed_and_cancelled_with_the_queue(
     outbox: Outbox, devices: list[Destination], access: Access, folder: Path
 ):

@@ -471,7 +471,7 @@ DELETE_BATCHES = 10
 """Batches of deliveries that one step cancels. Senders can enqueue between two steps, so a step must outpace them."""
 # The size of a batch proves nothing, because concurrent changes shorten it. The destination's lock keeps out enqueueing
 # and redrives. A worker needs no such lock to dead-letter a delivery, so all tables are read in one snapshot.
-# A broadcast takes no such lock either. The relay refuses its command if the destination is still deleted.
+# A broadcast takes no such lock either. The relay refuses its command, unless the same device has a destination again.
 FIND_REMAINS: LiteralString = """
 (SELECT FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = %(stream)s ORDER BY number LIMIT 1)
 UNION ALL
@@ -499,6 +499,7 @@ async def delete_destination(operator: Operator, request: DestinationName) -> No
     """Delete a destination. Its intents, pending deliveries and dead letters are cancelled.
 
     Deliveries in flight may still arrive. An interrupted call leaves the destination disabled and can be repeated.
+    An intent that commits after this call begins can wait for a new destination of the same name.
     """
     await disable_destination(operator, request)
     await cancel_all_intents(operator, IntentFilter(request.project, request.destination))
