@@ -43,12 +43,13 @@ from postseal.rules.delivery import Code
 from postseal.service.worker import running_worker
 from postseal.settings import Settings
 from postseal.wire.envelope import unwrap
-from postseal.wire.nats import SUBJECT, Exchange, Reply, ServiceKey
+from postseal.wire.nats import SUBJECT, Exchange, Reply, ServiceKey, subject_of
 from until import WAIT_LIMIT_S, until, until_async
 
 pytestmark = pytest.mark.anyio
 
-[PERMISSIONS] = re.findall(r"^permissions: .*", (Path(__file__).parents[2] / "docs/nats.md").read_text(), re.MULTILINE)
+[DOCUMENTED] = re.findall(r"^permissions: .*", (Path(__file__).parents[2] / "docs/nats.md").read_text(), re.MULTILINE)
+PERMISSIONS = DOCUMENTED.replace(subject_of("acme"), subject_of("*"))  # Each test has another tenant.
 DIES_AFTER_COMMIT = """
 import os, signal
 from postseal.cli import main
@@ -136,11 +137,11 @@ def key(tmp_path: Path) -> ServiceKey:
     return ServiceKey(load_deployment_key(tmp_path / "deployment.key", make=True).nats_seed)
 
 
-async def ask(client: Client, key: ServiceKey, credential: str, body: bytes) -> list[str]:
+async def ask(client: Client, key: ServiceKey, credential: str, body: bytes, subject: str = SUBJECT) -> list[str]:
     """Publish a batch and return its outcomes and reasons."""
     exchange = Exchange.start(key.public)
     replies = await client.subscribe(exchange.reply_subject)
-    await client.publish(SUBJECT, exchange.encrypt_batch(f"Bearer {credential}".encode(), body))
+    await client.publish(subject, exchange.encrypt_batch(f"Bearer {credential}".encode(), body))
     lines = exchange.decrypt_reply((await replies.next_msg(2 * WAIT_LIMIT_S)).data).body.splitlines()
     return [line.get("outcome") or line["reason"] for line in map(json.loads, lines)]
 
@@ -198,12 +199,25 @@ async def test_flood_of_one_tenant_does_not_delay_another(
         return await respond(app, request)
 
     monkeypatch.setattr(App, "respond", stall_the_flood)
-    for credential in (loud.token.reveal(), "forged"):
+    for tenant, credential in ((loud.tenant, loud.token.reveal()), ("stranger", "forged")):
         message = Exchange.start(key.public).encrypt_batch(f"Bearer {credential}".encode(), b"flood")
         for _ in range(600):
-            await client.publish(SUBJECT, message)
+            await client.publish(subject_of(tenant), message)
     assert await ask(client, key, quiet.token.reveal(), quiet.envelope(2)) == ["accepted"]
     assert await ask(client, key, loud.token.reveal(), loud.envelope(2)) == ["unavailable"]
+
+
+async def test_flood_in_the_broker_leaves_room_for_another_tenant(client: Client, monkeypatch: pytest.MonkeyPatch):
+    """A flood that was faster than the consumer filled the stream, and the broker dropped everyone's batches."""
+    monkeypatch.setattr(inbound, "MAX_STREAM_BYTES", 2_000_000)
+    await inbound.ensure_consumer(client)
+    for tenant in ["loud"] * 2500 + ["quiet.example"]:
+        await client.publish(subject_of(tenant), bytes(1000))
+    async with asyncio.timeout(WAIT_LIMIT_S):
+        while (await client.jetstream().stream_info(inbound.STREAM)).state.messages <= inbound.MAX_TENANT_MESSAGES:
+            await asyncio.sleep(0.02)
+    first_after_flood = await client.jetstream().get_msg(inbound.STREAM, inbound.MAX_TENANT_MESSAGES + 1)
+    assert first_after_flood.subject == "postseal.envelopes.quiet~example"
 
 
 async def test_invented_credentials_leave_room_for_a_new_one(
@@ -268,13 +282,13 @@ async def test_a_flood_waits_for_the_consumer_to_catch_up(
 async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker, client: Client):
     """The broker would send its acknowledgement to any subject, and the JetStream API would take it for a request."""
     jetstream, purge = client.jetstream(), "$JS.API.STREAM.PURGE.POSTSEAL_DELIVERIES_acme"
-    await jetstream.add_stream(name=inbound.STREAM, subjects=[SUBJECT])
+    await jetstream.add_stream(name=inbound.STREAM, subjects=[subject_of("*")])
     await inbound.ensure_consumer(client)
     requests, stored = await client.subscribe(purge), await client.subscribe("stored")
     await client.publish(inbound.PULL_SUBJECT, b"2", reply="stored")
     async with await connections.connect(broker.device_url) as attacker:
         for _ in range(2):
-            await attacker.publish(SUBJECT, b"x", reply=purge)
+            await attacker.publish(subject_of("acme"), b"x", reply=purge)
             await stored.next_msg(WAIT_LIMIT_S)
     assert requests.pending_msgs == 0
 
@@ -308,7 +322,7 @@ async def test_poison_is_dropped_and_chooses_no_subject(plane: Plane, broker: Br
     with socket.create_connection(("127.0.0.1", broker.port)) as raw, raw.makefile("rb") as lines:
         raw.sendall(b'CONNECT {"user":"device","pass":"secret","headers":true}\r\n')
         for header in (b"x", b"NATS/1.0 \xff\xff\xff\r\n\r\n", b"NATS/1.0 408\r\n\r\n"):
-            raw.sendall(b"HPUB %b %d %d\r\n%b\r\n" % (SUBJECT.encode(), len(header), len(header), header))
+            raw.sendall(b"HPUB %b %d %d\r\n%b\r\n" % (b"postseal.envelopes.acme", len(header), len(header), header))
         raw.sendall(b"PING\r\n")
         assert b"PONG\r\n" in lines
     sensor = fleet.enrol(plane.access)
@@ -365,7 +379,7 @@ async def test_broker_that_forges_verdicts_loses_no_event(
         for forged in (b"", msgspec.json.encode(reply), of_other_batch, message.data[32:]):
             await client.publish(f"postseal.verdicts.{message.data[:32].hex()}", forged)
 
-    forger = await client.subscribe(SUBJECT, cb=forge)
+    forger = await client.subscribe(subject_of(plane.tenant), cb=forge)
     config = (await client.jetstream().stream_info(inbound.STREAM)).config
     await client.jetstream().update_stream(replace(config, subjects=["nothing"]))
     await asyncio.to_thread(device.sync)
@@ -378,7 +392,8 @@ async def test_leaving_connected_ends_the_wait_for_a_verdict(
     monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 3600)
     monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 0)
     device._workers.syncer._idle[-1]._service_key = ServiceKey(bytes(32)).public  # The service cannot answer.
-    published = await client.subscribe(SUBJECT)
+    device._workers.syncer._idle[-1]._subject = subject_of("acme")
+    published = await client.subscribe(subject_of("acme"))
     await client.jetstream().account_info()  # The round trip confirms the subscription.
     send(device, 1)
     with device.connected():

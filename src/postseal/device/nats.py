@@ -42,6 +42,7 @@ class NatsClient(HttpClient):
         super().__init__(session)
         self._nats_url = nats_url
         self._service_key: bytes | None = None
+        self._subject = SUBJECT
         self._fallback_until_s = 0.0
 
     def _exchange(
@@ -53,7 +54,7 @@ class NatsClient(HttpClient):
                     key = super()._exchange("GET", url, KEY_PATH, None, headers, 0.0).read(NatsKey)
                     if key.public_key is None:
                         raise Unreachable("the service does not use NATS")
-                    self._service_key = from_base64url(key.public_key)
+                    self._service_key, self._subject = from_base64url(key.public_key), key.subject
                 if response := self._send_batch(Exchange.start(self._service_key), headers["Authorization"], body):
                     return response
             except Exception as error:  # noqa: BLE001 - HTTP does not depend on the broker
@@ -89,7 +90,7 @@ class NatsClient(HttpClient):
             if len(message) > client.max_payload:
                 return None
             replies = await client.subscribe(exchange.reply_subject, pending_msgs_limit=16)
-            await client.publish(SUBJECT, message)
+            await client.publish(self._subject, message)
             deadline_s = time.monotonic() + REPLY_TIMEOUT_S
             while time.monotonic() < deadline_s and not self._aborted.is_set():
                 with suppress(TimeoutError, CryptoError, ValueError):  # A forged reply is ignored.

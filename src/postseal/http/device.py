@@ -36,7 +36,7 @@ from postseal.service.compose import Service
 from postseal.wire.envelope import from_base64url, to_base64url
 from postseal.wire.identity import recovery_code
 from postseal.wire.keyset import SignedKeyset
-from postseal.wire.nats import KEY_PATH, NatsKey
+from postseal.wire.nats import KEY_PATH, NatsKey, subject_of
 from postseal.wire.payload import BUILT_IN_KINDS
 from postseal.wire.report import MAX_REPORT_BYTES, REPORT_PATH, DeviceReport, ReportReceipt
 
@@ -201,10 +201,10 @@ class DeviceEndpoints:
             router.route("GET", KEY_PATH, self.get_nats_key, (Role.DEVICE,), {200: NatsKey}),
         ]
 
-    async def get_nats_key(self, _request: ApiRequest[Nothing, Nothing]) -> NatsKey:
-        """Get the key with which a device encrypts the batches that it sends through NATS."""
+    async def get_nats_key(self, request: ApiRequest[Nothing, Nothing]) -> NatsKey:
+        """Get the encryption key and the subject for the batches that a device sends through NATS."""
         key = self._service.nats_key
-        return NatsKey(to_base64url(key.public) if key else None)
+        return NatsKey(to_base64url(key.public) if key else None, subject_of(request.caller.tenant))
 
     async def enrol(self, request: Request) -> Response:
         """Enrol a device with a one-time code or a fleet code."""

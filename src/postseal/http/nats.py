@@ -4,6 +4,7 @@ Each message becomes a request to the batch endpoint, so the checks, their order
 Dropping a message loses nothing, because a device keeps its events until it has their verdicts.
 
 All tenants share one queue, so the consumer never waits for a tenant: it refuses the batches that exceed its share.
+The broker drops a flood that is too fast for that, because it limits the backlog of each tenant's subject.
 """
 
 # The client library leaves some parameters untyped.
@@ -47,6 +48,7 @@ PEER = "nats"  # The broker does not name publishers, so they share one peer lim
 LOOKING_UP = "new credentials"  # Stands in for the tenant while a batch's credential is looked up.
 MAX_MESSAGE_BYTES = MAX_BATCH_BYTES + 16_384  # with room for the credential
 MAX_STREAM_BYTES = 256 << 20
+MAX_TENANT_MESSAGES = 1024  # Exceeds a tenant's share of a process, because a refusal is quicker than a timeout.
 MAX_AGE_S = 600
 PULL_MESSAGES = 32  # The broker disconnects a client for which it buffers 64 MiB.
 IN_FLIGHT_BYTES = 64 << 20  # per process
@@ -217,9 +219,11 @@ async def ensure_consumer(client: "Client") -> None:
     except errors.NotFoundError:
         await jetstream.add_stream(
             name=STREAM,
-            subjects=[SUBJECT],
+            subjects=[SUBJECT, f"{SUBJECT}.*"],
             retention=api.RetentionPolicy.WORK_QUEUE,
             discard=api.DiscardPolicy.NEW,
+            discard_new_per_subject=True,
+            max_msgs_per_subject=MAX_TENANT_MESSAGES,
             max_bytes=MAX_STREAM_BYTES,
             max_age=MAX_AGE_S,
             no_ack=True,

@@ -18,10 +18,16 @@ KEY_BYTES = 32
 CONTEXT = b"postseal-nats-v1"
 
 
+def subject_of(tenant: str) -> str:
+    """Return the subject for a tenant's batches. The broker limits the backlog of each subject."""
+    return f"{SUBJECT}.{tenant.replace('.', '~')}"
+
+
 class NatsKey(msgspec.Struct, frozen=True, rename="camel"):
     """The service's X25519 public key, in base64url. It is null if the service does not use NATS."""
 
     public_key: Annotated[str, msgspec.Meta(min_length=43, max_length=43)] | None
+    subject: Annotated[str, msgspec.Meta(pattern=r"^postseal\.envelopes(\.[!-~]+)?\Z")] = SUBJECT
 
 
 class Reply(msgspec.Struct, frozen=True):
