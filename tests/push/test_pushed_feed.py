@@ -27,6 +27,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.errors import AdminError, Refused, Unavailable
 from postseal.feed import pusher, subscriptions, webhooks
+from postseal.feed.events import PAGE_BYTES
 from postseal.feed.pusher import DueWebhook, Pusher, choose
 from postseal.fleet import alerts
 from postseal.registry.operation import Operation, Operator
@@ -369,7 +370,11 @@ async def test_repeated_timeouts_and_lost_connections_shrink_the_batch(project: 
     assert positions(receiver) == [[1, 2, 3, 4], [1, 2, 3, 4], [1, 2], [1], [2, 3], [4]]
 
 
-async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(project: Project):
+async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    """A small request that waited for its response counted as a full batch."""
+    monkeypatch.setattr(pusher, "MAX_BATCHES", 2 * pusher.MAX_TENANT_PUSHES)
     operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
     async with receiving(hang) as stuck, receiving(NO_CONTENT) as healthy:
         for n in range(pusher.MAX_TENANT_PUSHES):
@@ -463,7 +468,7 @@ async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_ten
 
 def test_hanging_retries_leave_room_for_other_retries_and_for_healthy_webhooks():
     """Two hanging receivers stopped all retries of their tenant."""
-    slow = range(1000)
+    slow = dict.fromkeys(range(1000), PAGE_BYTES)
     failing = [DueWebhook("one", n, "slow") for n in range(100)]
     assert [len(choose(failing[count:], failing[:count], slow)) for count in (20, 31, 32)] == [12, 1, 0]
     healthy = DueWebhook("one", 999, "healthy")
@@ -471,12 +476,18 @@ def test_hanging_retries_leave_room_for_other_retries_and_for_healthy_webhooks()
 
 
 def test_slow_receivers_are_bounded_and_leave_the_last_push_to_another_tenant():
-    slow = range(1000)
+    slow = dict.fromkeys(range(1000), PAGE_BYTES)
     one = [DueWebhook("one", n, "healthy") for n in range(100)]
     assert [len(choose(one[count:], one[:count], slow)) for count in (10, 63, 64)] == [4, 1, 0]
-    *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, "healthy") for n in range(pusher.MAX_IN_FLIGHT - 1))
+    *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, "healthy") for n in range(pusher.MAX_BATCHES - 1))
     assert choose([one[1], quiet], [one[0], *many], slow) == [quiet]
     assert choose(one, [*many, quiet, DueWebhook("last", 999, "healthy")], slow) == []
+
+
+def test_small_requests_are_bounded_by_connections():
+    small = dict.fromkeys(range(1000), 100)
+    one = [DueWebhook("one", n, "healthy") for n in range(1000)]
+    assert [len(choose(one[count:], one[:count], small)) for count in (64, 511, 512)] == [4, 1, 0]
 
 
 @pytest.mark.parametrize("is_committed", [False, True])

@@ -151,7 +151,7 @@ def test_open_file_limit_is_raised_but_never_lowered() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-@pytest.mark.parametrize(("files", "alone", "beside_a_worker"), [(64, 1, 1), (1024, 796, 526), (8192, 4000, 4000)])
+@pytest.mark.parametrize(("files", "alone", "beside_a_worker"), [(64, 1, 1), (1024, 796, 465), (8192, 4000, 4000)])
 def test_connection_limit_leaves_descriptors_for_the_worker(files: int, alone: int, beside_a_worker: int) -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:

@@ -5,10 +5,11 @@ operator's seek both fence the pusher. The cursor passes an item only after a 2x
 """
 
 import asyncio
+import math
 import random
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from http import HTTPStatus
 from typing import Final, Literal, LiteralString, NamedTuple, TypeVar
@@ -26,7 +27,7 @@ from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import QUICK_IN_A_ROW, QUICK_S
 from postseal.delivery.worker import SETTLE_EVERY_S
 from postseal.errors import TenantFenced, Unavailable
-from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
+from postseal.feed.events import CLOUDEVENTS, PAGE_BYTES, FeedItem, FeedReader, Selection, encode_cloudevents
 from postseal.limits import metered, pause_in_background
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.feed import FeedKey
@@ -37,10 +38,10 @@ from postseal.tasks import wait_until_set, watching
 MAX_PUSHES: Final = 64
 MAX_TENANT_PUSHES: Final = 4
 """Concurrent pushes of healthy webhooks. These limits protect the database, so they ignore waiting pushes."""
-WAITING_S: Final = 0.25
-"""A push counts as waiting once its receiver has not responded for this time."""
-MAX_IN_FLIGHT: Final = 128
-"""Includes waiting pushes, which keep their batches in memory. A tenant gets at most as many as it leaves free."""
+MAX_IN_FLIGHT: Final = 1024
+"""Includes pushes that wait for a response. A tenant gets at most as many as it leaves free."""
+MAX_BATCHES: Final = 128
+"""Full batches in memory. A large batch therefore counts as several pushes in flight."""
 RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
@@ -99,45 +100,45 @@ class Pusher:
         self._settings = settings
         self._limit = limit
         self._lease_s = max(settings.lease_s, 2 * settings.send_timeout_s)
-        self._sent_at_s: dict[int, float] = {}  # by stream, for the requests in flight
+        self._running: dict[asyncio.Task[None], DueWebhook] = {}
+        self._waiting: dict[int, int] = {}  # The body size of each request in flight, by stream.
+        self._wake = asyncio.Event()
         self._reports = Reports()
         self.totals = Counter[str]()
         """Requests by result: `delivered` or `failed`."""
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set. Batches in flight then get `stop_grace_s`. Errors are logged and retried."""
-        running: dict[asyncio.Task[None], DueWebhook] = {}
-        scheduling = asyncio.create_task(self._schedule(running, stop))
+        scheduling = asyncio.create_task(self._schedule(stop))
         try:
             with watching(scheduling):
                 await stop.wait()
             scheduling.cancel()
-            await asyncio.wait([scheduling, *running], timeout=self._settings.stop_grace_s)
+            await asyncio.wait([scheduling, *self._running], timeout=self._settings.stop_grace_s)
         finally:
-            for task in (scheduling, *running):
+            for task in (scheduling, *self._running):
                 task.cancel()
-            await asyncio.wait([scheduling, *running])
+            await asyncio.wait([scheduling, *self._running])
             self._reports.flush()
 
-    async def _schedule(self, running: dict[asyncio.Task[None], DueWebhook], stop: asyncio.Event) -> None:
+    async def _schedule(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
+            self._wake.clear()
             with logging_errors("webhooks_not_read"):
                 due = await self._database.transact(find_due, tenant=None)
-                waiting = {stream for stream, at_s in self._sent_at_s.items() if time.monotonic() - at_s > WAITING_S}
-                for webhook in choose(due, running.values(), waiting, self._limit):
+                for webhook in choose(due, self._running.values(), self._waiting, self._limit):
                     task = asyncio.create_task(self._drain(webhook, stop))
-                    running[task] = webhook
-                    task.add_done_callback(running.pop)
-            if running:
-                await asyncio.wait(running, timeout=self._settings.poll_s, return_when=asyncio.FIRST_COMPLETED)
-            else:
-                await asyncio.sleep(self._settings.poll_s)
+                    self._running[task] = webhook
+                    task.add_done_callback(self._running.pop)
+                    task.add_done_callback(lambda _: self._wake.set())
+            await wait_until_set(self._wake, self._settings.poll_s)
 
     async def _drain(self, webhook: DueWebhook, stop: asyncio.Event) -> None:
         until_s = time.monotonic() + DRAIN_S
         try:
             while not stop.is_set() and await self._push(webhook) and time.monotonic() < until_s:
-                pass
+                if len(self._running) > MAX_BATCHES // 2:  # The next batch may be larger, so `choose` must admit it.
+                    break
         except Exception as error:  # noqa: BLE001 - a lease expires, and the batch is sent again
             _log.warning("webhook_not_pushed", tenant=webhook.tenant, **cause_of(error))
             await wait_until_set(stop, self._settings.poll_s)
@@ -178,6 +179,7 @@ class Pusher:
                 items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
                 request = await self._sign(lease, items) if items else None
             reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
+            del page  # `choose` counts only the memory of the batch.
             result = AttemptResult(Code.SECRET_UNUSABLE if items else None)
             if request:
                 if asyncio.get_running_loop().time() > send_by_s:  # The timeout cannot interrupt the last signature.
@@ -235,25 +237,35 @@ class Pusher:
         with tracing.span("webhook", "CLIENT", commits):
             tracing.describe(tenant=lease.tenant, project=lease.project, subscription=lease.subscription)
             tracing.describe(events=len(commits), attempt=request.attempt)
-            self._sent_at_s[lease.stream] = time.monotonic()
+            self._waiting[lease.stream] = len(request.body)
+            self._wake.set()
             try:
                 result = await self._sender.send(request)
             finally:
-                self._sent_at_s.pop(lease.stream, None)
+                self._waiting.pop(lease.stream, None)
             tracing.describe({"http.response.status_code": result.status}, error=result.code)
         self.totals["delivered" if result.delivered else "failed"] += 1
         return result
 
 
 def choose(
-    due: list[DueWebhook], running: Collection[DueWebhook], waiting: Collection[int] = (), limit: int = MAX_IN_FLIGHT
+    due: list[DueWebhook], running: Collection[DueWebhook], waiting: Mapping[int, int] = {}, limit: int = MAX_IN_FLIGHT
 ) -> list[DueWebhook]:
-    """Return the webhooks to start, in the order of `due`. `waiting` has the streams of the waiting pushes."""
+    """Return the webhooks to start, in the order of `due`. `waiting` has the body sizes of the requests in flight.
+
+    A push counts as a full batch until its request is sent.
+    """
     active = {each.stream: each for each in running}
-    in_flight = Counter(each.tenant for each in running)
+    full, in_flight = math.ceil(limit / MAX_BATCHES), Counter[str]()
     pushes = defaultdict[str, Counter[str]](Counter)  # by state and tenant
+
+    def count(push: DueWebhook, body_bytes: int | None = None) -> None:
+        weight = min(full, math.ceil(full * body_bytes / PAGE_BYTES)) if body_bytes else full
+        in_flight[push.tenant] += weight
+        pushes[push.state][push.tenant] += weight if push.state in ("slow", "hanging") else not body_bytes
+
     for each in running:
-        pushes[each.state][each.tenant] += each.state in ("slow", "hanging") or each.stream not in waiting
+        count(each, waiting.get(each.stream))
     for each in due:
         own, total = pushes[each.state][each.tenant], pushes[each.state].total()
         slow = pushes["slow"] + pushes["hanging"]
@@ -263,10 +275,9 @@ def choose(
             "slow": slow[each.tenant] < limit // 2 - slow.total(),
             "hanging": slow[each.tenant] < limit // 2 - slow.total() and own < limit // 4 - total,
         }[each.state]
-        if has_room and each.stream not in active and in_flight[each.tenant] < limit - len(active):
+        if has_room and each.stream not in active and in_flight[each.tenant] < limit - in_flight.total():
             active[each.stream] = each
-            in_flight[each.tenant] += 1
-            pushes[each.state][each.tenant] += 1
+            count(each)
     return list(active.values())[len(running) :]
 
 

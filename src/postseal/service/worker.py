@@ -70,7 +70,7 @@ async def composed_worker(
     connections = max(
         MIN_PUSH_CONNECTIONS, int(push_connections(settings) * file_share(files or worker_files(settings)))
     )
-    webhooks = min(MAX_IN_FLIGHT, connections // 4)
+    webhooks = min(MAX_IN_FLIGHT, max(connections // 4, connections - PUSHES_PER_BATCH * settings.worker_concurrency))
     async with AsyncExitStack() as stack:
         size, prepare = worker_connections(settings), settings.prepared_statements
         database = await stack.enter_async_context(Database(access.of(Part.DELIVERY), prepare=prepare, size=size))
