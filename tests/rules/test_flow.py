@@ -70,16 +70,13 @@ def test_a_pause_lasts_as_long_as_the_receiver_asked():
     )
 
 
-def test_a_pause_that_an_operator_ended_is_over_once_a_request_succeeds():
-    """Until then, one request probes the receiver. Requests that started before the pause are ignored."""
+def test_a_requested_pause_holds_without_the_database():
+    """An outage can keep the pause from being stored. Requests that started before the pause are ignored."""
     flow = Flow(16, 0.0)
     flow.record(AttemptResult(Code.RATE_LIMITED, 3600.0), began_s=0.0, now_s=1.0)
     flow.record(AttemptResult(), began_s=0.5, now_s=2.0)
-    assert (flow.room(10.0, 0), flow.room(10.0, 1)) == (1, 0)
-    assert flow.begin(10.0) == 0.0
-    flow.record(AttemptResult(), began_s=10.0, now_s=11.0)
-    assert flow.paused_until_s == 11.0
-    assert flow.room(13.0, 1) > 0
+    assert flow.room(3600.0, 0) == 0
+    assert flow.room(3601.0, 0) > 0
 
 
 def test_an_unreachable_receiver_is_probed_with_single_requests():

@@ -180,7 +180,6 @@ def decide(
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0  # without `Retry-After`
 MAX_RETRY_AFTER_S = 3600.0  # the cap on `Retry-After`
-MAX_LOCAL_PAUSE_S = 2.0  # after this time, the database enforces a requested pause
 MIN_RATE = 1.0
 MIN_RATE_SHARE = 0.7  # one refusal keeps at least this fraction of the rate
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
@@ -215,13 +214,13 @@ class Flow:
     * A timeout does the same only if the receiver is so slow that our concurrent requests can explain it. Otherwise
       the payload may be the cause, and probing with such payloads would block the other deliveries.
 
-    Pauses that a receiver requests are stored in the database, so all workers obey them. Other pauses stay in memory,
-    because their cause may be local to one machine. A worker replaces the flow when the destination's `resumes` rises.
+    Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
+    may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
     """
 
     def __init__(self, concurrency: int, now_s: float, resumes: int = 0) -> None:
         self.resumes = resumes
-        self.paused_until_s = self._local_until_s = -inf
+        self.paused_until_s = -inf
         self._concurrency = self._limit = concurrency
         self._pauses = 0  # since the last success
         self._paused_s = self._succeeded_s = -inf  # the times of the latest pause and the latest success
@@ -240,8 +239,6 @@ class Flow:
         """Return how many more deliveries may be claimed now."""
         if self.is_paused(now_s):
             return 0
-        if now_s < self.paused_until_s:
-            return 1 - in_flight  # A claim finds something only if an operator ended the pause.
         rate = self._rate_at(now_s)
         left = self._limit - in_flight
         if rate is None:
@@ -250,8 +247,8 @@ class Flow:
         return min(left, 1 + int(ahead_s * rate)) if ahead_s > 0 else 0
 
     def is_paused(self, now_s: float) -> bool:
-        """Return whether an in-memory pause is active."""
-        return now_s < self._local_until_s
+        """Return whether a pause is active."""
+        return now_s < self.paused_until_s
 
     def begin(self, now_s: float) -> float:
         """Schedule one request and return the seconds to wait before sending it."""
@@ -282,7 +279,6 @@ class Flow:
         requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
         if began_s < self._paused_s:  # The request is older than the pause and says nothing about the speed after it.
             self.paused_until_s = max(self.paused_until_s, now_s + requested_s)
-            self._local_until_s = max(self._local_until_s, now_s + min(requested_s, MAX_LOCAL_PAUSE_S))
             return Pause(requested_s, is_first=False) if attempted.throttled else None
         pause_s = max(requested_s, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(self._pauses, 10)))
         if is_refusal and not attempted.throttled:
@@ -291,7 +287,6 @@ class Flow:
         self._pauses += 1
         self._paused_s = now_s
         self.paused_until_s = now_s + pause_s
-        self._local_until_s = now_s + (min(pause_s, MAX_LOCAL_PAUSE_S) if attempted.throttled else pause_s)
         if not is_refusal:
             self._limit = 1
             self._duration_s *= DURATION_DECAY
@@ -323,8 +318,6 @@ class Flow:
         return START_SHARE + ((now_s - self._resumed_s) / self._growth_s) ** 3
 
     def _accept(self, began_s: float, now_s: float) -> None:
-        if began_s > self._paused_s:  # Also if an operator ended the pause.
-            self.paused_until_s = min(self.paused_until_s, now_s)
         self._pauses = 0
         self._succeeded_s, self._duration_s = now_s, now_s - began_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
