@@ -23,7 +23,8 @@ ORDER BY c.relname, a.attnum
 """
 # Only PostgreSQL 18 and later list NOT NULL as a constraint. The column list already covers it.
 CONSTRAINTS = """
-SELECT format('%s: %s %s', conrelid::regclass, conname, pg_get_constraintdef(oid))
+SELECT format('%s: %s %s', CASE conrelid WHEN 0 THEN contypid::regtype::text ELSE conrelid::regclass::text END,
+              conname, pg_get_constraintdef(oid))
 FROM pg_constraint WHERE connamespace = 'postseal'::regnamespace AND contype <> 'n' ORDER BY 1
 """
 INDEXES = """

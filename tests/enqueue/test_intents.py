@@ -181,6 +181,16 @@ def test_invalid_columns_fail_in_the_applications_transaction(
     assert stored(application) == []
 
 
+def test_an_update_does_not_check_the_data_again(access: Access) -> None:
+    """Waking 50 large intents ran into the statement timeout. Every update repeats the constraints of the table."""
+    with as_owner(access) as owner:
+        checked = owner.execute(
+            "SELECT conname FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey) "
+            "WHERE conrelid = 'intents'::regclass AND contype = 'c' AND attname = 'data'"
+        )
+        assert checked.fetchall() == []
+
+
 def test_data_that_is_not_utf8_is_refused(application: Application) -> None:
     """PostgreSQL does not check the statements of a database with another encoding. A restore would fail on them."""
     name = "unchecked_encoding"

@@ -582,6 +582,22 @@ CREATE TABLE enqueue_logins (
 );
 GRANT SELECT, INSERT, DELETE ON enqueue_logins TO {prefix}_admin;
 
+-- A restore parses the text again, so it must be valid UTF-8 and JSON whichever function built it. The parser's own
+-- limit on nesting depends on the server's stack, and is about 14,000 levels. Data with up to 4,000 opening brackets is
+-- therefore safe. Other data must match the pattern, which allows 100 levels and skips strings.
+-- The checks are slow for large data. As constraints of the table, they would run again on every update of the row.
+CREATE DOMAIN intent_data AS json
+    CONSTRAINT intent_data_at_most_512_kib_of_json CHECK (
+        octet_length(convert_to(VALUE::text, 'UTF8')) <= 524288 AND VALUE::text::json IS NOT NULL
+    )
+    CONSTRAINT intent_data_nested_at_most_100_levels CHECK (
+        octet_length(VALUE::text) - octet_length(translate(VALUE::text, '[{', '')) <= 4000
+        OR VALUE::text ~ (
+            '^' || repeat('(?:[^][{}"]|"(?:[^"\\]|\\.)*"|[[{]', 100)
+                || '(?:[^][{}"]|"(?:[^"\\]|\\.)*")*' || repeat('[]}])*', 100) || '$'
+        )
+    );
+
 -- An application inserts an intent in its own transaction, and the outbox relay turns it into a delivery with the same
 -- id. The relay reads in batches, so every value from the application is bounded (tenant and project by the policy).
 CREATE TABLE intents (
@@ -590,18 +606,7 @@ CREATE TABLE intents (
     project         text COLLATE "C" NOT NULL,
     destination     text COLLATE "C" NOT NULL CHECK (destination ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
     idempotency_key text COLLATE "C" NOT NULL CHECK (idempotency_key ~ '^[A-Za-z0-9._:-]{1,128}$'),
-    -- A restore parses the text again, so it must be valid UTF-8 and JSON whichever function built it. The parser's
-    -- own limit on nesting depends on the server's stack, and is about 14,000 levels. Data with up to 4,000 opening
-    -- brackets is therefore safe. Other data must match the pattern, which allows 100 levels and skips strings.
-    data            json NOT NULL
-                    CHECK (octet_length(convert_to(data::text, 'UTF8')) <= 524288 AND data::text::json IS NOT NULL)
-                    CONSTRAINT intents_data_at_most_100_levels CHECK (
-                        octet_length(data::text) - octet_length(translate(data::text, '[{', '')) <= 4000
-                        OR data::text ~ (
-                            '^' || repeat('(?:[^][{}"]|"(?:[^"\\]|\\.)*"|[[{]', 100)
-                                || '(?:[^][{}"]|"(?:[^"\\]|\\.)*")*' || repeat('[]}])*', 100) || '$'
-                        )
-                    ),
+    data            intent_data NOT NULL,
     attempt_limit   integer CHECK (attempt_limit BETWEEN 1 AND 100),
     expires_at      timestamptz CHECK (expires_at BETWEEN '1970-01-01Z' AND '2100-01-01Z'),
     created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
