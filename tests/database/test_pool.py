@@ -519,11 +519,15 @@ async def test_the_log_keeps_the_cause_of_a_failure(single: Database) -> None:
     async def divide(connection: Connection) -> None:
         await connection.execute("SELECT 1 / 0")
 
+    async def fill(connection: Connection) -> None:
+        await connection.execute("DO $$ BEGIN RAISE disk_full; END $$")
+
     with capture_logs() as logged:
-        for work in (lose, divide):
+        for work in (lose, divide, fill):
             with logs.logging_errors("step_failed"):
                 await single.transact(work, tenant=None, kind="step")
-    lost, unavailable, divided = logged
+    lost, unavailable, divided, full, _ = logged
+    assert "free some space" in full["advice"]
     assert (lost["kind"], bool(lost["why"])) == ("step", True)
     assert "database_failed" in unavailable["why"]
     assert (divided["sqlstate"], divided["why"]) == ("22012", None)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from queueing import LONG_S, answering, at_once, blocked, fill, make_destination, sql
+from structlog.testing import capture_logs
 from worker_process import make_key
 
 from fleet import as_owner
@@ -73,7 +74,7 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
     )
     later = make_destination(access, "later", tenant="globex")
     pulled = make_destination(access, "device-01", mode="pull")
-    fill(access, later, 3, due_in_s=3600)
+    fill(access, later, 3, stage="retry", due_in_s=3600)
     fill(access, destination, 2, due_in_s=-120)
     fill(access, disabled, 4, due_in_s=-3600)
     fill(access, pulled, 5, due_in_s=-3600)
@@ -107,7 +108,7 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
 
 
 async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Path):
-    make_destination(access, queued=3, due_in_s=3600)
+    make_destination(access, queued=3, stage="retry", due_in_s=3600)
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
         await service.sampler.sample_backlog()
@@ -118,7 +119,10 @@ async def test_failing_claims_make_the_process_unready(access: Access, tmp_path:
     monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 60.0)
     make_destination(access, queued=1)
     sql(access, "ALTER TABLE attempts RENAME code TO lost")
-    async with serving(access, tmp_path, at_once()) as (service, worker):
-        await until_async(lambda: worker.failed_batches >= 2 * FAILURES_IN_A_ROW)
-        with pytest.raises(Unavailable, match="UndefinedColumn"):
-            await service.readiness.require()
+    monkeypatch.setattr("postseal.delivery.worker.LOG_EVERY_S", 86_400.0)
+    with capture_logs() as logs:
+        async with serving(access, tmp_path, at_once()) as (service, worker):
+            await until_async(lambda: worker.failed_batches >= 2 * FAILURES_IN_A_ROW)
+            with pytest.raises(Unavailable, match="UndefinedColumn"):
+                await service.readiness.require()
+    assert [line["event"] for line in logs].count("batch_failed") == 1

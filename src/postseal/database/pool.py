@@ -83,6 +83,9 @@ POOLER_ADVICE = (
     "a connection pooler does not keep prepared statements: set `prepared_statements` to false "
     "(POSTSEAL_PREPARED_STATEMENTS=false)"
 )
+VOLUME_FULL = "the database's volume is full: free some space"
+ADVICE = dict.fromkeys(NO_SUCH_STATEMENT, POOLER_ADVICE) | {"53100": VOLUME_FULL}
+"""By SQLSTATE."""
 
 
 PERSISTENT_ERRORS = (
@@ -322,13 +325,12 @@ class Database:
         if now_s - self._logged_s.get(name, -LOG_EVERY_S) < LOG_EVERY_S:
             return
         self._logged_s[name] = now_s
-        advice = POOLER_ADVICE if error.sqlstate in NO_SUCH_STATEMENT else None
         # Without an SQLSTATE the message is from libpq or the pool, and quotes no row.
         why = first_line(error) if isinstance(error, psycopg.OperationalError) and not error.sqlstate else None
         if isinstance(error, PoolTimeout):
             why = Session.last_failure or why
         fields = {"error": type(error).__name__, "sqlstate": error.sqlstate, "kind": kind, "why": why}
-        _log.warning("database_failed", **fields, advice=advice)
+        _log.warning("database_failed", **fields, advice=ADVICE.get(error.sqlstate or ""))
 
     def failing(self) -> str | None:
         """Describe a kind of request that keeps failing, if there is one."""

@@ -22,7 +22,7 @@ import structlog
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
-from postseal.database.pool import Database
+from postseal.database.pool import LOG_EVERY_S, Database
 from postseal.delivery import queue
 from postseal.delivery.destination_secrets import Target, Targets
 from postseal.delivery.pending import EXPIRE_LISTED, end_listed, find_expired
@@ -175,6 +175,7 @@ class Worker:
         )
         self._limiter = RateLimiter(config.rate, clock)
         self._limited_until_s: dict[str, float] = {}
+        self._quiet_until_s: dict[type[Exception], float] = {}  # In an outage, every batch has the same error.
         self._outage = OutageDetector()
         self._stalls = 0
         self._stalls_at_s = inf
@@ -299,7 +300,9 @@ class Worker:
                 _log.warning("batch_timed_out", tenant=dues[0].tenant, seconds=self._config.batch_timeout_s)
             except Exception as error:  # noqa: BLE001 - a failed batch must not stop the others
                 self.failed_batches += 1
-                _log.warning("batch_failed", **cause_of(error))
+                if self._clock() >= self._quiet_until_s.get(type(error), -inf):
+                    self._quiet_until_s[type(error)] = self._clock() + LOG_EVERY_S
+                    _log.warning("batch_failed", **cause_of(error))
 
     async def _run_batch(self, dues: Sequence[Due], on_sent: Callable[[], None] = lambda: None) -> BatchReport:
         """Claim, sign, send, settle."""

@@ -17,7 +17,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
 from postseal.database.migrate import MISSING_GRANT, NOT_DURABLE, SETTINGS_OFF, compare_grants, migrations
-from postseal.database.pool import OPTIONAL, Database, describe_error
+from postseal.database.pool import OPTIONAL, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection, Session
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
@@ -468,7 +468,7 @@ async def _probe_space(connection: Connection) -> None:
     try:
         await connection.execute(WRITE_TEMPORARY_FILE)
     except psycopg.errors.DiskFull:
-        raise Unavailable("the database's volume is full: free some space") from None
+        raise Unavailable(VOLUME_FULL) from None
 
 
 async def _probe_grants(connection: Connection) -> None:
