@@ -29,7 +29,13 @@ ARGUMENTS = {
         "partition": 1,
         "partitions": 2,
     },
-    events.READ_EVENTS: {"tenant": "t", "streams": "{1000,1000}", "sequences": "{2000,2001}", "max_bytes": 1},
+    events.READ_EVENTS: {
+        "tenant": "t",
+        "streams": "{1000,1000}",
+        "sequences": "{2000,2001}",
+        "max_bytes": 1,
+        "now_s": 0,
+    },
     feed.TRIM: {"tenant": "", "project": "", "feeds": 5, "most": 5, "min_age": "1 day"},
 }
 

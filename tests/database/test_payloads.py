@@ -132,6 +132,14 @@ def test_expiries_are_set_oldest_first_skipping_locked_rows(access: Access):
         assert expiries_set(access) == 1
 
 
+def test_a_settlement_under_a_slow_clock_keeps_its_payload(access: Access):
+    orders = new_recipient(access)
+    orders.kill()
+    orders.as_owner("UPDATE settlements SET settled_at = settled_at - interval '1 year'")
+    assert expiries_set(access, default_s=DAY_S) == 1
+    assert swept(access) == Swept(0, "")
+
+
 def test_redrive_clears_the_payload_expiry(access: Access):
     orders = new_recipient(access)
     [delivery] = orders.kill()
@@ -147,8 +155,8 @@ def test_redrive_clears_the_payload_expiry(access: Access):
 def test_a_dead_letter_without_payload_is_not_redriven(access: Access):
     orders = new_recipient(access)
     gone, _ = orders.kill(2)
-    orders.as_owner("UPDATE settlements SET settled_at = settled_at - interval '1 day' WHERE sequence = 1")
-    assert expiries_set(access, default_s=DAY_S // 2) == 2
+    orders.as_owner("UPDATE settlements SET settled_at = settled_at - interval '50 minutes' WHERE sequence = 1")
+    assert expiries_set(access, default_s=1800) == 2
     assert swept(access) == Swept(1, "")
 
     async def rest(connection: Connection) -> int:

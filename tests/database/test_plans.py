@@ -70,7 +70,7 @@ def planned(access: Access, statement: str) -> Plan:
     with as_owner(access) as owner, owner.transaction():
         owner.execute(SET_BOUNDS_AND_PLANS)
         owner.execute(f"PREPARE hot AS {statement}".encode())
-        empty = ", ".join("'{}'" for _ in names)
+        empty = ", ".join("0" if name == "now_s" else "'{}'" for name in names)
         row = owner.execute(f"EXPLAIN (FORMAT JSON) EXECUTE hot ({empty})".encode()).fetchone()
         owner.execute("DEALLOCATE hot")
     assert row is not None

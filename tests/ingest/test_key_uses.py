@@ -1,7 +1,7 @@
 """A key's last use is recorded with the envelopes, once a minute per key and stream."""
 
 from collections.abc import AsyncIterator
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import psycopg
@@ -10,7 +10,9 @@ import pytest
 from fleet import Device, add_key, as_owner
 from postseal.database.access import Access
 from postseal.errors import Outcome, Reason
+from postseal.feed.events import FeedReader
 from postseal.ingest import commit
+from postseal.registry.feed import FeedKey
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -21,7 +23,7 @@ pytestmark = pytest.mark.anyio
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now_s = [0.0]
-    monkeypatch.setattr(commit, "_boot_time", lambda: now_s[0])
+    monkeypatch.setattr(commit, "boot_time", lambda: now_s[0])
     return now_s
 
 
@@ -63,6 +65,29 @@ async def test_use_is_recorded_once_a_minute(
     clock[0] = commit.KEY_USE_INTERVAL_S
     await send(service, device, 4)
     assert uses(access)[place][0] > last_at
+
+
+async def test_a_database_clock_that_is_behind_does_not_shorten_retention(
+    access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    right = datetime.now(UTC) + timedelta(days=365)
+    monkeypatch.setattr("postseal.database.clock.unix_time", right.timestamp)
+    assert await send(service, device, 1) == [Outcome.ACCEPTED]
+    with as_owner(access) as owner:
+        [[first]] = owner.execute("SELECT least(expires_at, kept_until) FROM payloads, key_uses")
+    assert first > right + timedelta(days=89)
+
+
+async def test_a_database_clock_that_is_ahead_does_not_hide_payloads(
+    access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A consumer would move its cursor past an `expired` item."""
+    await send(service, device, 1)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE payloads SET expires_at = now()")
+    monkeypatch.setattr("postseal.database.clock.unix_time", lambda: 0.0)
+    page = await FeedReader(service.reads, FeedKey(device.tenant, device.project)).read(0)
+    assert [item.type for item in page.items] == ["event"]
 
 
 async def test_each_key_is_recorded_separately(access: Access, service: Service, device: Device) -> None:

@@ -187,6 +187,10 @@ async def test_a_removed_key_is_a_tombstone(operator: Operator, access: Access, 
         assert (await service.inbox.receive(device.inbound(body))).outcome is Outcome.ACCEPTED
         await register(operator, "d1", public_key, overlap_s=0)
         execute(access, "UPDATE key_uses SET last_at = now() - interval '2 d', kept_until = now() - interval '1 h'")
+        with pytest.MonkeyPatch.context() as patched:
+            patched.setattr("postseal.database.clock.unix_time", lambda: 0.0)
+            with pytest.raises(AdminError, match="synchronise both clocks"):
+                await keys.remove_key(operator, KeyName(device.keyid))
         await keys.remove_key(operator, KeyName(device.keyid))
         for again in (body, device.envelope(2)):
             assert (await service.inbox.receive(device.inbound(again))).reason is Reason.KEY_UNKNOWN

@@ -1,11 +1,13 @@
 """The Events pages: the feed or one device's stream, newest first. They read as the ingest role."""
 
+from math import ceil
 from typing import Any, Final, LiteralString, NamedTuple
 
 import msgspec
 from msgspec import Raw, Struct
 
 from postseal.console.visit import LIMIT_TIME, PAGE_ROWS, Page, Visit
+from postseal.database import clock
 from postseal.database.pool import Connection
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import Reason, Refused
@@ -113,7 +115,8 @@ async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
             before = await find_time(connection, query.until_ms)
         places = await scan(connection, before, max_scanned)
         wanted = {"streams": [place[2] for place in places], "sequences": [place[3] for place in places]}
-        stored = await (await connection.execute(READ_EVENTS, scope | wanted | {"max_bytes": PAGE_BYTES})).fetchall()
+        bounds = {"max_bytes": PAGE_BYTES, "now_s": ceil(clock.unix_time())}
+        stored = await (await connection.execute(READ_EVENTS, scope | wanted | bounds)).fetchall()
         events = list(map(_decode, places, stored))
         matches = [event for event in events if query.kind in (None, event.kind)][:limit]
         if len(matches) == limit:

@@ -12,7 +12,7 @@ from typing import Annotated, Any, LiteralString
 from msgspec import Meta, Struct
 from psycopg import AsyncCursor
 
-from postseal.database import arrays
+from postseal.database import arrays, clock
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
 from postseal.errors import AdminError, Reason
@@ -412,4 +412,7 @@ GROUP BY tenant
 
 async def find_expired(connection: Connection) -> list[tuple[str, list[list[int]]]]:
     """Return by tenant the stream and sequence of the oldest expired deliveries that are not in flight."""
-    return await (await execute_indexed(connection, FIND_EXPIRED, {"rows": MAX_STEP_ROWS})).fetchall()
+    expired = await (await execute_indexed(connection, FIND_EXPIRED, {"rows": MAX_STEP_ROWS})).fetchall()
+    if expired:
+        await clock.require_agreement(connection)
+    return expired

@@ -21,6 +21,7 @@ from typing import Final, LiteralString, TypeVar
 import structlog
 from structlog.typing import FilteringBoundLogger
 
+from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import SET_PLANS, Connection
@@ -54,6 +55,7 @@ async def block_sweep(connection: Connection, tenant: str) -> None:
 
 
 # The lock on the settlement keeps out a concurrent redrive, which would need the payload for longer.
+# An old `settled_at` may come from a clock that was behind, so the period starts at most `skew_s` ago.
 SET_EXPIRIES: LiteralString = """
 WITH ended AS MATERIALIZED (
     SELECT s.tenant, s.stream, s.sequence, s.settled_at
@@ -62,7 +64,7 @@ WITH ended AS MATERIALIZED (
     ORDER BY s.settled_at LIMIT %(most)s
     FOR NO KEY UPDATE SKIP LOCKED
 ), kept AS MATERIALIZED (
-    SELECT e.tenant, e.stream, e.sequence, e.settled_at
+    SELECT e.tenant, e.stream, e.sequence, greatest(e.settled_at, now() - make_interval(secs => %(skew_s)s))
            + coalesce(p.payload_retention, t.payload_retention, make_interval(secs => %(default_s)s)) AS expires_at
     FROM ended e
     CROSS JOIN LATERAL (
@@ -85,7 +87,7 @@ WHERE (s.tenant, s.stream, s.sequence) BETWEEN (e.tenant, e.stream, e.sequence) 
 async def set_expiries(connection: Connection, *, default_retention_s: int, most: int = MAX_BATCH) -> int:
     """Set the payload expiry of the oldest settled deliveries that have none, and return their number."""
     await connection.execute(f"SELECT {SET_PLANS}")
-    parameters = {"most": min(most, MAX_BATCH), "default_s": default_retention_s}
+    parameters = {"most": min(most, MAX_BATCH), "default_s": default_retention_s, "skew_s": clock.MAX_SKEW_S}
     return (await connection.execute(SET_EXPIRIES, parameters)).rowcount
 
 
@@ -225,6 +227,7 @@ class Sweeper:
         self._retry_at_s: dict[str, float] = {}
         self._failure: Exception | None = None
         self._stop = asyncio.Event()
+        self._jumps = clock.JumpDetector()
         self.counts = Counts()
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -275,8 +278,16 @@ class Sweeper:
         if started_s < self._retry_at_s.get(part, started_s) or (self._failure and self._stop.is_set()):
             return None
         self._batches[part] = max(batch // 2, MIN_BATCH)
+
+        async def run(connection: Connection) -> T:
+            # The second check rolls the work back if a clock was changed meanwhile.
+            await self._require_right_clocks(connection)
+            result = await work(connection, most=batch, **values)
+            await self._require_right_clocks(connection)
+            return result
+
         try:
-            result = await database.transact(partial(work, most=batch, **values), tenant=None)
+            result = await database.transact(run, tenant=None, kind=work.__name__)
         except Exception as error:  # noqa: BLE001 - the sweep must outlive any error
             self.counts.failed += 1
             self._failure, self._retry_at_s[part] = error, time.monotonic() + IDLE_S
@@ -285,6 +296,10 @@ class Sweeper:
         if time.monotonic() - started_s <= SLOW_STEP_S:
             self._batches[part] = min(batch * 2, MAX_BATCH)
         return result
+
+    async def _require_right_clocks(self, connection: Connection) -> None:
+        await clock.require_agreement(connection)
+        self._jumps.require_no_jump()
 
 
 @asynccontextmanager

@@ -7,12 +7,13 @@ appended. A reader sends the check back with its position, and a mismatch is ref
 from collections.abc import Sequence
 from datetime import timedelta
 from itertools import islice
+from math import ceil
 from typing import Annotated, Any, Final, Literal, LiteralString, NamedTuple
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
-from postseal.database import arrays
+from postseal.database import arrays, clock
 from postseal.database.exchange import Call, Statement
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import beginning, in_one_exchange
@@ -143,7 +144,8 @@ FROM (
     LEFT JOIN LATERAL (
         SELECT payload, signature, traceparent, expires_at FROM payloads p
         WHERE p.tenant = %(tenant)s::text AND p.stream = w.stream AND p.sequence = w.sequence LIMIT 1
-    ) AS p ON coalesce(now() < expires_at, true) OR EXISTS (SELECT FROM holds WHERE tenant = %(tenant)s::text)
+    ) AS p ON coalesce(least(now(), to_timestamp(%(now_s)s::bigint)) < expires_at, true)
+           OR EXISTS (SELECT FROM holds WHERE tenant = %(tenant)s::text)
     WINDOW earlier AS (ORDER BY number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
 ) AS measured
 WHERE coalesce(earlier_bytes, 0) < %(max_bytes)s::bigint
@@ -251,6 +253,7 @@ class FeedReader:
                 streams=arrays.int8s([stream for stream, _ in wanted]),
                 sequences=arrays.int8s([item.sequence or 0 for _, item in wanted]),
                 max_bytes=arrays.int8(PAGE_BYTES),
+                now_s=arrays.int8(ceil(clock.unix_time())),
             )
         )
         items = [item for _, item in wanted[: len(rows)]]

@@ -11,6 +11,7 @@ from typing import Literal, LiteralString
 
 from msgspec import UNSET, Struct, UnsetType, field
 
+from postseal.database import clock
 from postseal.database.pool import Database
 from postseal.database.transaction import Connection
 from postseal.registry import streams
@@ -89,7 +90,8 @@ FROM (
         SELECT i.sequence, i.event_identity, i.accepted_at, i.keyid, p.payload, p.signature
         FROM identities i
         LEFT JOIN payloads p ON p.tenant = i.tenant AND p.stream = i.stream AND p.sequence = i.sequence
-                            AND (p.expires_at IS NULL OR clock_timestamp() < p.expires_at
+                            AND (p.expires_at IS NULL
+                                 OR least(clock_timestamp(), to_timestamp(%(now_s)s)) < p.expires_at
                                  OR EXISTS (SELECT FROM holds h WHERE h.tenant = %(tenant)s))
         WHERE i.tenant = %(tenant)s AND i.stream = %(stream)s
           AND %(after)s < i.sequence AND i.sequence <= %(through)s
@@ -116,6 +118,7 @@ async def read_page(
             "through": contiguous,
             "limit": limit,
             "max_bytes": PAGE_PAYLOAD_BYTES,
+            "now_s": clock.unix_time(),
         }
         rows = [EnvelopeRow(*row) for row in await (await connection.execute(READ_ENVELOPES, parameters)).fetchall()]
         items = list(_in_order(rows, after=after, through=contiguous, limit=limit))[:limit]

@@ -20,6 +20,7 @@ from typing import Annotated, Final, Literal, LiteralString
 import structlog
 from msgspec import Meta, Struct
 
+from postseal.database import clock
 from postseal.database.pool import OPTIONAL
 from postseal.database.transaction import SET_PLANS
 from postseal.delivery.destinations import FAILING
@@ -344,7 +345,7 @@ WHERE ctid = ANY (ARRAY(
 TRIM: LiteralString = """
 DELETE FROM alert_entries
 WHERE tenant = %(tenant)s AND position < (SELECT min(position) + %(limit)s FROM alert_entries WHERE tenant = %(tenant)s)
-  AND coalesce(resolved_at, fired_at) < now() - interval '90 days'
+  AND coalesce(resolved_at, fired_at) < least(now(), to_timestamp(%(now_s)s)) - interval '90 days'
 """
 # After the destination is deleted, a device can take its name, and must not get the alerts.
 FIND_WEBHOOK: LiteralString = """
@@ -416,7 +417,7 @@ class Evaluator:
         with logging_errors("alerts_not_evaluated", tenant=tenant):
             await self._push(operator)  # Enqueueing pauses while the tenant is busy, so it takes no turn.
         async with self._turn(rests_s, tenant=tenant):
-            await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES)
+            await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES, now_s=clock.unix_time())
             await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
         await asyncio.sleep(sum(rests_s))
 

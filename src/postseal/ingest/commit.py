@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
+from postseal.database.clock import boot_time
 from postseal.database.pool import Failures, is_persistent
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
@@ -245,7 +246,7 @@ class CommitConnection:
         self._metrics = metrics
         self._on_commit = on_commit
         self._key_uses = Cache[tuple[StreamKey, str], int](
-            entries=KEY_USE_CACHE_ENTRIES, ttl_s=KEY_USE_INTERVAL_S, clock=_boot_time
+            entries=KEY_USE_CACHE_ENTRIES, ttl_s=KEY_USE_INTERVAL_S, clock=boot_time
         )
         self._failures = Failures()
         self._skip_locked_until_s = 0.0
@@ -415,8 +416,3 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
         group.retained.append(entry)
     group.audits.append((entry, result, None))
     return Receipt(result, identity, entry.sequence, cursor.contiguous, cursor.highest, entry.correlation_id)
-
-
-def _boot_time() -> float:
-    """Monotonic seconds that include suspend where possible, because recorded key uses age during suspend too."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from msgspec import Struct
 
-from postseal.database import arrays
+from postseal.database import arrays, clock
 from postseal.database.exchange import Statement, exchange
 from postseal.database.transaction import (
     BEGINNING,
@@ -294,6 +294,8 @@ class StalledFeeds:
                 group.streams.pop(stream, None)
 
 
+# The expiry counts from the later of the two clocks, so that a clock that is behind does not shorten it.
+#
 # The last line divides by zero unless every cursor was updated. Only a bug or a foreign trigger can cause that, but it
 # must fail before COMMIT: otherwise a retry would be acknowledged as a duplicate.
 WRITE: LiteralString = """
@@ -306,7 +308,7 @@ WITH retained AS (
 ), stored AS (
     INSERT INTO payloads (tenant, stream, sequence, payload, signature, traceparent, expires_at)
     SELECT n.tenant, n.stream, n.sequence, n.payload, n.signature, n.traceparent,
-           clock_timestamp() + make_interval(secs => n.retention_s)
+           greatest(clock_timestamp(), to_timestamp(%(now_s)s::bigint)) + make_interval(secs => n.retention_s)
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(payload)s::bytea[],
                 %(signature)s::bytea[], %(traceparent)s::text[], %(retention_s)s::bigint[])
          AS n (tenant, stream, sequence, payload, signature, traceparent, retention_s)
@@ -331,7 +333,8 @@ SELECT 1 / (count(*) = cardinality(%(s_stream)s::bigint[]))::int FROM moved
 # The stream's lock keeps two transactions from writing the same row.
 RECORD_KEY_USES: LiteralString = """
 INSERT INTO key_uses (tenant, keyid, stream, last_at, kept_until)
-SELECT n.tenant, n.keyid, n.stream, clock_timestamp(), clock_timestamp() + make_interval(secs => n.retention_s)
+SELECT n.tenant, n.keyid, n.stream, clock_timestamp(),
+       greatest(clock_timestamp(), to_timestamp(%(now_s)s::bigint)) + make_interval(secs => n.retention_s)
 FROM unnest(%(tenant)s::text[], %(keyid)s::text[], %(stream)s::bigint[], %(retention_s)s::bigint[])
      AS n (tenant, keyid, stream, retention_s)
 ON CONFLICT (tenant, keyid, stream) DO UPDATE
@@ -346,7 +349,9 @@ async def commit_group(connection: Connection, witness: CommitWitness, group: Gr
     """Write the rows and commit. Raises Unavailable or psycopg.Error unless the commit is confirmed."""
     retained, cursors = group.retained, group.cursors
     audits = [entry for entry, _, _ in group.audits]
+    now_s = arrays.int8(int(clock.unix_time()))
     write = _WRITE(
+        now_s=now_s,
         tenant=arrays.texts([row.stream.tenant for row in retained]),
         stream=arrays.int8s([row.stream.stream for row in retained]),
         sequence=arrays.int8s([row.sequence for row in retained]),
@@ -379,6 +384,7 @@ async def commit_group(connection: Connection, witness: CommitWitness, group: Gr
     if uses:
         calls.append(
             _RECORD_KEY_USES(
+                now_s=now_s,
                 tenant=arrays.texts([key.tenant for key, _ in uses]),
                 keyid=arrays.texts([keyid for _, keyid in uses]),
                 stream=arrays.int8s([key.stream for key, _ in uses]),

@@ -27,6 +27,7 @@ from typing import Any, LiteralString, TypeAlias
 
 from psycopg.errors import DeadlockDetected, LockNotAvailable
 
+from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.migrate import migrations
 from postseal.database.pool import connect
@@ -203,6 +204,7 @@ async def archive(
         tenants = [name for (name,) in await cell.query(existing) if only in (None, name)]
         fenced = {name for (name,) in await cell.query("SELECT tenant FROM fences")}
         [[before]] = await cell.query("SELECT now() - %(age)s", age=age)
+        await clock.require_agreement(cell.connection)
     if only is not None and not tenants:
         raise AdminError(Reason.NOT_FOUND, f"there is no tenant {only!r}: see `postseal tenant list`")
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.

@@ -12,6 +12,7 @@ from typing import Final, LiteralString
 
 import psycopg
 
+from postseal.database import clock
 from postseal.database.pool import OPTIONAL, Connection, Database
 from postseal.errors import Unavailable
 from postseal.tasks import repeating
@@ -47,7 +48,8 @@ DELETE FROM counters WHERE ctid = ANY (ARRAY(
     ) AS n
     CROSS JOIN LATERAL (
         SELECT ctid FROM counters c
-        WHERE (c.tenant, c.project, c.width_s) = (n.tenant, n.project, %(width_s)s) AND c.at < now() - %(retention)s
+        WHERE (c.tenant, c.project, c.width_s) = (n.tenant, n.project, %(width_s)s)
+          AND c.at < least(now(), to_timestamp(%(now_s)s)) - %(retention)s
         FOR UPDATE SKIP LOCKED
     ) AS expired
 ))
@@ -67,6 +69,7 @@ async def save(database: Database, *sources: Outcomes) -> None:
         "projects": [project or "" for _, project, _ in total],
         "outcomes": [str(outcome) for _, _, outcome in total],
         "counts": list(total.values()),
+        "now_s": clock.unix_time(),
     }
 
     async def save_counters(connection: Connection) -> None:

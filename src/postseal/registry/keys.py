@@ -11,6 +11,7 @@ from typing import Annotated, Any, LiteralString
 
 from msgspec import Meta
 
+from postseal.database import clock
 from postseal.database.transaction import Connection
 from postseal.errors import AdminError, Reason
 from postseal.registry import devices
@@ -397,6 +398,7 @@ async def remove_key(operator: Operator, request: KeyName) -> None:
     if blockers := (await check_removal.function(operator, request)).blockers:
         reasons = "; ".join(blocker.message for blocker in blockers)
         raise AdminError(Reason.CONFLICT, f"the key cannot be removed yet: {reasons}")
+    await clock.require_agreement(operator.connection)
     await _transition(operator, key, "remove", KeyState.REMOVED)
 
 
