@@ -3,17 +3,25 @@
 import asyncio
 import math
 import time
+from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from orders import empty, new_recipient, settled, transact
 from structlog.testing import capture_logs
 
 from fleet import as_owner
+from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import failover
-from postseal.delivery.failover import START, ClockScan, check_clock, watched_database
+from postseal.delivery.failover import START, ClockScan, begin_timeline, check_clock, watched_database
+from postseal.delivery.pending import find_expired
+from postseal.delivery.sweep import composed_sweep
+from postseal.errors import AdminError
+from postseal.recovery.archive import Folder, archive
 from postseal.rules.delivery import Code, Verdict
+from postseal.settings import Settings
 from until import until_async
 
 
@@ -31,6 +39,11 @@ def check(access: Access, scan: ClockScan = START) -> ClockScan:
     return transact(access, lambda c: check_clock(c, scan, lease_s=60))
 
 
+def shift_own_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    """Move this machine's clock, but not the database's."""
+    monkeypatch.setattr(clock, "unix_time", lambda: time.time() + seconds)
+
+
 def waits(access: Access, table: str = "queue") -> list[float]:
     """For how many seconds each delivery or intent still waits."""
     statement = f"SELECT extract(epoch FROM due_at - clock_timestamp())::float8 FROM {table}"  # noqa: S608
@@ -38,30 +51,32 @@ def waits(access: Access, table: str = "queue") -> list[float]:
         return [wait_s for (wait_s,) in owner.execute(statement.encode())]
 
 
-def test_setting_the_clock_back_delays_nothing(shared_access: Access) -> None:
+@pytest.mark.parametrize("cause", ["correction", "failover"])
+def test_setting_the_clock_back_delays_nothing(access: Access, cause: str) -> None:
     """Due times and leases are adjusted once, however many processes check the clock."""
-    empty(shared_access)
-    orders = new_recipient(shared_access)
+    orders = new_recipient(access)
     orders.publish(3)
     orders.settle(settled(orders.lease(fresh=1), Verdict.RETRY, Code.STATUS_5XX, delay_s=5))
     orders.lease(fresh=1, retries=0)
-    with as_owner(shared_access) as owner:
+    with as_owner(access) as owner:
         owner.execute(
             "INSERT INTO intents (tenant, project, destination, idempotency_key, data, code, due_at) VALUES "
             "('acme', 'apollo', 'orders', 'new-intent', '{}', NULL, clock_timestamp()), "
             "('acme', 'apollo', 'orders', 'refused-intent', '{}', 'destination_full', clock_timestamp()), "
             "('acme', 'apollo', 'orders', 'given-up-intent', '{}', 'expired', 'infinity')"
         )
-    set_back(shared_access)
+    set_back(access)
+    if cause == "failover":
+        transact(access, begin_timeline)
     with capture_logs() as logs:
-        scan = check(shared_access)
-        assert check(shared_access, check(shared_access, scan)) == START
+        scan = check(access)
+        assert check(access, check(access, scan)) == START
     assert [line["event"] for line in logs] == ["database_clock_set_back"]
-    new_s, retry_s, leased_s = sorted(waits(shared_access))
+    new_s, retry_s, leased_s = sorted(waits(access))
     assert new_s <= 0
     assert retry_s <= 5
     assert 5 < leased_s <= 60
-    new_s, refused_s, given_up_s = sorted(waits(shared_access, "intents"))
+    new_s, refused_s, given_up_s = sorted(waits(access, "intents"))
     assert new_s <= 0
     assert refused_s <= 300
     assert given_up_s == math.inf
@@ -126,3 +141,40 @@ def test_clock_skew_is_logged_once_with_its_size(shared_access: Access, monkeypa
         check(shared_access)
         check(shared_access)
     assert [line["database_ahead_s"] for line in logs if line["event"] == "clocks_differ"] == [600]
+
+
+@pytest.mark.parametrize("wrong", ["ahead of", "behind", "jumped forward"])
+def test_the_sweep_waits_for_a_wrong_clock(shared_access: Access, monkeypatch: pytest.MonkeyPatch, wrong: str) -> None:
+    """A database clock that was 100 days ahead deleted all payloads."""
+    empty(shared_access)
+    orders = new_recipient(shared_access)
+    orders.kill()
+    orders.as_owner("UPDATE payloads SET expires_at = now()")
+    orders.as_owner("UPDATE settlements SET has_expiry = true")
+
+    async def sweep() -> int:
+        # After a jump both clocks agree, and only the sweeper's start lies in another time.
+        shift_own_clock(monkeypatch, -7200 if wrong == "jumped forward" else 0)
+        async with composed_sweep(Settings(), shared_access) as sweeper:
+            shift_own_clock(monkeypatch, {"ahead of": -7200, "behind": 7200}.get(wrong, 0))
+            with pytest.raises(AdminError, match=wrong):
+                await sweeper.once()
+        shift_own_clock(monkeypatch, 0)
+        async with composed_sweep(Settings(), shared_access) as sweeper:
+            return (await sweeper.once()).swept
+
+    assert asyncio.run(sweep()) == 1
+
+
+def test_expiry_and_archiving_wait_for_a_wrong_clock(
+    shared_access: Access, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    empty(shared_access)
+    orders = new_recipient(shared_access)
+    orders.publish()
+    orders.as_owner("UPDATE queue SET expires_at = now()")
+    shift_own_clock(monkeypatch, -7200)
+    with pytest.raises(AdminError, match="synchronise both clocks"):
+        transact(shared_access, find_expired)
+    with pytest.raises(AdminError, match="synchronise both clocks"):
+        asyncio.run(archive(shared_access, Folder(tmp_path), timedelta(days=1), "operator"))

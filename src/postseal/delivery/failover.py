@@ -53,9 +53,12 @@ SELECT t.timeline, t.began_at, s.position, t.ticks, t.server = s.server
 FROM ({server}) AS s LEFT JOIN (SELECT * FROM timelines ORDER BY timeline DESC LIMIT 1) AS t ON true
 """.replace("{server}", _SERVER)
 # If several processes detect the rollback at once, only one insert succeeds.
+# The new timeline keeps a later `seen_at`, so that `check_clock` notices a new server with an earlier clock.
 BEGIN_TIMELINE: LiteralString = """
-INSERT INTO timelines (timeline, server)
-SELECT coalesce(%(after)s, (SELECT max(timeline) FROM timelines), 1) + 1, s.server FROM ({server}) AS s
+INSERT INTO timelines (timeline, server, seen_at)
+SELECT coalesce(%(after)s, (SELECT max(timeline) FROM timelines), 1) + 1, s.server,
+       greatest(clock_timestamp(), (SELECT seen_at FROM timelines ORDER BY timeline DESC LIMIT 1))
+FROM ({server}) AS s
 ON CONFLICT DO NOTHING
 """.replace("{server}", _SERVER)
 
