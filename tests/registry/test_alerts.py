@@ -1,6 +1,7 @@
 """Alert rules, hysteresis, concurrent evaluation and the webhook. Tests move stored times instead of waiting."""
 
 import asyncio
+import json
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -11,7 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from fleet import add_key, as_owner, enrol, issue, local_operator
-from outgoing import delivery_request, insert_intent, new_destination, new_tenant, signing_key
+from outgoing import decision, delivery_request, insert_intent, new_destination, new_tenant, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import broadcasts
@@ -273,6 +274,17 @@ async def test_a_failing_webhook_causes_no_loop_and_misses_nothing(watched: Watc
     await alerts.remove_alert_webhook(watched.operator, Request())
     await watched.evaluate(CLONE)
     assert len(webhook.rows()) == 2
+
+
+async def test_an_application_cannot_suppress_an_alert_by_taking_its_key(watched: Watched, access: Access):
+    webhook = new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    await watched.evaluate(CLONE)
+    key = webhook.rows()[0].idempotency_key.replace("firing", "resolved")
+    insert_intent(access, destination="on-call", idempotency_key=key, data=json.dumps(decision()))
+    await Relay(watched.outbox, watched.outbox.database, poll_s=1).once()
+    await watched.evaluate("UPDATE presence SET cloned_at = NULL", WAIT)
+    assert [row.event["data"].get("state") for row in webhook.rows()][:2] == ["firing", "resolved"]
 
 
 async def test_a_device_never_gets_the_alerts(watched: Watched, access: Access):

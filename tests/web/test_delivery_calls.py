@@ -414,7 +414,7 @@ def test_unsigned_intent_can_be_shown_and_cancelled(publisher: Publisher) -> Non
 NEXT = "/v1/projects/apollo/destinations/orders/next-sequence"
 
 
-def envelope(publisher: Publisher, sequence: int = 1, data: object = None, **route: str) -> bytes:
+def envelope(publisher: Publisher, sequence: int = 1, data: object = None, key: str = "", **route: str) -> bytes:
     [key_file] = (publisher.folder / "signing" / publisher.tenant).iterdir()
     own = {"tenant": publisher.tenant, "project": "apollo", "producer": "controlplane", "audience": "orders"}
     payload = {
@@ -422,7 +422,7 @@ def envelope(publisher: Publisher, sequence: int = 1, data: object = None, **rou
         "schemaVersion": 1,
         "route": own | route,
         "eventId": str(uuid4()),
-        "idempotencyKey": str(uuid4()),
+        "idempotencyKey": key or str(uuid4()),
         "sequence": sequence,
         "issuedAtMs": 1,
         "data": data or decision(),
@@ -507,6 +507,11 @@ def test_only_operators_can_enqueue_reserved_kinds(publisher: Publisher, data: d
     assert [answer.document.get("reason") for answer in answers] == ["payload_invalid"] * 3
     path, operator = "/v1/admin/projects/apollo/deliveries", publisher.credential("operator")
     assert publisher.post(path, {"destination": "orders", "data": data}, credential=operator).status == 200
+
+
+def test_senders_cannot_use_the_idempotency_keys_of_the_service(publisher: Publisher):
+    answers = [publisher.send(key="postseal:a"), post(publisher, envelope(publisher, key="postseal:b"))]
+    assert [answer.document.get("reason") for answer in answers] == ["payload_invalid"] * 2
 
 
 def test_signed_envelopes_have_limits(publisher: Publisher):

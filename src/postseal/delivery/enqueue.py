@@ -351,7 +351,7 @@ class Outbox:
             await _verify_signature(connection, tenant, envelope, is_repeat=original is not None)
             with charging():
                 open_delivery(envelope.payload, kinds)
-            if is_sender and (problem := describe_reserved(kind)):
+            if is_sender and (problem := describe_reserved(kind, ids.idempotency_key)):
                 raise Refused(Reason.PAYLOAD_INVALID, problem)
             if original:
                 return _result(original, name, ids.idempotency_key)

@@ -322,7 +322,7 @@ class Relay:
                 data, problem = {}, "data is not a valid JSON object"
             else:
                 problem = describe_excess(data, max_bytes) if len(intent.data) > max_bytes else None
-            if problem := problem or describe_reserved(data.get("kind")):
+            if problem := problem or describe_reserved(data.get("kind"), intent.idempotency_key):
                 refused.append(intent.refuse(EnqueueCode.PAYLOAD_INVALID, problem))
                 continue
             requests[intent] = DeliveryRequest(

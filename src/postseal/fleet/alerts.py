@@ -46,6 +46,7 @@ from postseal.registry.operation import (
 from postseal.rules.delivery import EnqueueCode
 from postseal.tasks import repeating
 from postseal.wire.envelope import MAX_INTEGER
+from postseal.wire.payload import SERVICE_KEY_PREFIX
 
 EVALUATE_EVERY_S: Final = 60.0
 RESOLVE_AFTER_S: Final = 300
@@ -461,10 +462,11 @@ class Evaluator:
             itself = (webhook.project, f"destination/{webhook.destination}")
             if requests := [_request(webhook, each) for each in entries if (each.project, each.subject) != itself]:
                 for result in await self._outbox.enqueue(operator.tenant, webhook.project, requests, ACCOUNT):
-                    # A conflict would last for ever, and block all later alerts.
-                    if isinstance(result, NotEnqueued) and result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
+                    if isinstance(result, NotEnqueued):
                         _log.warning("alerts_not_pushed", tenant=operator.tenant, code=result.code.value)
-                        return
+                        # A conflict would last for ever, and block all later alerts.
+                        if result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
+                            return
             await operator.transact(Operator.execute, ADVANCE, position=entries[-1].position)
 
 
@@ -483,7 +485,7 @@ def _request(webhook: _Webhook, entry: AlertEntry) -> DeliveryRequest:
         "text": f"{entry.state}: {entry.subject} {entry.detail}",
         "atMs": entry.resolved_at_ms or entry.fired_at_ms,
     } | ({"project": entry.project} if entry.project else {})
-    key = f"alert:{entry.incident}:{entry.state}"
+    key = f"{SERVICE_KEY_PREFIX}alert:{entry.incident}:{entry.state}"
     return DeliveryRequest(destination=webhook.destination, data=data, idempotency_key=key)
 
 

@@ -358,7 +358,7 @@ class SenderEndpoints:
         self._service.authenticator.charge_caller(caller, 1 + values // VALUES_PER_PERMIT)
         check_raw_data(raw, max_bytes)
         data = decode_body(raw, dict[str, Any], name="data")
-        if problem := describe_excess(data, max_bytes) or describe_reserved(item.kind):
+        if problem := describe_excess(data, max_bytes) or describe_reserved(item.kind, idempotency_key):
             raise Refused(Reason.PAYLOAD_INVALID, problem)
         if data.setdefault("kind", item.kind) != item.kind:
             raise Refused(Reason.REQUEST_INVALID, "data.kind differs from kind; leave it out")

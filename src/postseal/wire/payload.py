@@ -187,10 +187,14 @@ Data = (
 BUILT_IN_KINDS: Final[frozenset[str]] = frozenset(kind.__struct_config__.tag for kind in get_args(Data))
 RESERVED_KINDS: Final = (OUTBOX_RETRY, "alert", "command-result")
 """Receivers trust that these kinds come from an operator, the service or a device, so senders cannot enqueue them."""
+SERVICE_KEY_PREFIX: Final = "postseal:"
+"""A sender that could use the idempotency key of a future alert would suppress that alert."""
 
 
-def describe_reserved(kind: object) -> str | None:
-    """Return an error message if a sender must not enqueue this kind."""
+def describe_reserved(kind: object, idempotency_key: str) -> str | None:
+    """Return an error message if a sender must not use this kind or this key."""
+    if idempotency_key.startswith(SERVICE_KEY_PREFIX):
+        return f"idempotency keys that begin with `{SERVICE_KEY_PREFIX}` are reserved for the service: use another"
     return f"the kind {kind} is reserved for operators and the service: use another" if kind in RESERVED_KINDS else None
 
 
