@@ -12,7 +12,7 @@ import pytest
 from served import Site, running_site
 from wire import ANSWER_S, ENVELOPE, NDJSON, Answer, Client, post, post_batch, request
 
-from fleet import enrol
+from fleet import as_owner, enrol, issue
 from postseal.database.access import Access
 from postseal.http import server
 from postseal.http.request import BodyBudget
@@ -216,6 +216,24 @@ def test_body_is_read_only_a_little_ahead_of_its_reservation(
     assert site.ask(raw).status == 200
     assert sum(sizes) == len(body)
     assert all(size <= max(server.MIN_READ_AHEAD_BYTES, sum(sizes[:index])) for index, size in enumerate(sizes))
+
+
+def test_json_body_counts_as_its_decoded_values(site: Site) -> None:
+    """Small bodies of nested arrays took 5 MB each while they waited for a connection."""
+    operator = issue(site.access, site.device.tenant, None, ["apollo"], "operator").reveal()
+    body = b'{"device":"a","kind":"a.b","data":{"a":[%b1]}}' % (b"[[[]]]," * 1000)
+    path = "/v1/admin/projects/apollo/commands"
+    nested = request("POST", path, body, credential=operator, content_type="application/json")
+    assert site.ask(nested).status == 404
+    with ExitStack() as stack:
+        clients = [stack.enter_context(site.client()) for _ in range(5)]
+        with as_owner(site.access) as owner, owner.transaction():
+            owner.execute("LOCK projects")
+            for client in clients:
+                client.send(nested)
+            [refused], _, _ = select.select(clients, [], [], ANSWER_S)
+            assert "request bodies" in refused.answer().document["detail"]
+        assert {client.answer().status for client in clients if client is not refused} == {404}
 
 
 def test_exhausted_budget_gets_503_without_audit_event(site: Site) -> None:

@@ -18,6 +18,9 @@ MAX_NONCE_BYTES = 64
 MIN_SHARE_BYTES = 2 * 1024 * 1024  # Twice the largest body.
 UNCOUNTED_BYTES = 16 * 1024
 """Anonymous bodies with at most this limit bypass the budget, so that a flood cannot block enrolment or sign-in."""
+CONTAINER_BYTES = 200  # The memory of a decoded array or object.
+ITEM_BYTES = 64  # The memory of any other decoded value.
+MIN_DECODED_BODIES = 4  # A caller has room for this many decoded bodies, however many values they have.
 _WITH_PORT = re.compile(r"\A(?:([0-9.]+)|\[([^]]+)\]):[0-9]{1,5}\Z")
 """Some gateways append the client's port to its address."""
 _QUERY_NONCE = re.compile(rb"(?:\A|&)nonce=([A-Za-z0-9]{1,%d})(?:&|\Z)" % MAX_NONCE_BYTES)
@@ -212,6 +215,13 @@ class Request:
             self._timeout = None
             self._budget.unfinished.pop(self, None)
 
+    async def reserve_decoded(self, body: bytes) -> None:
+        """Count a JSON body by the memory of its values, which can be forty times its size. Raises Unavailable."""
+        values_bytes = CONTAINER_BYTES * (body.count(b"[") + body.count(b"{")) + ITEM_BYTES * body.count(b",")
+        size_bytes = min(len(body) + values_bytes, min(self.limits.values()) // MIN_DECODED_BODIES)
+        if size_bytes > self.reserved_bytes:
+            await self._reserve(size_bytes)
+
     def release(self) -> None:
         """Return the body's size to the memory budget."""
         self._budget.release(self.limits, self.reserved_bytes)
@@ -232,17 +242,21 @@ class Request:
             body += message["body"]
             if len(body) > max_bytes:
                 raise _too_large(max_bytes, bytes(body[:max_bytes]))
-            if not budget.reserve(self.limits, len(body) - self.reserved_bytes):
-                if self.caller:
-                    await pause_if_busy(self.caller.tenant)
-                    budget.make_room(self, len(body) - self.reserved_bytes, max(len(body), self.declared_bytes))
-                if not budget.reserve(self.limits, len(body) - self.reserved_bytes):
-                    raise _no_room()
-            self.reserved_bytes = len(body)
+            await self._reserve(len(body))
             if not message["more_body"]:
                 return bytes(body)
             if self.caller:
                 budget.unfinished[self] = budget.unfinished.pop(self, None) or peer_key(self.peer)
+
+    async def _reserve(self, total_bytes: int) -> None:
+        budget = self._budget
+        if not budget.reserve(self.limits, total_bytes - self.reserved_bytes):
+            if self.caller:
+                await pause_if_busy(self.caller.tenant)
+                budget.make_room(self, total_bytes - self.reserved_bytes, max(total_bytes, self.declared_bytes))
+            if not budget.reserve(self.limits, total_bytes - self.reserved_bytes):
+                raise _no_room()
+        self.reserved_bytes = total_bytes
 
 
 def _bearer(authorization: bytes) -> str | None:

@@ -237,6 +237,7 @@ class Router:
             self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
         if request.deadline is not None:  # Many bodies can arrive at once.
             await share.begin()
+        await request.reserve_decoded(raw)
         decoded = body.decode(raw)
         signer = await authenticate()  # The credential may have been revoked while the body arrived.
         if caller.role is Role.OPERATOR:  # A shared verification resumes many requests at once.
