@@ -5,6 +5,7 @@ import threading
 import time
 import zlib
 from contextlib import AbstractContextManager, ExitStack, suppress
+from operator import length_hint
 from typing import Any
 
 import pytest
@@ -365,6 +366,39 @@ def test_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pyt
             with suppress(EOFError, ConnectionResetError):
                 completed.append({client.answer().status for _ in range(64)})
     assert completed == [{200}, {200}]
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True])
+def test_unread_responses_are_limited_by_their_size(
+    site: Site, monkeypatch: pytest.MonkeyPatch, is_pipelined: bool
+) -> None:
+    """Slow readers of large responses took gigabytes. The largest user is dropped, although it is the newest."""
+    added, add, send = threading.Semaphore(0), server.Guard.add_unread, server.Connection._send
+
+    def add_unread(self: server.Guard, connection: server.Connection) -> None:
+        add(self, connection)
+        added.release()
+
+    small, large = bytes(8 << 20), bytes(16 << 20)
+    bodies = iter([small, small, large] if is_pipelined else [small, large])
+    monkeypatch.setattr(server, "MAX_UNREAD_BYTES", 20 << 20)
+    monkeypatch.setattr(server.Guard, "add_unread", add_unread)
+    monkeypatch.setattr(
+        server.Connection, "_send", lambda *args: send(*args[:2], responses.Response(200, (), next(bodies)))
+    )
+    rival = enrol(site.access, tenant=f"greedy-{is_pipelined:d}").token.reveal()
+    with Client(site.port, buffer_bytes=65536) as modest, Client(site.port, buffer_bytes=65536) as greedy:
+        modest.send(get("/v1/keys", site.device.token.reveal()))
+        assert added.acquire(timeout=ANSWER_S)
+        with monkeypatch.context() as patch:
+            # A small response is written at once, so the next one finds the connection paused.
+            patch.setattr(server, "WRITE_PART_BYTES", len(small))
+            greedy.send(get("/v1/keys", rival) * (1 + is_pipelined))
+            assert added.acquire(timeout=ANSWER_S)
+        until(lambda: not length_hint(bodies))
+        with pytest.raises((EOFError, ConnectionResetError)):
+            greedy.answer()
+        assert len(modest.answer().body) == len(small)
 
 
 @pytest.mark.parametrize("tenant", [None, "rival"])

@@ -13,7 +13,7 @@ import re
 import socket
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from email.utils import formatdate
 from functools import lru_cache, partial
@@ -61,7 +61,8 @@ MAX_PIPELINED_BYTES = 64 * 1024
 READ_BYTES = 256 * 1024
 READ_AHEAD_BYTES = 16 * 1024 * 1024  # Divided among the connections, for bodies that are not in the budget yet.
 MIN_READ_AHEAD_BYTES = 16 * 1024  # Must exceed the line ends of MAX_CHUNKS chunks, which are never reserved.
-MAX_UNREAD = 128  # Connections per process with an unread response, which may be large.
+MAX_UNREAD = 128  # Connections per process with an unread response.
+MAX_UNREAD_BYTES = 128 * 1024 * 1024  # The size of their responses. A single response may be larger.
 MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
 SHARES = 16  # A peer, a tenant or all anonymous clients may keep 1/SHARES of the connections of a full process.
 SAMPLED_CONNECTIONS = 32  # Enough to find a caller that has a large part of an owner's connections.
@@ -257,13 +258,17 @@ class _Owners:
         most = max(self._connections.values(), key=len)
         is_greedy = len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1))
         stride = 1 + len(most) // SAMPLED_CONNECTIONS
-        return _find_largest_user(list(most)[::-stride]) if is_greedy else None  # A sample, newest first.
+        # The candidates are a sample, newest first.
+        return _find_largest_user(dict.fromkeys(list(most)[::-stride], 1)) if is_greedy else None
 
 
-def _find_largest_user(rivals: Sequence["Connection"]) -> "Connection":
-    """Return the first connection of the tenant that has the most, and within it of the caller, then of the peer."""
-    counts = Counter(name for each in rivals for name in each.users)
-    return max(rivals, key=lambda each: [counts[name] for name in each.users])
+def _find_largest_user(rivals: Mapping["Connection", int]) -> "Connection":
+    """Return the first connection of the tenant that uses the most, and within it of the caller, then of the peer."""
+    used = Counter[tuple[str | None, ...]]()
+    for rival, amount in rivals.items():
+        for name in rival.users:
+            used[name] += amount
+    return max(rivals, key=lambda each: [used[name] for name in each.users])
 
 
 class Guard:
@@ -308,10 +313,16 @@ class Guard:
         self.idle_since.pop(connection, None)
 
     def add_unread(self, connection: "Connection") -> None:
-        """Start the write timeout. Above MAX_UNREAD, close the oldest connection of the largest user."""
+        """Start the write timeout."""
         self.unread[connection] = asyncio.get_running_loop().call_later(UNREAD_S, connection.transport.abort)
-        if len(self.unread) > MAX_UNREAD:
-            oldest = _find_largest_user([each for each in self.unread if each.tenant is None] or list(self.unread))
+        self.limit_unread()
+
+    def limit_unread(self) -> None:
+        """Close the oldest connections of the largest users, until the unread responses are within both limits."""
+        sizes = {each: max(each.response_bytes, MAX_UNREAD_BYTES // MAX_UNREAD) for each in self.unread}
+        while len(sizes) > 1 and sum(sizes.values()) > MAX_UNREAD_BYTES:
+            oldest = _find_largest_user({each: size for each, size in sizes.items() if each.tenant is None} or sizes)
+            del sizes[oldest]
             self.unread.pop(oldest).cancel()
             oldest.transport.abort()
 
@@ -422,6 +433,7 @@ class Connection(asyncio.BufferedProtocol):
         self._timer: asyncio.TimerHandle | None = None
         self._handler: tuple[asyncio.Task[Any], Request] | None = None
         self._output: list[bytes] | None = None  # Set while a response is being sent.
+        self.response_bytes = 0  # The whole body stays in memory until its last part is written.
         self._next_round: asyncio.Task[None] | None = None  # Set while input waits for its next round.
         self._is_discarding = self._is_closed = False
         self.tenant: str | None = None  # None until a request is authenticated, and after an anonymous request.
@@ -567,6 +579,7 @@ class Connection(asyncio.BufferedProtocol):
         finally:
             self._flush()
             self._handler = self._output = None
+            self.response_bytes = 0
         if self._is_discarding:
             self.close()
         elif not self.is_closing():
@@ -590,7 +603,9 @@ class Connection(asyncio.BufferedProtocol):
 
     async def _send(self, send: Send, response: responses.Response) -> None:
         headers = _headers(response, is_last=self._is_discarding or not self._framing.is_complete)
-        self._output = []
+        self._output, self.response_bytes = [], len(response.body)
+        if self in self._guard.unread:  # This response waits behind an earlier one, so `pause_writing` is not called.
+            self._guard.limit_unread()
         await send({"type": "http.response.start", "status": response.status, "headers": headers})
         # Send in parts, so that an unread body is not copied into the write buffer.
         body = memoryview(response.body)
