@@ -1,9 +1,11 @@
 """The console's lists, forms and counters, as a browser without scripts sees them."""
 
+import asyncio
 import json
 import re
 import sys
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from importlib.resources import files
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from console_site import NOTE, ConsoleSite, Tenant
 
 from outgoing import decision, insert_intent
 from postseal.console import audit, deliveries, events, forms, rendering, visit
+from postseal.console.app import RUNNING_PAGES
 from postseal.console.now import axis_top
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
@@ -160,6 +163,38 @@ def test_an_export_says_where_it_continues(site: ConsoleSite, sample: Tenant, mo
     assert [line["id"] for line in lines] == sample.sql(
         "SELECT id FROM audit_events WHERE tenant = %s ORDER BY id DESC"
     )
+
+
+def test_an_export_ends_at_its_size_limit(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(audit, "EXPORT_PAGE_ROWS", 1)
+    monkeypatch.setattr(audit, "EXPORT_BYTES", 1)
+    event, last = map(json.loads, site.sign_in().get(sample.base + "audit/export?outcome=any").text.splitlines())
+    assert last["next"].endswith(f"before={event['id']}")
+
+
+def test_a_tenants_pages_wait_before_they_are_built(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    """Each waiting page kept its decoded form or its rows in memory."""
+    visitor, running, counts, found = site.sign_in(), set[object](), list[int](), list[None]()
+    authorise, all_authorised, total = visit.Visit.authorise, asyncio.Event(), RUNNING_PAGES + 2
+
+    async def note_authorised(self: visit.Visit) -> None:
+        await authorise(self)
+        found.append(None)
+        if len(found) == total:
+            all_authorised.set()
+
+    async def read_slowly(*_: object) -> list[None]:
+        running.add(asyncio.current_task())
+        counts.append(len(running))
+        await all_authorised.wait()
+        running.remove(asyncio.current_task())
+        return []
+
+    monkeypatch.setattr(visit.Visit, "authorise", note_authorised)
+    monkeypatch.setattr(audit, "read_public_keys", read_slowly)
+    with ThreadPoolExecutor(total) as pool:
+        assert {each.status for each in pool.map(visitor.get, [sample.base + "audit/keys/export"] * total)} == {200}
+    assert max(counts) <= RUNNING_PAGES
 
 
 def test_invalid_parameters_are_explained(site: ConsoleSite, sample: Tenant):

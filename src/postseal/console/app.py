@@ -21,6 +21,7 @@ from postseal.console.rendering import redirect, render, static_files
 from postseal.console.sessions import LINK_PREFIX, Grant, Sessions, csrf_token
 from postseal.console.visit import NONE, Page, Visit
 from postseal.correlation import new_correlation_id
+from postseal.database.pool import POOL_WAIT_S, Shares
 from postseal.errors import Reason, Refusal, Refused, StartupError, Unavailable
 from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
@@ -35,6 +36,8 @@ COOKIE: Final = "__Host-postseal"
 COOKIE_ATTRIBUTES: Final = "Path=/; Secure; HttpOnly; SameSite=Strict"
 MAX_SIGN_IN_BYTES: Final = 16 * 1024
 MAX_FIELDS: Final = 64
+RUNNING_PAGES: Final = 8
+"""Per tenant. A page keeps its decoded form and its rows in memory while it waits for its next query."""
 PAGE_PERMITS: Final = 25
 """The cost of a page in the caller's limit of calls."""
 BYTES_A_PERMIT: Final = 512
@@ -98,6 +101,7 @@ class Console:
         self._service = service
         self._sessions = Sessions(service.admin, service.authenticator, service.settings)
         self._refusals = Refusals(service.metrics, service.inbox.refusals)
+        self._pages = Shares(RUNNING_PAGES, wait_s=POOL_WAIT_S)
 
     def routes(self) -> list[Route]:
         """Return the routes."""
@@ -117,9 +121,10 @@ class Console:
         visit = None
         try:
             visit = await self._authorise(request)
-            await pause_if_busy(visit.grant.tenant)
-            query_type = handler.__annotations__[handler.__code__.co_varnames[1]]
-            page = await handler(visit, forms.read_request(query_type, {**visit.query, **request.path}))
+            async with self._pages.permit(visit.grant.caller.tenant):
+                await pause_if_busy(visit.grant.tenant)
+                query_type = handler.__annotations__[handler.__code__.co_varnames[1]]
+                page = await handler(visit, forms.read_request(query_type, {**visit.query, **request.path}))
         except (Refused, Unavailable) as error:
             return await self._refuse(request, error, visit)
         return self._respond(request, page, visit)

@@ -21,6 +21,7 @@ from postseal.registry.tenants import list_logins
 
 EXPORT_PAGES: Final = 10
 EXPORT_PAGE_ROWS = 1000
+EXPORT_BYTES = 4 * 1024 * 1024  # An export ends with the page that reaches this size.
 
 # A loose index scan reads one entry for each action.
 ACTIONS: LiteralString = """
@@ -59,10 +60,10 @@ async def export(visit: Visit, query: EventQuery) -> Response:
     for _ in range(EXPORT_PAGES):
         page = await visit.run(list_events, query)
         body += encode(page.items[::-1])
-        if page.next is None:
-            break
         query.before = page.next
-    else:
+        if page.next is None or len(body) >= EXPORT_BYTES:
+            break
+    if query.before is not None:
         body += encode([{"next": visit.here(before=query.before)}])
     download = (b"content-disposition", b'attachment; filename="audit.jsonl"')
     return from_content(body, "application/x-ndjson", download, NO_STORE, *HEADERS)
