@@ -7,6 +7,7 @@ which checks ran.
 # Clears the service's caches and rate limits:
 # pyright: reportPrivateUsage=false
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import combinations, product
@@ -17,6 +18,7 @@ import pytest
 
 from fleet import PEER, Device, as_owner, enrol, issue
 from postseal.database.access import Access
+from postseal.database.pool import POOL_SIZE, TENANT_SHARES
 from postseal.errors import REASONS_OF_ENVELOPES, Outcome, Reason, Receipt, Refused
 from postseal.ingest.receive import Inbound, RefusalAudit
 from postseal.service.compose import Service, running_service
@@ -294,3 +296,23 @@ async def test_the_table_holds_every_reason_of_an_envelope():
     }
     assert {fault.answer for fault in FAULTS} - {Outcome.DUPLICATE} == set(REASONS_OF_ENVELOPES) - elsewhere
     assert len(PAIRS) > 150
+
+
+async def test_few_large_payloads_stay_decoded_while_their_key_is_looked_up(
+    service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each waiting envelope of nested arrays held forty times its size."""
+    waiting, counts = set[object](), list[int]()
+
+    async def find_no_signer(*_: object) -> None:
+        waiting.add(asyncio.current_task())
+        counts.append(len(waiting))
+        await asyncio.sleep(0.01)
+        waiting.remove(asyncio.current_task())
+        raise Refused(Reason.KEY_UNKNOWN)
+
+    monkeypatch.setattr(service.inbox, "_find_signer", find_no_signer)
+    inbound = device.inbound(device.envelope(1, data={"kind": "a.b", "a": [[]] * 500}))
+    await asyncio.gather(*(service.inbox.receive(inbound) for _ in range(10)))
+    assert len(counts) == 10
+    assert max(counts) <= POOL_SIZE // TENANT_SHARES

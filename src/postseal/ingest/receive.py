@@ -22,14 +22,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from io import BytesIO
 from itertools import islice
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import structlog
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal.correlation import new_correlation_id
-from postseal.database.pool import UNKNOWN_TENANT, Database
+from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, UNKNOWN_TENANT, Database, Shares
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
 from postseal.ingest.commit import Committer
 from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry, find_addressee
@@ -46,6 +46,7 @@ from postseal.wire.payload import (
     NO_KINDS,
     RESULT_KEY_PREFIX,
     SMALL_PAYLOAD_BYTES,
+    Claims,
     CommandResult,
     Kinds,
     open_claims,
@@ -108,6 +109,8 @@ class Inbox:
         self._max_payload_bytes = max_payload_bytes
         self._kinds = kinds
         self._tenant_kinds = TenantKinds(clock)
+        # A decoded payload can take forty times its size, and is kept while its key or its kind is looked up.
+        self._large_payloads = Shares(POOL_SIZE // TENANT_SHARES, wait_s=POOL_WAIT_S)
         self._signers: Cache[tuple[str, str, str, str], Signer] = Cache(
             entries=SIGNER_CACHE_ENTRIES, ttl_s=SIGNER_CACHE_TTL_S, clock=clock
         )
@@ -207,10 +210,18 @@ class Inbox:
             envelope = unwrap(body, self._max_payload_bytes)  # 2
         except Refused as refused:
             return _undecodable(caller, body, refused)
+        if len(envelope.payload) <= SMALL_PAYLOAD_BYTES:
+            return await self._check_payload(caller, envelope, unknown_kinds, operator.call)
+        async with self._large_payloads.permit(caller.tenant):
+            return await self._check_payload(caller, envelope, unknown_kinds, partial(self._run_charged, caller))
+
+    async def _check_payload(
+        self, caller: VerifiedIdentity, envelope: Envelope, unknown_kinds: set[str], run: Callable[..., Any]
+    ) -> Entry:
+        """Continue with the route. `run` calls the checks whose cost the payload decides."""
         project = None
-        run = partial(self._run_charged, caller) if len(envelope.payload) > SMALL_PAYLOAD_BYTES else operator.call
         try:
-            claims = run(read_claims, envelope.payload)
+            claims: Claims = run(read_claims, envelope.payload)
             route = claims.route()
             if route.tenant != caller.tenant or route.producer != caller.device or route.project not in caller.projects:
                 raise Refused(Reason.ROUTE_MISMATCH, "the route does not match the credential")
