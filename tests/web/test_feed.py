@@ -20,7 +20,7 @@ from postseal.database import arrays
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery.sweep import composed_sweep
 from postseal.feed import polls, subscriptions
-from postseal.feed.events import CLOUDEVENTS
+from postseal.feed.events import CLOUDEVENTS, FeedPage, FeedReader
 from postseal.ingest import store
 from postseal.recovery.invariants import CHECKS
 from postseal.registry import feed
@@ -210,6 +210,26 @@ def test_a_claim_or_a_seek_fences_the_reader_of_a_partition(project: Project):
     project.operate("projects/apollo/subscriptions/billing/seek", position="start")
     assert project.call("/ack", partition="1/2", reader=new, position=2).reason == "reader_fenced"
     assert project.call("/claim", partition="1/2").document["position"] == 0
+
+
+def test_a_waiting_reader_is_checked_before_its_page_is_read(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Each request kept a page of a megabyte while it waited for a connection to check its reader."""
+    project.call()
+    reader, sizes, read = project.call("/claim").document["reader"], list[int](), FeedReader.read
+
+    async def note_size(self: FeedReader, *arguments: Any) -> FeedPage:
+        page = await read(self, *arguments)
+        sizes.append(len(page.items))
+        return page
+
+    monkeypatch.setattr(FeedReader, "read", note_size)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(project.get, f"subscriptions/billing/events?wait=30&reader={reader}")
+        until(lambda: sizes)
+        project.call("/claim")
+        project.send(project.a, 1)
+        assert waiting.result().reason == "reader_fenced"
+    assert not any(sizes)
 
 
 @pytest.mark.parametrize("ended_by", ["seek", "claim"])

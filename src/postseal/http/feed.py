@@ -163,9 +163,10 @@ class FeedEndpoints:
             subscriptions.read_cursor, partition=_partition(request, query.partition), reader=query.reader
         )
         position, selection = await self._transact(request, read_cursor)
-        page = await self._poll(request, selection, position if query.after is None else query.after)
-        if query.wait:
-            await self._transact(request, read_cursor)  # The reader may have been fenced while it waited.
+        check_reader = partial(self._transact, request, read_cursor)  # The reader may be fenced while it waits.
+        page = await self._poll(request, selection, position if query.after is None else query.after, check_reader)
+        if query.wait and not page.items:
+            await check_reader()
         return self._respond(request, page)
 
     async def put_subscription(self, request: ApiRequest[Nothing, SubscriptionSettings]) -> Response:
@@ -198,8 +199,17 @@ class FeedEndpoints:
         self._service.authenticator.charge_caller(request.caller, CALL_PERMITS)
         return await self._service.reads.transact(work, tenant=request.caller.tenant)
 
-    async def _poll(self, request: ApiRequest[Any, Nothing], selection: Selection, after: int) -> FeedPage:
-        """Read a page. If it is empty and ends at the head, wait for an item until the request's `wait` is over."""
+    async def _poll(
+        self,
+        request: ApiRequest[Any, Nothing],
+        selection: Selection,
+        after: int,
+        on_wake: Callable[[], Awaitable[object]] | None = None,
+    ) -> FeedPage:
+        """Read a page. If it is empty and ends at the head, wait for an item until the request's `wait` is over.
+
+        `on_wake` runs before each further read, so that no request holds a full page while it waits for a connection.
+        """
         query: PageQuery = request.query
         feed, waiting, authenticator = _feed(request), self._service.waiting, self._service.authenticator
         deadline_s = time.monotonic() + query.wait
@@ -222,6 +232,8 @@ class FeedEndpoints:
                     authenticator.take_permits(request.caller, CALL_PERMITS)
                 except RateLimited:
                     break  # The empty page tells the reader how far the search has come.
+                if on_wake:
+                    await on_wake()
                 page = await read(page.next, page.check)
                 waiter.after = page.next
         return page
