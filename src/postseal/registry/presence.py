@@ -122,7 +122,8 @@ class Presence:
         outboxes = [
             msgspec.structs.asdict(outbox)
             | {"events": [event for event in report.rejected_events if event.project == outbox.project]}
-            for outbox in report.outboxes
+            # Each repeat of a project would copy its rejected events.
+            for outbox in {each.project: each for each in report.outboxes}.values()
         ]
         parameters = {
             "tenant": caller.tenant,
