@@ -4,7 +4,6 @@ import asyncio
 import gzip
 import json
 import os
-import shutil
 import subprocess
 import sys
 import threading
@@ -259,8 +258,9 @@ async def test_verify_reads_the_files(history: History) -> None:
     assert "edited or damaged" in await history.violations()
     history.execute("UPDATE archive_parts SET sha256 = ''")
     assert "was replaced" in await history.violations()
-    shutil.rmtree(file.parent)
-    assert (await run("verify", "--archive", history.folder))["counts"] == {"archive_broken": 1}
+    file.parent.rename(history.folder / "acme" / "forged")
+    report = await run("verify", "--archive", history.folder)
+    assert (report["counts"], report["unrecordedParts"]) == ({"archive_broken": 1}, ["acme/forged"])
 
 
 async def test_fingerprints_move_with_their_tenant(history: History, shared_access: Access) -> None:
@@ -322,6 +322,11 @@ async def test_verify_reads_a_bucket_and_its_local_copy(history: History, s3: S3
     for key in keys:
         (history.folder / key).parent.mkdir(parents=True, exist_ok=True)
         (history.folder / key).write_bytes(s3.objects.get(key).bytes())
+    for key in ("acme/forged/audit_events.copy.gz", "acme-of-another-cell/part/manifest.json"):
+        s3.objects.put(key, b"")
+    report = await verify(history.access.owner)
+    await archive.verify_parts(history.access.owner, history.open(), report)
+    assert (report.holds, report.unrecorded_parts) == (True, ["acme/forged"])
     s3.objects.put(keys[0], b"other")
     assert f"{s3.url}/{keys[0]} was edited or damaged" in await history.violations()
     s3.objects.delete(keys[0])

@@ -140,15 +140,21 @@ def verify_database(
 ) -> None:
     """Check the database's invariants without changing anything. Exits with 1 if there are violations."""
     from postseal.recovery.archive import open_storage, verify_parts
+    from postseal.recovery.invariants import Invariant
     from postseal.recovery.verify import verify
 
     storage = None if archive is None else open_storage(archive)
     with session.access(migrates=False) as access, _progress_bar() as progress:
         report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress))
-        if report.archive_parts and storage:
+        if storage and Invariant.SCHEMA not in report.counts:
             run_until_signal(verify_parts(access.owner, storage, report, progress))
     if report.archive_parts and not storage:
         say(f"{report.archive_parts} archive parts were not read. Name their location with --archive.")
+    for part in report.unrecorded_parts:
+        say(
+            f"The database has no record of the archive part {part}. It is forged, or comes from an interrupted "
+            "run or from before a restore. Do not rely on its rows."
+        )
     if session.as_json:
         print_json(record(report) | _findings(report))
     else:

@@ -77,6 +77,10 @@ class Folder:
         """Yield a part's folder, which may be missing."""
         yield self._root / tenant / part
 
+    def list_names(self, tenant: str) -> set[str]:
+        """Return the names of the tenant's parts, and of anything else beside them."""
+        return {each.name for each in (self._root / tenant).glob("*")}
+
 
 class Bucket:
     """Parts in S3, which the AWS_* variables configure. All methods block, and raise StorageError if S3 fails."""
@@ -127,6 +131,12 @@ class Bucket:
                 yield Path(folder)
             except ArchiveError as error:
                 raise ArchiveError(str(error).replace(folder, f"{self._url}/{tenant}/{part}")) from None
+
+    def list_names(self, tenant: str) -> set[str]:
+        """Return the names of the tenant's parts, and of anything else beside them."""
+        with self._hiding_secrets("list"):
+            pages = self._store.list(f"{tenant}/")  # pyright: ignore[reportUnknownMemberType]
+            return {each["path"].split("/")[1] for page in pages for each in page}
 
     def _download(self, key: str) -> bytes | None:
         """Return an object, or None if it is missing. An oversized object is cut off, so that its checksum fails."""
@@ -391,7 +401,10 @@ async def _remove_to_files(cell: Cell, storage: Storage, chosen: dict[str, Any])
 
 
 async def verify_parts(conninfo: str, storage: Storage, report: Report, progress: Progress = no_progress) -> None:
-    """Report each recorded part that is missing or damaged, or that has an event which ingest would not recognise."""
+    """Report each recorded part that is missing or damaged, or that has an event which ingest would not recognise.
+
+    A part that is not recorded is no violation, because an interrupted run or a restore also leaves one.
+    """
     files = [backup.MANIFEST, *(table + backup.ROWS_SUFFIX for table in REMOVE)]
     async with await connect(conninfo, prepare=False) as connection:
         cursor = await connection.execute("SELECT tenant, part, sha256 FROM postseal.archive_parts ORDER BY 1, 2")
@@ -402,6 +415,13 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
                     await _verify_part(connection, folder, sha256)
             except ArchiveError as error:
                 report.add(Violation(Invariant.ARCHIVE_BROKEN, tenant, detail=str(error)))
+        # Another cell may use the same storage for its tenants.
+        active = "SELECT tenant FROM postseal.tenants EXCEPT SELECT tenant FROM postseal.fences ORDER BY 1"
+        for (tenant,) in await (await connection.execute(active)).fetchall():
+            stored = storage.list_names(tenant)
+            cursor = await connection.execute("SELECT part FROM postseal.archive_parts WHERE tenant = %s", [tenant])
+            unrecorded = stored - {part for (part,) in await cursor.fetchall()}
+            report.unrecorded_parts += [f"{tenant}/{name}" for name in sorted(unrecorded)]
 
 
 async def _verify_part(connection: Connection, part: Path, sha256: str) -> None:

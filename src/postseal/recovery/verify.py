@@ -74,6 +74,7 @@ class Report:
     went_back: datetime | None = None  # when a restore or failover was last detected; not a violation
     signatures: int = 0
     archive_parts: int = 0
+    unrecorded_parts: list[str] = field(default_factory=list[str])  # in the archive's storage; not a violation
     violations: list[Violation] = field(default_factory=list[Violation])
     counts: Counter[Invariant] = field(default_factory=Counter[Invariant])
 
