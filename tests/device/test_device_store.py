@@ -118,13 +118,19 @@ def test_an_administrators_commands_leave_no_files_of_root(home: Path):
         assert {path.stat().st_uid for path in found} == {owner}
 
 
-def test_a_file_of_another_account_is_named(home: Path):
-    """Regression: after a restore by root, the error reported a full disk."""
-    (home / "device.db").chmod(0)
+@pytest.mark.parametrize("name", ["device.db", "device.db-wal", "keys"])
+def test_a_file_of_another_account_is_named(home: Path, name: str):
+    """Regression: after a restore by root, the error reported a full disk or asked for a new code."""
+    (home / name).touch()
+    (home / name).chmod(0)
+    if name == "device.db-wal":  # SQLite corrects the mode of an empty WAL.
+        os.truncate(home / name, 1)
     as_others = ["setpriv", "--bounding-set", "-dac_override,-dac_read_search"] if os.geteuid() == 0 else []
     command = [*as_others, *program(home, "print(*Device.inspect(home).conditions)")]
     done = subprocess.run(command, check=True, capture_output=True, text=True)
-    assert f"{home / 'device.db'} cannot be used: Permission denied. Run this as the owner" in done.stdout
+    (home / name).chmod(0o700)
+    assert str(home / name) in done.stdout
+    assert "Permission denied. Run this as the owner" in done.stdout
 
 
 def test_the_wal_stays_small(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -246,10 +246,11 @@ def disk_full(file: Path) -> OutboxFull:
 
 def database_error(file: Path, code: int) -> HomeUnusable:
     """Return the error for one of the result codes in MESSAGES."""
-    if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
-        is_read_only = system.is_read_only(file.parent)
-        if not is_read_only and not os.access(file, os.R_OK | os.W_OK):
-            return file_error(file, "used", PermissionError(errno.EACCES, os.strerror(errno.EACCES)))
+    if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY) and not system.is_read_only(file.parent):
+        sidecars = (Path(f"{file}{suffix}") for suffix in repair.SIDECARS)
+        for path in (file, *filter(os.path.exists, sidecars)):
+            if not os.access(path, os.R_OK | os.W_OK):
+                return file_error(path, "used", PermissionError(errno.EACCES, os.strerror(errno.EACCES)))
     problem, advice = MESSAGES[code]
     return HomeUnusable(f"{file} {problem}", advice)
 

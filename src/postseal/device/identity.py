@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from postseal.device.home import Home, IdentityChanged, file_error
+from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error
 from postseal.device.http import NEW_CODE, HttpClient, Response, Session, upkeep_pause_s
 from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
@@ -106,7 +106,10 @@ class KeyStore:
         except NotPrivate as error:
             raise KeyUnusable(f"the private key {source} is not used: {error}") from None
         except OSError as error:
-            raise KeyUnusable(f"the private key {source} cannot be read: {error.strerror}") from None
+            unusable = KeyUnusable(f"the private key {source} cannot be read: {error.strerror}")
+            if isinstance(error, PermissionError):  # The key may be intact, so a new code is the wrong advice.
+                unusable.advice, unusable.args = OWNER_ADVICE, (f"{unusable.problem}. {OWNER_ADVICE}",)
+            raise unusable from None
         except ValueError:
             raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
         return self._cache.setdefault(keyid, key)
