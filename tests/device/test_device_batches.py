@@ -98,6 +98,42 @@ def test_batches_shrink_on_a_slow_link(plane: Plane, device: Device, monkeypatch
         finished.set()
 
 
+@pytest.mark.parametrize(
+    ("upload_s", "events", "left"), [(45, "L", 0), (45, "L.", 0), (45, "LL", 0), (600, "L.", 1), (600, "L..L..", 2)]
+)
+def test_a_large_event_gets_more_time_after_a_timeout(
+    device: Device, monkeypatch: pytest.MonkeyPatch, upload_s: int, events: str, left: int
+):
+    """Regression: an event that took more than 30 s to upload never arrived. `L` is a large event."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
+    for module in (sync, batches):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+    [connection] = device._workers.syncer._idle
+    post, deadline, sizes, timeouts_s = connection.send, connection._deadline, [0], list[float]()
+
+    def post_slowly(path: str, body: bytes, media_type: str) -> http.Response:
+        sizes.append(len(body))
+        return post(path, body, media_type)
+
+    def time_out(timeout_s: float) -> object:
+        if sizes[-1] > 60_000 and sizes.pop():
+            timeouts_s.append(timeout_s)
+            clock.now_s += min(upload_s, timeout_s)
+            if upload_s > timeout_s:
+                raise TimeoutError
+        return deadline(timeout_s)
+
+    monkeypatch.setattr(connection, "send", post_slowly)
+    monkeypatch.setattr(connection, "_deadline", time_out)
+    large, small = Event("acme.unknown", {"text": "x" * 60_000}), Event("heartbeat", beat(1))
+    device.send_all([large if each == "L" else small for each in events])
+    with suppress(Unreachable):
+        device.sync(retry_for_s=0)
+    assert timeouts_s[:2] == [30, pytest.approx(165, abs=5)]
+    assert device.status().streams[0].pending == left
+
+
 def test_batches_grow_again_after_a_limit_is_lifted(plane: Plane, device: Device):
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 41)])
     with through(device, plane, refusing(4_000, answer("413 X", PAGE))):

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from postseal.device.events import PendingEvent
-from postseal.device.http import Backoff, HttpClient, Unsigned
+from postseal.device.http import MIN_BYTES_PER_S, RESPONSE_TIMEOUT_S, Backoff, HttpClient, Unsigned
 from postseal.device.outbox import Outbox, Stream
 from postseal.errors import Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
@@ -54,10 +54,14 @@ class Verdict(msgspec.Struct, frozen=True, rename="camel"):
         return Refused(reason, "".join(filter(str.isprintable, self.detail[:MAX_DETAIL_CHARS])))
 
 
-def post_batch(http: HttpClient, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int]:
+def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float) -> tuple[list[Verdict], int]:
     """Return the verdicts and the service's time. Raises Unreachable and NotEnrolled."""
     body = b"\n".join(event.envelope for event in events)
-    response = http.send("/v1/envelopes/batch", body, "application/x-ndjson")
+    http.upload_s = upload_s
+    try:
+        response = http.send("/v1/envelopes/batch", body, "application/x-ndjson")
+    finally:
+        http.upload_s = 0.0
     verdicts = response.read_lines(Verdict, len(events))
     for event, verdict in zip(events, verdicts, strict=True):
         if verdict.outcome and verdict.event_identity != unwrap(event.envelope).identity.hex():
@@ -90,6 +94,7 @@ class Batcher:
     A batch that times out or is lost repeatedly is resent in smaller parts. If a single event is lost, the smallest
     other event is sent as a probe. If the probe arrives, the first event is paused with backoff and others continue.
     Otherwise no further event is paused, because the cause may be an outage.
+    A large event cannot be split, so it gets more time after a timeout. The other events go first.
     """
 
     def __init__(self, outbox: Outbox, project: str) -> None:
@@ -100,6 +105,7 @@ class Batcher:
         self.evidence = Counter[int]()  # By event number, the losses that count towards MIN_LOSSES.
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
+        self.had_more_time = False  # The last lost request had `upload_s`. A probe follows, however long that took.
         self._outbox = outbox
         self._lost_probes = 0
         self._repeats = 0  # Since the last batch that arrived.
@@ -108,6 +114,7 @@ class Batcher:
         self._worked_bytes = 0  # The largest batch that arrived since the last timeout.
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
         self._timed_out_bytes = math.inf  # The last batch that timed out, until a similar one arrives quickly.
+        self._slow = 0  # The number of a large event that timed out, and has not had more time yet.
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
 
     def read_stream(self) -> Stream:
@@ -131,9 +138,12 @@ class Batcher:
             sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
         waiting = self.suspects.keys() | {number for number, pause in self.paused.items() if pause.is_active}
         due = [number for number in sizes if number not in waiting]
+        if not due and self._slow in sizes:  # The process may end after this attempt, and forget the timeout.
+            due, self._slow, self.is_probing = [self._slow], 0, False
         if self.is_probing:
             self.is_probing = bool(due)
             return self._outbox.load(sorted(due, key=lambda number: (self._losses[number], sizes[number]))[:1])
+        due = [number for number in due if not (number in self.paused and self._is_slow(sizes[number]))] or due
         if due and due[0] in self.paused:
             return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
         batch, size_bytes = list[int](), 0
@@ -147,6 +157,13 @@ class Batcher:
     def may_time_out(self, events: Sequence[PendingEvent]) -> bool:
         """Whether a batch of about this size has timed out, and none has arrived quickly since then."""
         return _size_bytes(events) > self._timed_out_bytes / 2
+
+    def upload_s(self, events: Sequence[PendingEvent]) -> float:
+        """Return the time that a request gets beyond the usual timeout. The largest event gets about 10 minutes."""
+        return _size_bytes(events) / MIN_BYTES_PER_S if len(events) == 1 and self._is_slow(_size_bytes(events)) else 0.0
+
+    def _is_slow(self, size_bytes: int) -> bool:
+        return size_bytes > max(FIRST_BATCH_BYTES, self._timed_out_bytes / 2)
 
     def on_delivered(self, events: Sequence[PendingEvent], elapsed_s: float) -> None:
         """Grow the batch size, and pause the suspects: the network works for other events."""
@@ -167,9 +184,13 @@ class Batcher:
 
     def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost) -> None:
         """Repeat or shrink a batch, or suspect a single event. Raises `error` if the lost request was a probe."""
-        self.failure = error
+        self.failure, self.had_more_time = error, self.upload_s(events) > 0
         if elapsed_s >= FAST_BATCH_S:
             self._timed_out_bytes = _size_bytes(events)
+        if self.had_more_time:
+            self._slow = 0
+        elif elapsed_s >= RESPONSE_TIMEOUT_S and self.upload_s(events):
+            self._slow = events[0].number
         if len(events) > 1:
             is_at_limit = self._threshold_bytes < MAX_BATCH_BYTES and _size_bytes(events) > self._worked_bytes
             if elapsed_s < FAST_BATCH_S and not is_at_limit and self._repeats < QUICK_REPEATS:
@@ -198,7 +219,7 @@ class Batcher:
     def forget(self, events: Sequence[PendingEvent]) -> None:
         """Discard the record of these events' losses."""
         for event in events:
-            for record in (self.paused, self.evidence, self._losses):
+            for record in (self.paused, self.suspects, self.evidence, self._losses):
                 record.pop(event.number, None)
 
     def pause_suspects(self) -> None:

@@ -221,6 +221,7 @@ class Device:
 
         If requests time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
         An attempt that gets no response times out within 40 s. The call then waits up to 50 s for a renewal or report.
+        A large event that timed out gets another attempt of up to 10 minutes.
         """
         return self._sync_now(retry_for_s)
 

@@ -274,6 +274,7 @@ class HttpClient:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
         self.failed_s = -math.inf  # When a request last got no response from the service.
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
+        self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.session = session
         self._lock = threading.Lock()
         self._is_closed = self._is_long_poll = self._is_failing = False
@@ -391,7 +392,9 @@ class HttpClient:
             path += f"{'&' if '?' in path else '?'}nonce={echo}"
         try:
             connection, requested_s = self._connect(url), system.uptime_s()
-            with self._deadline(min(RESPONSE_TIMEOUT_S + wait_s, self.max_timeout_s)) as on_progress:
+            if sys.platform == "win32":  # See `_open_socket`.
+                connection.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s)
+            with self._deadline(min(RESPONSE_TIMEOUT_S + wait_s + self.upload_s, self.max_timeout_s)) as on_progress:
                 with suppress(BrokenPipeError):  # An early response may explain why the peer stopped reading.
                     connection.request(method, target.path.rstrip("/") + path, body, headers)
                 with connection.getresponse() as response:

@@ -323,7 +323,7 @@ class Sender:
                     self.pause, self._unrecorded, self.gap_cause = None, 0, ""
                     if time.monotonic() >= deadline_s and not self._outbox.has_pending(self.project, newest):
                         return  # Waiting for later events might never end.
-                elif batcher.failure and job.idle_s > max(retry_for_s, TIMEOUTS_S):
+                elif batcher.failure and job.idle_s > max(retry_for_s, TIMEOUTS_S) and not batcher.had_more_time:
                     raise batcher.failure
         finally:
             if job.has_delivered or batcher.paused:  # The events may be the cause, so later ones must not wait.
@@ -447,7 +447,7 @@ class Sender:
 
     def _post(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int]:
         """Return the verdicts and the service's time. A batch that was damaged in transit counts as lost."""
-        result = post_batch(job.http, events)
+        result = post_batch(job.http, events, self.batcher.upload_s(events))
         for event, verdict in zip(events, result[0], strict=True):
             if verdict.reason in UNVERIFIED and not self._outbox.is_damaged(event.number):
                 advice = f"{RETRIES} look for a proxy that changes or truncates request bodies."
