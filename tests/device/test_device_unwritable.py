@@ -2,15 +2,20 @@
 
 import errno
 import shutil
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
-from plane import Opened, Plane, beat, require_once, send
+from hostile import answer, between, listening
+from plane import Opened, Plane, beat, require_once, send, set_url
 
 from disks import in_own_namespace, mounted, read_only
 from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull
-from postseal.device.home import DISK_ADVICE, FileLock
+from postseal.device.enrolment import enrol
+from postseal.device.home import DISK_ADVICE, FileLock, Home
+from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
+from postseal.wire.identity import generate_credential
 
 
 def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_path: Path):
@@ -51,6 +56,85 @@ def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: 
         with Device(disk / "home") as device:
             assert device.sync().pending == 0
             require_once(plane, device, "sensor", sent)
+
+
+@pytest.mark.parametrize("is_full", [True, False], ids=["full", "read-only"])
+def test_a_restored_service_gets_the_events_of_an_unwritable_disk(plane: Plane, tmp_path: Path, *, is_full: bool):
+    """The service knows only the previous credential and the previous key."""
+    if in_own_namespace(f"{__file__}::test_a_restored_service_gets_the_events_of_an_unwritable_disk"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            known = device.status().identity.credential
+            renew = "UPDATE device SET credential_before = credential, credential = ?, keyid_before = keyid, keyid = ?"
+            device._store.write(renew, generate_credential().reveal(), device._keys.generate().keyid)
+            sent = send(device, 1, 2)
+        if is_full:
+            fill(disk / "others")
+        with ExitStack() as unwritable:
+            unwritable.enter_context(nullcontext() if is_full else read_only(disk))
+            with Device(disk / "home") as device:
+                with pytest.raises(DeviceError, match="received 2 events") as raised:
+                    device.sync()
+                assert "Readers get no" not in str(raised.value)
+                unwritable.close()
+                (disk / "others").unlink(missing_ok=True)
+                assert device.sync().pending == 0
+                require_once(plane, device, "sensor", sent)
+                assert device.status().identity.credential == known
+                assert device.status().identity.credential_renews_ms <= 0
+
+
+@pytest.mark.parametrize(
+    ("is_full", "code", "text"),
+    [
+        (True, "credential_refused", "does not accept this device's credential"),
+        (True, "key_revoked", "key was revoked"),
+        (False, "credential_refused", "does not accept this device's credential"),
+        (False, "not_the_service", "status 302"),
+        (False, "sequence_conflict", "it was cloned"),
+    ],
+)
+def test_an_unwritable_disk_hides_no_other_problem(
+    plane: Plane, tmp_path: Path, caplog: pytest.LogCaptureFixture, code: str, text: str, *, is_full: bool
+):
+    if in_own_namespace(f"{__file__}::test_an_unwritable_disk_hides_no_other_problem"):
+        return
+    portal = between(plane.url, lambda request: answer("302 X", b"") if b"/batch" in request else None)
+    with mounted(tmp_path / "disk", 2) as disk, listening(portal) as port:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            send(device, 1)
+            if code == "credential_refused":
+                device._store.write("UPDATE device SET credential = ?", generate_credential().reveal())
+            elif code == "key_revoked":
+                plane.revoke_key(device.status().identity.keyid)
+            elif code == "not_the_service":
+                set_url(device, f"http://127.0.0.1:{port}")
+            else:
+                plane.query("UPDATE streams SET highest = 2, above = '\\x02' WHERE tenant = %s")
+        if is_full:
+            fill(disk / "others")
+        with nullcontext() if is_full else read_only(disk), Device(disk / "home") as device:
+            for is_first in (True, False):
+                caplog.clear()
+                with pytest.raises(DeviceError, match=text) as raised:
+                    device.sync(retry_for_s=0)
+                assert DISK_ADVICE[errno.ENOSPC if is_full else errno.EROFS] in raised.value.advice
+                assert (text in caplog.text) == is_first
+            assert not is_full or code in [each.code for each in device.status().conditions]
+
+
+def test_a_fleet_code_does_nothing_on_a_read_only_disk(plane: Plane, tmp_path: Path):
+    if in_own_namespace(f"{__file__}::test_a_fleet_code_does_nothing_on_a_read_only_disk"):
+        return
+    code = plane.operate(create_fleet_code, NewFleetCode("kiosks", ["apollo"], 1, 4_000_000_000_000)).code
+    with mounted(tmp_path / "disk", 2) as disk:
+        init = partial(enrol, Home(disk / "home"), url=plane.url, tenant=plane.tenant, device="kiosk", code=code)
+        init()
+        with read_only(disk):
+            init()
 
 
 @pytest.mark.parametrize("cause", ["refused sequence 2", "has lost events"])

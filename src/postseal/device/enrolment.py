@@ -228,9 +228,10 @@ def _is_enrolled(home: Home, store: Store, url: str, tenant: str, device: str, c
 
 
 def _open_store(home: Home) -> Store:
-    with home.lock("renewing"):
-        if not can_repair(home.database):
-            create(home.database)
+    if not can_repair(home.database):  # An existing database needs no lock, which a read-only disk would refuse.
+        with home.lock("renewing"):
+            if not can_repair(home.database):
+                create(home.database)
     return Store(home.database)
 
 

@@ -182,6 +182,12 @@ class Home:
         except OSError as error:
             raise file_error(self.root, "read", error) from None
 
+    def is_read_only(self) -> bool:
+        """Whether the directory's disk is known to be mounted read-only."""
+        with suppress(OSError):
+            return system.is_read_only(self.root)
+        return False
+
     def create(self) -> None:
         """Create the directory if it is missing. Raises HomeUnusable if other users can access it."""
         try:

@@ -7,7 +7,7 @@ import base64
 import threading
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, fields
 from importlib import import_module
 from typing import Any, Final, Self
@@ -18,7 +18,7 @@ from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error
 from postseal.device.http import NEW_CODE, HttpClient, Response, Session, upkeep_pause_s
 from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason, Repaired
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae, to_base64url
@@ -203,6 +203,7 @@ class StoredSession(Session):
     def __init__(self, store: Store, keys: KeyStore, owner: Identity | None) -> None:
         self._store, self._keys, self._owner = store, keys, owner
         self._offset_ms: float | None = None  # From the monotonic clock to the service's.
+        self._refused: str | None = None  # The credential of a `switch_credential` that the disk did not store.
 
     def is_for(self, identity: Identity) -> bool:
         """Whether `identity` is the device of this session."""
@@ -227,6 +228,10 @@ class StoredSession(Session):
     def endpoint(self) -> tuple[str, str]:
         """Return the stored URL and credential."""
         identity = self._read_own()
+        if identity.credential == self._refused:
+            select = "SELECT credential_before FROM device WHERE credential = ? AND credential_before IS NOT NULL"
+            for [previous] in self._store.query(select, identity.credential):
+                return identity.url, previous
         return identity.url, identity.credential
 
     def signing_seed(self) -> bytes:
@@ -245,12 +250,15 @@ class StoredSession(Session):
             update = "UPDATE device SET contact_ms = ?1, skew_ms = min(max(coalesce(skew_ms, 0), ?2 - ?3), ?2)"
             database.execute(update, [now_ms, local_ms - now_ms, int(elapsed_s * 1_000)])
         self._offset_ms = now_ms - time.monotonic() * 1_000
+        if is_authenticated and (refused := self._refused):
+            self.switch_credential(refused)
 
     def switch_credential(self, refused: str) -> None:
         """Fall back to the previous credential and renew it early. A restored service may know only that one.
 
         A faulty gateway causes refusals too, so the renewal waits until MIN_RENEWAL_INTERVAL_MS after the last one.
         Its time is stored negated, so that further refusals do not move it.
+        On an unwritable disk, only this session switches, and each later contact tries the write again.
         """
         # `3 * renews - 2 * expires` inverts `renewal_time_ms`, and gives the time of the last renewal.
         swap = """
@@ -258,7 +266,11 @@ class StoredSession(Session):
                 credential_renews_ms = iif(credential_renews_ms <= 0, credential_renews_ms,
                     -max(0, min(credential_renews_ms, 3 * credential_renews_ms - 2 * credential_expires_ms + ?)))
             WHERE credential = ? AND credential_before IS NOT NULL"""
-        self._store.write(swap, MIN_RENEWAL_INTERVAL_MS, refused)
+        try:
+            self._store.write(swap, MIN_RENEWAL_INTERVAL_MS, refused)
+            self._refused = None
+        except (OutboxFull, HomeUnusable):
+            self._refused = refused
 
     def recover_credential(self, http: HttpClient) -> None:
         """Replace an expired credential, if the service accepts the key. Raises Unreachable and NotEnrolled.
@@ -268,9 +280,16 @@ class StoredSession(Session):
         identity = self._read_own()
         # A rotation's response may have been lost, and a restored service may know only an earlier key.
         for keyid in filter(None, (identity.keyid, identity.rotating, *earlier_keyids(self._store))):
-            with suppress(KeyUnusable):
-                if self._recover(http, identity, self._keys.find(keyid)):
-                    return
+            try:
+                with suppress(KeyUnusable):
+                    if self._recover(http, identity, self._keys.find(keyid)):
+                        return
+            except Repaired:
+                raise
+            except (OutboxFull, HomeUnusable) as error:
+                problem = "the service does not accept this device's credential, and the device cannot get a new one"
+                advice = f"{error.advice} If the service then still refuses it: {NEW_CODE}"
+                raise NotEnrolled(f"{problem}: {error.problem}", advice, code="credential_refused") from None
         if (identity.contact_ms or 0) >= identity.credential_expires_ms:
             problem = "this device's credential has expired, and it cannot get a new one with its key"
             advice = f"This is expected if the home comes from an old backup. {NEW_CODE}"
@@ -380,14 +399,16 @@ class Renewer:
         An interrupted rotation may have retired the key, and a restored service may know only an earlier one.
         The result is also true if `stop` ends the wait for another process, so that the caller blocks no stream.
         """
-        if reason in KEY_PROBLEMS and read_identity(self._store).rotating:
-            with self._home.lock("renewing", stop) as is_locked, suppress(HomeUnusable, NotEnrolled):
+        if reason in KEY_PROBLEMS and read_identity(self._store).rotating and not self._home.is_read_only():
+            with self._home.lock("renewing", stop) as is_locked, suppress(OutboxFull, HomeUnusable, NotEnrolled):
                 if is_locked:
                     self._finish_rotation(read_identity(self._store))
                 return True
         if reason != Reason.KEY_UNKNOWN:
             return False
-        with self._home.lock("renewing", stop) as is_locked, suppress(HomeUnusable):
+        # A read-only disk offers no lock and needs none, because no process can rotate the key there.
+        lock = nullcontext(enter_result=True) if self._home.is_read_only() else self._home.lock("renewing", stop)
+        with lock as is_locked, suppress(HomeUnusable):
             identity = read_identity(self._store)
             return not is_locked or self._register_after_restore(self._keys.find(identity.keyid), identity)
         return False

@@ -232,6 +232,7 @@ class Sender:
         self._is_refused = False  # The last reconciliation found no access to the project, or a sequence conflict.
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
         self.gap_cause = ""  # Why the service has a gap that only a write to the outbox can close.
+        self.unrecorded_error: Unreachable | None = None  # What else stopped the events of an unwritable outbox.
 
     @property
     def is_reconciled(self) -> bool:
@@ -315,8 +316,7 @@ class Sender:
             while not job.stop.is_set() and (step := self._send_batch(job)) is not _Step.DONE:
                 stalled = 0 if step is _Step.PROGRESS else stalled + (step is _Step.RETRY)
                 if step is _Step.DEFER or stalled > MAX_STALLED_PASSES:
-                    advice = "The device resends them automatically."
-                    raise Unreachable("the service deferred some events", advice=advice)
+                    raise _deferred()
                 if step in (_Step.PROGRESS, _Step.STUCK):
                     job.progress_s = time.monotonic()
                 if step is _Step.PROGRESS:
@@ -334,28 +334,64 @@ class Sender:
 
     def send_unrecorded(self, job: _Job) -> None:
         """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
-        self.batcher.suspects = {}
-        with suppress(DeviceError):  # The disk is the problem to report.
+        self.batcher.suspects, self.batcher.failure = {}, None
+        try:
             stream = self.batcher.read_stream()
-            if stream.blocked or not self.batcher.next(self._unrecorded):
+            if not self._outbox.pending_sizes(self.project, 1, self._unrecorded):
                 return
-            if not self.is_reconciled:
-                remote = _fetch_stream(job.http, self._store, self.project)
-                if remote is None or remote.highest >= stream.next:  # The device was cloned or restored.
-                    return
-            while (
-                not job.stop.is_set() and job.idle_s <= TIMEOUTS_S and (events := self.batcher.next(self._unrecorded))
+            reason = stream.blocked
+            if not (reason or self.is_reconciled):
+                if (remote := _fetch_stream(job.http, self._store, self.project)) is None:
+                    reason = Reason.ROUTE_MISMATCH
+                elif remote.highest > max(stream.next - 1, remote.replay_floor):
+                    reason = Reason.SEQUENCE_CONFLICT
+                elif remote.highest >= stream.next:
+                    return  # An operator has raised the replay floor, so the events need new sequences.
+            reason = reason or self._post_unrecorded(job)
+            if (
+                reason == Reason.KEY_UNKNOWN
+                and not stream.blocked
+                and job.renewer.replace_refused_key(reason, job.stop)
             ):
-                if result := self._deliver(job, events):
-                    for event, verdict in zip(events, result[0], strict=True):
-                        needs_filler = verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable
-                        if needs_filler and not (verdict.outcome or self.gap_cause):
-                            self.gap_cause = f"the service refused sequence {event.sequence} ({verdict.reason})"
-                    verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
-                    job.report.acknowledged += sum(bool(each.outcome) for each in verdicts)
-                    if any(each.retryable for each in verdicts) or (verdicts and not any(v.outcome for v in verdicts)):
-                        return
-                    self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
+                reason = self._post_unrecorded(job)
+            if reason:
+                raise DeviceError(*explain_blocked(self.project, reason), code=reason)
+        except (OutboxFull, HomeUnusable):
+            pass  # The caller reports the disk.
+        except DeviceError as error:
+            self.unrecorded_error = Unreachable(error.problem, advice=error.advice, code=error.code)
+
+    def _post_unrecorded(self, job: _Job) -> str | None:
+        """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`."""
+        batcher = self.batcher
+        while not job.stop.is_set() and job.idle_s <= TIMEOUTS_S and (events := batcher.next(self._unrecorded)):
+            skipped = [pause.error for number, pause in batcher.suspects.items() if number != events[0].number]
+            if not (result := self._deliver(job, events)):
+                continue
+            job.report.acknowledged += sum(bool(each.outcome) for each in result[0])
+            if skipped and not self.gap_cause:
+                self.gap_cause = skipped[0].problem
+            for event, verdict in zip(events, result[0], strict=True):
+                if self._blocks_stream(event, verdict):
+                    return verdict.reason
+                needs_filler = verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable
+                if needs_filler and not (verdict.outcome or self.gap_cause):
+                    self.gap_cause = f"the service refused sequence {event.sequence} ({verdict.reason})"
+            verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
+            if any(each.retryable for each in verdicts):
+                raise _deferred()
+            if verdicts and not any(each.outcome for each in verdicts):
+                return None
+            self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
+        if error := batcher.failure or next((pause.error for pause in batcher.paused.values()), None):
+            raise error
+        return None
+
+    def _blocks_stream(self, event: PendingEvent, verdict: Verdict) -> bool:
+        """Whether a refusal would last on a writable disk. There, an event can get a new signature or sequence."""
+        if verdict.reason in KEY_PROBLEMS:
+            return event.keyid == read_identity(self._store).keyid
+        return verdict.reason in BLOCKED and verdict.reason != Reason.SEQUENCE_CONFLICT
 
     def _reconcile(self, job: _Job, stream: Stream) -> bool:
         """Compare the stream with the service's, unless that was done before. Return whether it may send."""
@@ -549,23 +585,34 @@ class Syncer:
                     self._record(report)
                     for sender in self._senders.values():
                         sender.gap_cause = ""
-                    self._home.conditions.clear("closing gaps")
+                    for subject in ("closing gaps", "uploading"):
+                        self._home.conditions.clear(subject)
                     if error := self._find_error():
                         raise error
         except (OutboxFull, HomeUnusable) as error:
-            with suppress(DeviceError):  # The disk is the problem to report.
-                self._run_jobs(Sender.send_unrecorded, report := SyncReport(), stop)
-            problem = error.problem
-            if report.acknowledged:
-                problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
-            if gaps := [f"{each.project}: {each.gap_cause}" for each in self._senders.values() if each.gap_cause]:
-                text = f"{name_projects(gaps)}. Readers get no later events until the outbox is writable"
-                self._home.conditions.report("closing gaps", "gap_open", text, error.advice)
-                problem = f"{problem}. {text}"
-            elif not report.acknowledged:
-                raise
-            raise type(error)(problem, error.advice, code=error.code) from None
+            raise self._send_unrecorded(error, stop) from None
         return report
+
+    def _send_unrecorded(self, error: DeviceError, stop: threading.Event) -> DeviceError:
+        """Send from an unwritable outbox. Return the disk's `error`, extended by the result and by other problems."""
+        conditions, report, problem, advice = self._home.conditions, SyncReport(), error.problem, error.advice
+        for sender in self._senders.values():
+            sender.unrecorded_error = None
+        with suppress(DeviceError):  # The database may be unreadable too.
+            self._run_jobs(Sender.send_unrecorded, report, stop)
+        if report.acknowledged:
+            problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
+        if gaps := [f"{each.project}: {each.gap_cause}" for each in self._senders.values() if each.gap_cause]:
+            text = f"{name_projects(gaps)}. Readers get no later events until the outbox is writable"
+            conditions.report("closing gaps", "gap_open", text, error.advice)
+            problem = f"{problem}. {text}"
+        if not (other := self._find_error(attrgetter("unrecorded_error"))):
+            conditions.clear("uploading")
+        elif not stop.is_set():
+            conditions.report("uploading", other.code, f"uploading: {other.problem}", other.advice)
+            problem = f"{problem}. Uploading also fails: {other.problem}"
+            advice = other.advice if advice in other.advice else f"{advice} {other.advice}"
+        return type(error)(problem, advice, code=error.code) if problem != error.problem else error
 
     def flush(self) -> None:
         """Send until no event is pending, and abandon no request. The caller holds the `syncing` lock."""
@@ -728,6 +775,10 @@ class Syncer:
 def _fetch_stream(http: HttpClient, store: Store, project: str) -> _RemoteStream | None:
     response = http.get(f"/v1/projects/{project}/streams/{read_identity(store).device}")
     return None if response.reason == Reason.NOT_FOUND else response.read(_RemoteStream)
+
+
+def _deferred() -> Unreachable:
+    return Unreachable("the service deferred some events", advice="The device resends them automatically.")
 
 
 def _count(actions: list[RefusalAction | None], report: SyncReport) -> None:
