@@ -1,13 +1,20 @@
 """Anything that blocks sending or receiving is logged and stays in the status until it is resolved."""
 
+import asyncio
 import logging
 import os
+import signal
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, listening
@@ -16,6 +23,7 @@ from plane import Opened, Plane, program, run_program, send, set_url
 from postseal.device import Command, Device, OutboxFull, Unreachable, store
 from postseal.device import home as home_module
 from postseal.device.home import Conditions
+from postseal.device.receive import Receiver
 from postseal.errors import Busy
 from until import until
 
@@ -236,23 +244,67 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
     assert "asyncio.run" in caplog.text
 
 
-def test_a_handler_that_hangs_is_a_condition(device: Device):
-    """The condition ends when the handler returns."""
-    with device._home.lock("receiving"), device._workers.receiver._handling("apollo", lease_s=0.01):
-        until(lambda: problems(device) == {"handling in apollo": "handler_hangs"})
-    assert problems(device) == {}
+def test_a_handler_that_hangs_is_a_condition_also_on_a_full_disk(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """The status still blamed the disk after space was freed."""
+    monkeypatch.setattr(Receiver, "_secure_leases", with_short_leases)
+
+    def hang(_command: Command) -> None:
+        with monkeypatch.context() as full:
+            full.setattr(Path, "replace", Mock(side_effect=OSError(28, "No space left on device")))
+            until(lambda: problems(device) == {"handling in apollo": "handler_hangs"})
+        until(lambda: any("has not returned" in each.text for each in device.status().conditions))
+
+    plane.deliver("sensor")
+    assert (device.receive(hang).handled, problems(device)) == (1, {})
+
+
+def with_short_leases(receiver: Receiver, claim: Any, secure: Any = Receiver._secure_leases) -> list[Any]:
+    return [replace(lease, duration_s=0.01) for lease in secure(receiver, claim)]
 
 
 @pytest.mark.usefixtures("unordered")
-def test_after_a_crash_in_the_handler_one_delivery_is_claimed(plane: Plane, device: Device):
-    """A delivery that killed the process used up the attempts of all that were claimed with it."""
-    plane.deliver("sensor")
+def test_a_command_that_crashed_is_claimed_alone_and_reported_until_it_ends(plane: Plane, device: Device):
+    """It used up the attempts of all that were claimed with it, and the success of another command hid it."""
+    [crashing] = plane.deliver("sensor")
     run_program(device._home.root, "Device(home).receive(lambda _: os._exit(9))", exit_code=9)
     plane.deliver("sensor", 3)
-    seen: list[dict[str, str]] = []
-    device.receive(lambda _event: seen.append(problems(device)))
-    assert seen == [{"handling": "handler_died"}]
-    assert (device.receive(print).handled, problems(device)) == (2, {})
+    leased = "SELECT count(*) FROM queue WHERE tenant = %s AND attempt > 0"
+    seen: list[Any] = []
+    device.receive(lambda _command: seen.extend(plane.query(leased)))
+    assert seen == [(2,)] * 3
+    assert problems(device) == {f"command {crashing.delivery} in apollo": "handler_died"}
+    plane.make_due()
+    assert (device.receive(print).handled, problems(device)) == (1, {})
+
+
+@pytest.mark.parametrize("error", [SystemExit(0), asyncio.CancelledError()], ids=repr)
+def test_a_handler_that_ends_the_call_is_a_condition_until_its_queue_moves_on(
+    plane: Plane, device: Device, error: BaseException
+):
+    first, _ = plane.deliver("sensor", 2)
+    with pytest.raises(type(error)):
+        device.receive(Mock(side_effect=error))
+    [condition] = device.status().conditions
+    assert condition.code == "handler_died"
+    assert f"attempt 1 of {first.delivery} in apollo" in condition.text
+    plane.query("UPDATE queue SET attempt_limit = 1 WHERE tenant = %s")
+    plane.make_due()
+    until(lambda: device.receive(print).handled)
+    assert (plane.states("sensor"), problems(device)) == (["dead", "delivered"], {})
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=str)
+def test_a_signal_that_interrupts_a_handler_is_no_condition(plane: Plane, device: Device, number: int):
+    plane.deliver("sensor")
+    previous = signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: sys.exit())
+    try:
+        with pytest.raises((KeyboardInterrupt, SystemExit)):
+            device.receive(lambda _command: signal.raise_signal(number))
+    finally:
+        signal.signal(number, previous)
+    assert problems(device) == {}
 
 
 def test_an_empty_sync_does_not_hide_a_revoked_key(plane: Plane, device: Device):
@@ -289,10 +341,21 @@ def test_leaving_the_block_makes_a_last_attempt_to_send(plane: Plane, device: De
     assert plane.cursor("sensor") == (1, 1)
 
 
-def test_an_old_crash_leaves_the_status_of_a_quiet_device(device: Device):
-    """The delivery was cancelled or has expired, so no handler runs again."""
-    device._home.handling.touch()
-    os.utime(device._home.handling, (0, 0))
+@pytest.mark.parametrize("error", [SystemExit, ValueError])
+def test_a_failed_command_leaves_the_status_only_when_its_retry_is_overdue(
+    plane: Plane, home: Path, device: Device, error: type[BaseException]
+):
+    """The service waits up to an hour between attempts. A claim that skips the project proves nothing."""
+    plane.deliver("sensor")
+    with suppress(SystemExit):
+        device.receive(Mock(side_effect=error))
+    plane.query("UPDATE queue SET due_at = now() + '1 day' WHERE tenant = %s")
+    [file] = home.glob("condition.*")
+    os.utime(file, (time.time() - 3_700,) * 2)
+    device.receive(print)
+    os.utime(file, (0, 0))
+    device._workers._built_ins.receive_built_in(["apollo"], threading.Event())
+    assert problems(device)
     device.receive(print)
     assert problems(device) == {}
 
@@ -302,6 +365,7 @@ def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device):
     plane.retire("sensor")
     device.receive(print)
     assert problems(device) == {"destination": "destination_disabled"}
+    assert "--add-key" in device.status().conditions[0].advice  # Nobody can enable a deleted destination.
 
 
 def test_a_stop_costs_no_attempt_of_deliveries_not_begun(plane: Plane, device: Device):
@@ -364,7 +428,7 @@ def test_a_crash_in_the_handler_is_a_condition_at_once(plane: Plane, home: Path,
         process.stdout.readline()
         assert "handler_died" not in problems(device).values()
         process.kill()
-    assert problems(device) == {"handling": "handler_died"}
+    assert list(problems(device).values()) == ["handler_died"]
 
 
 @pytest.mark.parametrize("ending", ["received", "postponed"])

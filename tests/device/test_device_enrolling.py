@@ -234,11 +234,10 @@ def test_a_fleet_code_works_for_another_name_after_a_lost_response(plane: Plane,
     assert Device.inspect(home).identity.device == "second"
 
 
-def test_an_enrolment_does_not_hide_a_hanging_handler(plane: Plane, home: Path, device: Device):
-    for code in ("handler_hangs", "key_revoked"):
-        Home(home).conditions.report(code, code, "a problem")
+def test_an_enrolment_clears_the_conditions(plane: Plane, home: Path, device: Device):
+    Home(home).conditions.report("receiving", "key_revoked", "a problem")
     plane.enrol(home, "sensor", adds_key=True)
-    assert codes(device) == ["handler_hangs"]
+    assert codes(device) == []
 
 
 def test_a_session_follows_a_new_url_with_a_key_that_it_trusted_later(plane: Plane, tmp_path: Path, opened: Opened):

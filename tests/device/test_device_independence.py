@@ -78,11 +78,50 @@ def test_a_hanging_handler_holds_up_only_its_project(
             until(lambda: plane.states("sensor").count("delivered") == 2)
             assert started == [("apollo", 1), ("zeus", 1), ("zeus", 2)]
             assert plane.query("SELECT attempt FROM queue WHERE tenant = %s ORDER BY sequence") == [(1,), (0,)]
-            assert (device._home.handling.exists(), device.status().conditions) == (True, [])
+            assert (len(list(device._home.root.glob("handling.*"))), device.status().conditions) == (1, [])
         finally:
             may_return.set()
         until(lambda: plane.states("sensor") == ["delivered"] * 4)
     assert started[3:] == [("apollo", 2)]
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_commands_that_ran_during_a_crash_take_turns(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, hangs: bool
+):
+    """One command killed the process at every attempt, so a slower command of another project never finished."""
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.02)
+    for project in ("apollo", "zeus"):
+        plane.deliver("sensor", project=project)
+    code = """
+import threading
+both = threading.Barrier(2, lambda: os._exit(9))
+with Device(home).connected(lambda _: both.wait()):
+    time.sleep(60)"""
+    run_program(home, code, exit_code=9)
+    plane.make_due()
+    may_return, started = threading.Event(), list[str]()
+
+    def handle(command: Command) -> None:
+        started.append(command.project)
+        if command.project != "mars":
+            may_return.wait(60)
+
+    with device.connected(handle):
+        try:
+            until(lambda: started != [])
+            plane.deliver("sensor", project="mars")
+            until(lambda: "delivered" in plane.states("sensor"))
+            assert started[1:] == ["mars"]
+            assert plane.query("SELECT attempt FROM queue WHERE tenant = %s ORDER BY attempt") == [(1,), (2,)]
+            if hangs:
+                handlers = device._workers.receiver._handlers
+                handlers.busy_since_s = handlers.started_s[started[0]] = uptime_s() - 61
+                until(lambda: len(started) == 3)
+        finally:
+            may_return.set()
+        until(lambda: plane.states("sensor") == ["delivered"] * 3)
+    assert device.status().conditions == []
 
 
 def test_a_hanging_handler_does_not_hold_up_a_left_project(

@@ -17,7 +17,8 @@ from weakref import finalize
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.events import Event, Sent
-from postseal.device.home import Condition, FileLock, Home, IdentityChanged, file_error
+from postseal.device.handling import check_ended_receiver
+from postseal.device.home import Condition, Home, IdentityChanged, file_error
 from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient, start_timer
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.outbox import MAX_PENDING, Outbox, Stream
@@ -508,10 +509,7 @@ def _status_from_snapshot(home: Home, failure: DeviceError) -> Status:
 def _status(
     home: Home, identity: Identity | None, streams: list[Stream], failure: DeviceError | None, pending_age_s: float = 0
 ) -> Status:
-    with suppress(OSError):  # A running handler holds the lock, which causes a TimeoutError.
-        if home.handling.exists():
-            with FileLock(home.root / "receiving").hold(timeout_s=0, poll_s=0):
-                home.report_crash()
+    check_ended_receiver(home)
     rejected, conditions = sum(stream.rejected for stream in streams), home.conditions.current()
     blocked = {f"project {stream.project}" for stream in streams if stream.blocked}  # Dropping events can end a block.
     conditions = [each for each in conditions if each.subject in blocked or not each.subject.startswith("project ")]

@@ -169,8 +169,7 @@ def _finish(home: Home, store: Store) -> None:
     home.enrolling.unlink(missing_ok=True)
     home.attempts.unlink(missing_ok=True)
     for condition in home.conditions.current():
-        if condition.code != "handler_hangs":  # The handler's process reports it only once.
-            home.conditions.clear(condition.subject)
+        home.conditions.clear(condition.subject)
 
 
 def _own_keyids(store: Store) -> list[str]:

@@ -35,7 +35,7 @@ ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job agai
 SPARSE_CODES: Final = (
     *("disk_full", "unreachable", "proxy_failed", "not_the_service", "credential_refused", "handler_failed"),
     *("key_unknown", "key_revoked", "key_retired", "stream_retired", "sequence_conflict", "route_mismatch"),
-    *("gap_open", "service_restored"),
+    *("gap_open", "service_restored", "handler_hangs", "handler_died"),
 )
 BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
 MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.
@@ -167,7 +167,6 @@ class Home:
         self.keyring = self.root / "keyring"  # Exists if the private keys are in the system's keyring.
         self.enrolling = self.root / "enrolling"  # Exists while an enrolment is unfinished.
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
-        self.handling = self.root / "handling"  # Exists while a handler runs, and after its process crashed.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.conditions = Conditions(self.root)
 
@@ -201,21 +200,11 @@ class Home:
         except OSError as error:
             raise file_error(self.root, "created", error) from None
 
-    def idle_s(self, activity: Literal["syncing", "receiving", "renewing", "reconfiguring", "handling"]) -> float:
+    def idle_s(self, activity: Literal["syncing", "receiving", "renewing", "reconfiguring"]) -> float:
         """Seconds since any process last started or continued the activity, or 0 if unknown."""
         with suppress(OSError):
             return time.time() - (self.root / activity).stat().st_mtime
         return 0.0
-
-    def report_crash(self) -> bool:
-        """Report and return whether a process died in a handler. The caller holds the `receiving` lock."""
-        if has_crashed := os.path.exists(self.handling):  # noqa: PTH110 - `Path.exists` raises on an I/O error
-            advice = "The service sends it again. If this repeats, look for a crash in the application's log."
-            self.conditions.report("handling", "handler_died", "a process ended while it handled a command", advice)
-            for condition in self.conditions.current():
-                if condition.code == "handler_hangs":
-                    self.conditions.clear(condition.subject)
-        return has_crashed
 
     def lock(
         self,

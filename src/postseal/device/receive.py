@@ -7,27 +7,29 @@ receives at a time.
 A connected device handles each project's commands in a thread of their own. While that thread runs, claims skip the
 project, which keeps its commands in order and leaves their attempts unused. The commands of a lost claim are also
 downloaded in that thread, because the download may hang again.
+
+After a crash, any command that was running may be the cause. Their projects take turns, so the healthy commands finish.
 """
 
 import logging
 import math
-import os
 import random
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 import msgspec
 
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.events import ANY_KIND, decode_payload
+from postseal.device.handling import Attempt, Watcher
 from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_CODE, RETRIES, Backoff, HiddenConflict, HttpClient, Response, start_timer
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
@@ -48,7 +50,7 @@ from postseal.errors import (
     Unreachable,
 )
 from postseal.wire.envelope import MAX_INTEGER, unwrap
-from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, Id, open_delivery
+from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, open_delivery
 
 FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
 MAX_CLAIM_SIZE: Final = 20
@@ -86,13 +88,7 @@ class ReceiveReport:
         return self.handled + self.duplicates + self.deferred + self.rejected
 
 
-class _Attempt(msgspec.Struct, frozen=True):
-    delivery: UUID
-    project: Id
-    attempt: int
-
-
-class _Delivery(_Attempt, frozen=True):
+class _Delivery(Attempt, frozen=True):
     sequence: int
     token: str
     envelope: msgspec.Raw
@@ -105,7 +101,7 @@ class _Claim(msgspec.Struct, frozen=True, rename="camel"):
     items: list[_Delivery]
     lease_s: float  # Counted from the response, because the clocks may differ.
     disabled: tuple[str, ...] = ()
-    omitted: tuple[_Attempt, ...] = ()
+    omitted: tuple[Attempt, ...] = ()
     sent_s: float = 0.0  # When the service sent the response, by `uptime_s`. `_read_claim` sets it.
 
     @property
@@ -148,10 +144,11 @@ class _RunningHandlers:
     has_threads: bool = False
     stop: threading.Event | None = None
     projects: set[str] = field(default_factory=set[str])  # The projects that have a thread.
+    started_s: dict[str, float] = field(default_factory=dict[str, float])  # When each of these threads started.
+    busy_since_s: float = 0.0  # Some thread has been running ever since.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     ended: SimpleQueue[_Ended] = field(default_factory=SimpleQueue[_Ended])
-    lock: threading.Lock = field(default_factory=threading.Lock)  # Guards `count` and the waiting results.
-    count: int = 0
+    lock: threading.Lock = field(default_factory=threading.Lock)  # Guards the waiting results.
 
 
 class Receiver:
@@ -172,14 +169,15 @@ class Receiver:
         self._lease_s = 60.0  # The service's lease duration.
         self._leases_end_s = 0.0  # The leases of the latest claim end by this time.
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
+        self._skipped: set[str] = set()  # Projects that the latest claim left out.
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._unconfirmed: _Settlements = []
-        self._handlers = _RunningHandlers()
+        self._handlers, self._watcher = _RunningHandlers(), Watcher(home)
 
     @property
     def is_handling(self) -> bool:
         """Whether a handler is running."""
-        return self._handlers.count > 0
+        return bool(self._watcher.running)
 
     def receive(
         self, handler: Handlers | None, *, wait_s: int, stop: threading.Event, in_threads: bool = False
@@ -193,8 +191,7 @@ class Receiver:
         ):
             if is_locked:
                 self._handlers = _RunningHandlers(in_threads, stop)
-                if self._home.report_crash():
-                    self._claim_size = 1  # A delivery that kills the process must not use up others' attempts.
+                self._watcher.resume()
                 try:
                     self._claim_and_handle(handler, min(wait_s, self._max_wait_s), report, stop)
                 finally:
@@ -247,40 +244,37 @@ class Receiver:
         self._keys.resume(identity := read_identity(self._store))
         with self._handlers.lock:
             self._results.resume(identity)
-        for _ in range(MAX_CLAIMS):
+        for count in range(MAX_CLAIMS):
             if stop.is_set():
                 return
             self._require_room()
             self._keys.refresh()
             settle_error = self._settle_unconfirmed()  # The claim would count their expired leases as failures.
             if self._is_claim_lost and self._recover_claim(handler, report, stop):
-                wait_s = 0
                 continue
             try:
-                claim = self._claim(0 if report.claimed else wait_s)
+                claim = self._claim(0 if count else wait_s)
             except RequestLost as error:
                 if error.code == "link_too_slow" and not stop.is_set():
                     with suppress(Unreachable):
                         self._renew_claim(self._claim_token)  # The recovery finds only running leases.
                 if stop.is_set() or not self._recover_claim(handler, report, stop):
                     raise
-                wait_s = 0
                 continue
             if self._is_claim_lost:
-                wait_s = 0
                 continue
             if handler is not None:
                 self._conditions.clear("receiver")
             if not claim.items:
-                self._forget_ended_commands(claim.lease_s)
+                self._forget_ended_commands(self._skipped | set(claim.disabled))
                 if settle_error:  # The claim may be empty only because an unsettled command holds back the others.
                     raise settle_error
                 return
+            may_have_more = self._watcher.suspects or any(item.ordered for item in claim.items)
             deferred_before = report.deferred
             self._handle_claim(claim, handler, report, stop)
             is_stuck = report.deferred - deferred_before == len(claim.items)
-            is_ordered = any(item.ordered for item in claim.items)
-            if is_stuck or handler is None or self._handlers.has_threads or not is_ordered:
+            if is_stuck or handler is None or self._handlers.has_threads or not may_have_more:
                 return
 
     def _settle_unconfirmed(self) -> Unreachable | None:
@@ -321,12 +315,12 @@ class Receiver:
         with self._handlers.lock:
             return self._results.has_room(max(1, len(self._handlers.projects)))
 
-    def _forget_ended_commands(self, lease_s: float) -> None:
-        """Clear the conditions about commands that the service no longer offers."""
-        if not self._handlers.projects and self._home.idle_s("handling") > 2 * lease_s:
-            self._end_handling()
+    def _forget_ended_commands(self, unchecked: set[str]) -> None:
+        """After an empty claim, clear the conditions about overdue commands outside the `unchecked` projects."""
+        self._watcher.expire_crashes(unchecked, RETRY_OVERDUE_S)
         for condition in self._conditions.current():
-            if condition.subject.startswith("commands of "):
+            prefix, _, project = condition.subject.rpartition(" ")
+            if prefix == "commands of" and project not in unchecked:
                 self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
 
     def _claim(self, wait_s: int) -> _Claim:
@@ -353,7 +347,10 @@ class Receiver:
         self._max_wait_s, self._lease_s = min(self._max_wait_s + 1, MAX_WAIT_S), claim.lease_s
         if claim.disabled:
             problem = f"deliveries to this device are disabled in {name_projects(claim.disabled)}"
-            advice = "Ask an operator to enable the destination. A retired device needs a new name and code."
+            advice = (
+                "Ask an operator to enable the destination. If it was deleted, enrol again with a code from"
+                " `postseal device invite --add-key`. A retired device needs a new name and code."
+            )
             self._conditions.report("destination", "destination_disabled", problem, advice)
         else:
             self._conditions.clear("destination")
@@ -367,7 +364,10 @@ class Receiver:
         skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
         if orphaned := self._find_orphans():
             wait_s = min(wait_s, math.ceil(BUSY_POLL_S))
-        skipped |= self._handlers.projects | self._left_to_application | orphaned
+        skipped |= self._handlers.projects | self._left_to_application | orphaned | self._find_waiting_suspects()
+        self._skipped = skipped
+        if self._watcher.suspects:
+            self._claim_size = 1  # A command that kills the process must not use up others' attempts.
         document = self._describe_claim() | {"wait": wait_s}
         if len(skipped) <= MAX_NAMED_PROJECTS:
             document["skip"] = sorted(skipped)
@@ -398,6 +398,15 @@ class Receiver:
     def _list_projects(self) -> set[str]:
         """Return the projects that may get commands. A restored service may serve one that the device has left."""
         return {stream.project for stream in self._outbox.streams(with_retained=True)}
+
+    def _find_waiting_suspects(self) -> set[str]:
+        """Return the suspects if they must wait for a thread. They wait unclaimed, because a crash costs an attempt.
+
+        Other threads may hang or overlap forever, so the wait lasts for one lease. A suspect's own turn extends it.
+        """
+        handlers, suspects = self._handlers, self._watcher.suspects
+        since_s = max([handlers.busy_since_s, *(handlers.started_s[each] for each in handlers.projects & suspects)])
+        return suspects if handlers.projects and uptime_s() < since_s + self._lease_s else set()
 
     def _find_orphans(self) -> set[str]:
         """Report and return the projects whose `--exec` program has outlived an earlier receiver."""
@@ -487,7 +496,7 @@ class Receiver:
 
         self._start_thread(project, run)
 
-    def _skip_project(self, attempt: _Attempt, error: RequestLost, lease_s: float) -> None:
+    def _skip_project(self, attempt: Attempt, error: RequestLost, lease_s: float) -> None:
         """Report a command that does not get through, and leave its project out of the claims for one lease.
 
         The pause gives the other projects a turn, and lets a single `receive` return.
@@ -532,7 +541,7 @@ class Receiver:
                 self._report_failure(claim.items[0], "link_too_slow", problem, advice)
         leases: list[_Lease] = []
         for item in claim.items:
-            grant = latest if _Attempt(item.delivery, item.project, item.attempt) in latest.omitted else claim
+            grant = latest if Attempt(item.delivery, item.project, item.attempt) in latest.omitted else claim
             last_start_s = min(grant.last_start_s, claim.sent_s + item.expires_in_s)
             leases.append(_Lease(item, last_start_s, grant.sent_s + grant.lease_s, grant.lease_s))
         return leases
@@ -549,11 +558,14 @@ class Receiver:
                 delivery, verdict = lease.delivery, "release"
                 if not stop.is_set() and not lease.is_late and self._has_room():
                     span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
-                    with self._handling(delivery.project, lease.duration_s), span:
+                    with self._watcher.watch(delivery, lease.duration_s), span:
                         verdict = self._handle(lease, handler, report)
                         error = None if verdict in ("delivered", "release") else verdict
                         tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
-                released += verdict == "release"
+                if verdict == "release":
+                    released += 1
+                else:
+                    self._watcher.clear_crash(delivery, is_ordered=delivery.ordered)
                 fence = {name: getattr(delivery, name) for name in ("project", "sequence", "attempt", "token")}
                 settlements.append((lease.ends_s, {**fence, "verdict": verdict}))
             report.deferred += released
@@ -589,6 +601,9 @@ class Receiver:
         with self._handlers.lock:  # `_has_room` must count the new thread.
             if project not in self._handlers.projects:
                 start_timer(0, run)
+                self._handlers.started_s[project] = now_s = uptime_s()
+                if not self._handlers.projects:
+                    self._handlers.busy_since_s = now_s
                 self._handlers.projects.add(project)
 
     def _settle(self, settlements: _Settlements) -> None:
@@ -608,32 +623,6 @@ class Receiver:
                     raise RequestLost(problem, advice=advice, code=error.code) from None
                 count = max(1, count // 4)
                 self._claim_size = min(self._claim_size, count)
-
-    @contextmanager
-    def _handling(self, project: str, lease_s: float) -> Generator[None]:
-        """Report a handler that outlasts the lease, and leave a file behind if the process dies in the block."""
-        handlers, subject = self._handlers, f"handling in {project}"
-        problem = f"commands wait for a handler of {project}: it has not returned within {lease_s:g} s"
-        advice = f"If it hangs, restart process {os.getpid()}."
-        timer = start_timer(lease_s, self._conditions.report, subject, "handler_hangs", problem, advice)
-        with handlers.lock, suppress(OSError):
-            handlers.count += 1
-            self._home.handling.touch(0o600)
-        try:
-            yield
-        finally:
-            timer.cancel()
-            timer.join()
-            self._conditions.clear(subject)
-            with handlers.lock:
-                handlers.count -= 1
-                if not handlers.count:
-                    self._end_handling()
-
-    def _end_handling(self) -> None:
-        self._conditions.clear("handling")
-        with suppress(OSError):
-            self._home.handling.unlink()
 
     def _handle(self, lease: _Lease, handler: Handlers | None, report: ReceiveReport) -> str:
         """Process one delivery and return its verdict."""
@@ -655,9 +644,12 @@ class Receiver:
             result = Result(command.sequence, identity, digest, run_handler(handler, command))
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
             _log.exception("command %s failed and will be retried", command.id)
-            problem = f"the application's handler fails ({type(error).__name__})"
-            advice = "Unless the command has ended since, the service retries it. See the application's log."
-            self._report_failure(delivery, "handler_failed", problem, advice)
+            if isinstance(error, HomeUnusable):
+                self._report_failure(delivery, error.code, f"a command fails ({error.problem})", error.advice)
+            else:
+                problem = f"the application's handler fails ({type(error).__name__})"
+                advice = "Unless the command has ended since, the service retries it. See the application's log."
+                self._report_failure(delivery, "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"
         verdict = self._record(result)
@@ -684,10 +676,9 @@ class Receiver:
         report.rejected += 1
         return "invalid"
 
-    def _report_failure(self, delivery: _Attempt, code: str, problem: str, advice: str) -> None:
+    def _report_failure(self, delivery: Attempt, code: str, problem: str, advice: str) -> None:
         """Each project has its own condition, so that a success in another project does not hide the failure."""
-        text = f"{problem}: attempt {delivery.attempt} of {delivery.delivery} in {delivery.project}"
-        self._conditions.report(f"commands of {delivery.project}", code, text, advice)
+        self._conditions.report(f"commands of {delivery.project}", code, f"{problem}: {delivery}", advice)
 
     def _find_result(self, command: Command, digest: bytes) -> Mapping[str, Any] | None:
         """Return the result if the command was handled before, even under another event identity."""

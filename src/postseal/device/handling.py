@@ -1,0 +1,160 @@
+"""Detection of handlers that hang or end their process.
+
+While a handler runs, an empty file names its command. A name needs no free block, so this also works on a full disk.
+A file that outlives its process becomes the condition `handler_died`. The condition makes its project a suspect until
+the command has run without a crash, or has ended.
+"""
+
+import os
+import re
+import signal
+import threading
+import traceback
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+from uuid import UUID
+
+import msgspec
+
+from postseal.device.home import FileLock, Home
+from postseal.device.http import start_timer
+from postseal.wire.payload import Id
+
+HANG_REPORT_S: Final = 5.0  # The time between reports of a hang. A full disk or an enrolment may lose a report.
+MARKER: Final = re.compile(r"handling\.(\d+)\.([0-9a-f]{32})\.(.+)")  # Attempt, delivery and project.
+CRASH_SUBJECT: Final = re.compile(r"command (\S+) in (.+)")  # Delivery and project.
+
+_markers: Final = set[Path]()  # The files of this process's running handlers.
+
+
+class Attempt(msgspec.Struct, frozen=True):
+    """One attempt to deliver a command."""
+
+    delivery: UUID
+    project: Id
+    attempt: int
+
+    def __str__(self) -> str:
+        return f"attempt {self.attempt} of {self.delivery} in {self.project}"
+
+
+class Watcher:
+    """Watches the handlers of one receiver, which holds the `receiving` lock."""
+
+    def __init__(self, home: Home) -> None:
+        self._home, self._conditions = home, home.conditions
+        self._crashed: dict[str, str] = {}  # The project of each `handler_died` condition, by subject.
+        self.running: set[str] = set()  # The projects whose handler runs.
+
+    @property
+    def suspects(self) -> set[str]:
+        """The projects with a command that was running when a process died."""
+        return set(self._crashed.copy().values())
+
+    def resume(self) -> None:
+        """Learn how earlier receivers have ended."""
+        matches = map(CRASH_SUBJECT.fullmatch, _report_crashes(self._home))
+        self._crashed = {match[0]: match[2] for match in matches if match}
+
+    @contextmanager
+    def watch(self, attempt: Attempt, lease_s: float) -> Generator[None]:
+        """Report a block that outlasts the lease, or that ends the process for another reason than a signal."""
+        marker = self._home.root / f"handling.{attempt.attempt}.{attempt.delivery.hex}.{attempt.project}"
+        has_ended = threading.Event()
+        timer = start_timer(lease_s, self._report_hang, attempt.project, lease_s, has_ended)
+        try:
+            self.running.add(attempt.project)
+            _markers.add(marker)
+            with suppress(OSError):
+                marker.touch(0o600)
+            yield
+        except BaseException as error:
+            if not (isinstance(error, Exception) or _is_interruption(error)):
+                _report_crash(self._home, attempt, f"the application's handler raised {type(error).__name__}")
+            raise
+        finally:
+            _remove_marker(marker)
+            self.running.discard(attempt.project)
+            has_ended.set()
+            timer.cancel()
+            timer.join()
+
+    def _report_hang(self, project: str, lease_s: float, has_ended: threading.Event) -> None:
+        subject, advice = f"handling in {project}", f"If it hangs, restart process {os.getpid()}."
+        problem = f"commands wait for a handler of {project}: it has not returned within {lease_s:g} s"
+        while not has_ended.is_set():
+            self._conditions.report(subject, "handler_hangs", problem, advice)
+            has_ended.wait(min(lease_s, HANG_REPORT_S))
+        self._conditions.clear(subject)
+
+    def clear_crash(self, attempt: Attempt, *, is_ordered: bool) -> None:
+        """Record that a command was handled without a crash. In an ordered project, all earlier commands have ended."""
+        for subject, project in self._crashed.copy().items():
+            if subject == _crash_subject(attempt) or (is_ordered and project == attempt.project):
+                self._crashed.pop(subject, None)
+                self._conditions.clear(subject)
+
+    def expire_crashes(self, unchecked: set[str], age_s: float) -> None:
+        """Forget the crashes that have not recurred for `age_s` seconds, except in the `unchecked` projects."""
+        for subject, project in self._crashed.copy().items():
+            if project not in unchecked:
+                self._conditions.expire(subject, age_s)
+                if not self._conditions.get(subject):
+                    self._crashed.pop(subject, None)
+
+
+def remove_markers() -> None:
+    """Keep the exit of this process from counting as a crash of its running handlers."""
+    for marker in _markers.copy():
+        _remove_marker(marker)
+
+
+def check_ended_receiver(home: Home) -> None:
+    """Update the conditions about handlers, unless a receiver is running."""
+    has_hang = any(condition.code == "handler_hangs" for condition in home.conditions.current())
+    with suppress(OSError):  # A receiver holds the lock, which causes a TimeoutError.
+        if has_hang or any(home.root.glob("handling.*")):
+            with FileLock(home.root / "receiving").hold(timeout_s=0, poll_s=0):
+                _report_crashes(home)
+
+
+def _report_crashes(home: Home) -> list[str]:
+    """Return the subjects of all crashes. The caller holds the `receiving` lock, so no handler is running."""
+    with suppress(OSError):
+        for marker in list(home.root.glob("handling.*")):
+            if match := MARKER.fullmatch(marker.name):
+                attempt = Attempt(UUID(match[2]), match[3], int(match[1]))
+                _report_crash(home, attempt, "a process ended while it handled a command")
+            _remove_marker(marker)
+    conditions = home.conditions.current()
+    for condition in conditions:
+        if condition.code == "handler_hangs":
+            home.conditions.clear(condition.subject)
+    return [condition.subject for condition in conditions if condition.code == "handler_died"]
+
+
+def _report_crash(home: Home, attempt: Attempt, problem: str) -> None:
+    advice = (
+        "Unless the command has ended since, the service retries it."
+        " If this repeats, see the application's log. An operator can cancel the command."
+    )
+    home.conditions.report(_crash_subject(attempt), "handler_died", f"{problem}: {attempt}", advice)
+
+
+def _crash_subject(attempt: Attempt) -> str:
+    return f"command {attempt.delivery} in {attempt.project}"
+
+
+def _remove_marker(marker: Path) -> None:
+    with suppress(OSError):
+        marker.unlink()
+    _markers.discard(marker)
+
+
+def _is_interruption(error: BaseException) -> bool:
+    """Whether Ctrl-C or the application's own handler of a signal has raised the error."""
+    on_signal = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    return isinstance(error, KeyboardInterrupt) or any(frame.f_code in on_signal for frame in frames)
