@@ -293,6 +293,37 @@ def test_signals_end_the_receiver_and_a_program_that_hangs(
             until(lambda: running.send_signal(number) or running.poll() is not None)
         assert running.wait(DEADLINE_S) == 128 + number
         until(has_ended)
+    assert "!" not in device("status").text
+
+
+def test_inherited_signal_state_and_closed_streams_do_not_affect_the_program(device: Machine, decide: Decide):
+    """With SIGCHLD ignored, every program seemed to succeed."""
+
+    def inherit() -> None:
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        os.closerange(0, 2)
+
+    decide()
+    program = "import os, signal; os.write(1, b'x'); signal.raise_signal(signal.SIGTERM)"
+    words = [POSTSEAL, "device", "receive", "--home", device.home, "--exec", f'{sys.executable} -c "{program}"']
+    ran = subprocess.run(words, preexec_fn=inherit, stderr=subprocess.PIPE, text=True, check=False)
+    assert (ran.returncode, "SIGTERM" in ran.stderr) == (1, True), ran.stderr
+
+
+def test_receive_refuses_to_print_commands_to_a_closed_stdout(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    """The commands succeeded, although nobody saw them."""
+    monkeypatch.setattr(sys, "stdout", None)
+    with pytest.raises(own_device.DeviceError, match="stdout is closed"):
+        own_device._receive(own_device.parser().parse_args(["receive", "--home", str(device.home)]))
+
+
+def test_unusable_lock_file_is_not_blamed_on_the_program(device: Machine, decide: Decide):
+    decide()
+    (device.home / "program.apollo").mkdir()
+    assert device("receive", "--exec", "true").code == 1
+    [condition] = device("status", "--json").document["conditions"]
+    assert (condition["code"], "program.apollo cannot be" in condition["text"]) == ("home_unusable", True)
 
 
 def test_delivery_is_not_acknowledged_if_printing_fails(device: Machine, operator: Cli, decide: Decide, tenant: str):

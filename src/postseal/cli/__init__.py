@@ -4,7 +4,9 @@ Exit codes: 0 success, 1 failure, 2 wrong usage, 3 restored with violations, 130
 """
 
 import gc
+import os
 import re
+import signal
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -46,6 +48,7 @@ class _SecretFilter:
 def main() -> None:
     """Run `postseal`, importing only the requested command."""
     sys.stderr = sys.stderr and _SecretFilter(sys.stderr)  # pythonw has no stderr.
+    _reset_inherited_state()
     words = sys.argv[1:]
     match words:
         case ["--version"]:
@@ -56,6 +59,17 @@ def main() -> None:
             own_device.run(words[1:])
         case _:
             _program(words)
+
+
+def _reset_inherited_state() -> None:
+    """Undo settings of the parent that break this process or its children. Other ignored signals stay, as for nohup."""
+    if sys.platform != "win32":
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # While it is ignored, every child seems to exit with 0.
+        signal.pthread_sigmask(signal.SIG_SETMASK, [])
+        # Fill closed standard streams. A file or socket would otherwise take their place and get stray output.
+        for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__):
+            if stream is None:
+                os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # noqa: FBT003 - it has no keywords
 
 
 def _program(words: list[str]) -> None:

@@ -17,7 +17,7 @@ import threading
 import time
 from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -30,7 +30,8 @@ from postseal.cli.output import age, echo, fail, one_line_errors, print_json, pr
 from postseal.device import Command, Device, Event, Reject, Sent, Status, system
 from postseal.device.commands import Handler
 from postseal.device.enrolment import enrol
-from postseal.device.home import Home, condition_log
+from postseal.device.handling import remove_markers
+from postseal.device.home import Home, condition_log, file_error
 from postseal.device.http import RETRIES, start_timer
 from postseal.device.identity import read_identity
 from postseal.device.receive import MAX_WAIT_S
@@ -220,6 +221,8 @@ def _sync(args: Namespace) -> None:
 
 @tracing.enabled("postseal-device")
 def _receive(args: Namespace) -> None:
+    if not (args.exec or sys.stdout):  # The commands would succeed unseen.
+        raise DeviceError("stdout is closed, so commands cannot be printed", "Open it, or use --exec.")
     handler = _program_handler(args.exec, Home(args.home)) if args.exec else partial(_print_received, args)
     with Device(args.home) as device:
         if args.follow:
@@ -297,7 +300,11 @@ def _create_result_folder(home: Home) -> TemporaryDirectory[str]:
 
 def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path) -> int:
     """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
-    with system.child_options(lock_file) as options:
+    with ExitStack() as stack:
+        try:
+            options = stack.enter_context(system.child_options(lock_file))
+        except OSError as error:
+            raise file_error(lock_file, "written", error) from None
         child = subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options)
     try:
         _programs.add(child.pid)
@@ -318,6 +325,7 @@ def _write_and_close(pipe: IO[str], text: str) -> None:
 
 def _exit_now(number: int, _frame: object) -> NoReturn:
     """Kill the programs and exit without waiting for any thread. The service sends their commands again."""
+    remove_markers()
     for pid in list(_programs):
         system.kill_child(pid)
     os._exit(128 + number)
