@@ -218,7 +218,7 @@ def test_body_is_read_only_a_little_ahead_of_its_reservation(
     assert all(size <= max(server.MIN_READ_AHEAD_BYTES, sum(sizes[:index])) for index, size in enumerate(sizes))
 
 
-def test_json_body_counts_as_its_decoded_values(site: Site) -> None:
+def test_json_body_counts_as_its_decoded_values(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Small bodies of nested arrays took 5 MB each while they waited for a connection."""
     operator = issue(site.access, site.device.tenant, None, ["apollo"], "operator").reveal()
     body = b'{"device":"a","kind":"a.b","data":{"a":[%b1]}}' % (b"[[[]]]," * 1000)
@@ -226,7 +226,13 @@ def test_json_body_counts_as_its_decoded_values(site: Site) -> None:
     nested = request("POST", path, body, credential=operator, content_type="application/json")
     assert site.ask(nested).status == 404
     with ExitStack() as stack:
-        clients = [stack.enter_context(site.client()) for _ in range(5)]
+        burst = [stack.enter_context(site.client()) for _ in range(12)]
+        monkeypatch.setattr("postseal.http.request.ROOM_WAIT_S", ANSWER_S)
+        for client in burst:
+            client.send(nested)
+        assert {client.answer().status for client in burst} == {404}
+        monkeypatch.setattr("postseal.http.request.ROOM_WAIT_S", 0)
+        clients = burst[:5]
         with as_owner(site.access) as owner, owner.transaction():
             owner.execute("LOCK projects")
             for client in clients:

@@ -76,7 +76,7 @@ LOG_EVERY_S = 10.0
 
 UNUSABLE = "the database cannot be used at the moment: retry, and see `database_failed` in the service's log"
 BUSY = "the request timed out because the database is busy with other work: retry it"
-SHARE_USED = "the tenant is using its full share of connections: send fewer requests at once"
+SHARE_USED = "the tenant is using its full share of the service: send fewer requests at once"
 NO_SUCH_STATEMENT = ("26000", "42P05")
 """A prepared statement is missing or already exists, so a pooler shares the session between clients."""
 POOLER_ADVICE = (

@@ -3,6 +3,7 @@
 import asyncio
 import ipaddress
 import re
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 
@@ -21,6 +22,8 @@ UNCOUNTED_BYTES = 16 * 1024
 CONTAINER_BYTES = 200  # The memory of a decoded array or object.
 ITEM_BYTES = 64  # The memory of any other decoded value.
 MIN_DECODED_BODIES = 4  # A caller has room for this many decoded bodies, however many values they have.
+ROOM_WAIT_S = 2.0  # How long a complete body waits until its decoded values fit.
+ROOM_RETRY_S = 0.025
 _WITH_PORT = re.compile(r"\A(?:([0-9.]+)|\[([^]]+)\]):[0-9]{1,5}\Z")
 """Some gateways append the client's port to its address."""
 _QUERY_NONCE = re.compile(rb"(?:\A|&)nonce=([A-Za-z0-9]{1,%d})(?:&|\Z)" % MAX_NONCE_BYTES)
@@ -149,6 +152,7 @@ class Request:
         self._timeout: asyncio.Timeout | None = None  # Set while the body is arriving.
         self.limits: dict[str, int] = {}
         self.reserved_bytes = self.declared_bytes = 0
+        self._decoded: tuple[dict[str, int], int] | None = None  # The limits and the size of that reservation.
         self.is_encoded = False
         self.nonce = b""
         authorizations: list[bytes] = []
@@ -216,16 +220,29 @@ class Request:
             self._budget.unfinished.pop(self, None)
 
     async def reserve_decoded(self, body: bytes) -> None:
-        """Count a JSON body by the memory of its values, which can be forty times its size. Raises Unavailable."""
-        values_bytes = CONTAINER_BYTES * (body.count(b"[") + body.count(b"{")) + ITEM_BYTES * body.count(b",")
-        size_bytes = min(len(body) + values_bytes, min(self.limits.values()) // MIN_DECODED_BODIES)
-        if size_bytes > self.reserved_bytes:
-            await self._reserve(size_bytes)
+        """Wait for room to decode a JSON body, whose values can take forty times its size. Raises Unavailable.
+
+        Decoded values have shares of their own, so they keep no other body from being read.
+        """
+        size_bytes = CONTAINER_BYTES * (body.count(b"[") + body.count(b"{")) + ITEM_BYTES * body.count(b",")
+        if size_bytes <= UNCOUNTED_BYTES:
+            return
+        limits = {f"decoded {name}": limit for name, limit in self.limits.items()}
+        size_bytes = min(size_bytes, min(limits.values()) // MIN_DECODED_BODIES)
+        give_up_s = time.monotonic() + ROOM_WAIT_S
+        while not self._budget.reserve(limits, size_bytes):
+            if time.monotonic() >= give_up_s:
+                raise _no_room()
+            await asyncio.sleep(ROOM_RETRY_S)
+        self._decoded = limits, size_bytes
 
     def release(self) -> None:
-        """Return the body's size to the memory budget."""
+        """Return the body's memory to the budget."""
         self._budget.release(self.limits, self.reserved_bytes)
         self.reserved_bytes = 0
+        if self._decoded:
+            self._budget.release(*self._decoded)
+            self._decoded = None
 
     def evict(self) -> None:
         """Release an unfinished body, and make `read_body` raise Unavailable unless the rest has just arrived."""
@@ -242,21 +259,17 @@ class Request:
             body += message["body"]
             if len(body) > max_bytes:
                 raise _too_large(max_bytes, bytes(body[:max_bytes]))
-            await self._reserve(len(body))
+            if not budget.reserve(self.limits, len(body) - self.reserved_bytes):
+                if self.caller:
+                    await pause_if_busy(self.caller.tenant)
+                    budget.make_room(self, len(body) - self.reserved_bytes, max(len(body), self.declared_bytes))
+                if not budget.reserve(self.limits, len(body) - self.reserved_bytes):
+                    raise _no_room()
+            self.reserved_bytes = len(body)
             if not message["more_body"]:
                 return bytes(body)
             if self.caller:
                 budget.unfinished[self] = budget.unfinished.pop(self, None) or peer_key(self.peer)
-
-    async def _reserve(self, total_bytes: int) -> None:
-        budget = self._budget
-        if not budget.reserve(self.limits, total_bytes - self.reserved_bytes):
-            if self.caller:
-                await pause_if_busy(self.caller.tenant)
-                budget.make_room(self, total_bytes - self.reserved_bytes, max(total_bytes, self.declared_bytes))
-            if not budget.reserve(self.limits, total_bytes - self.reserved_bytes):
-                raise _no_room()
-        self.reserved_bytes = total_bytes
 
 
 def _bearer(authorization: bytes) -> str | None:
