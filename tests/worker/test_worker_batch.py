@@ -405,8 +405,13 @@ async def test_network_faults_cost_attempts_after_three_days(access: Access, dat
         make_all_due(access)
 
 
-async def test_retry_after_pauses_all_workers_until_an_operator_resumes(access: Access, database: Database):
+@pytest.mark.parametrize("lost_resumes", [0, 3])
+async def test_retry_after_pauses_all_workers_until_an_operator_resumes(
+    access: Access, database: Database, lost_resumes: int
+):
     destination, clock = make_destination(access), StillClock()
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destination_health SET resumes = %s", [lost_resumes])
     fill(access, destination, 1)
     answers = [AttemptResult(), AttemptResult(Code.RATE_LIMITED, 3600.0)]
 
@@ -418,6 +423,8 @@ async def test_retry_after_pauses_all_workers_until_an_operator_resumes(access: 
     make_all_due(access)
     clock.now_s += 60.0
     assert (await throttled.run_once(), await other.run_once()) == (None, None)
+    with as_owner(access) as owner:  # A failover can lower the counter.
+        owner.execute("UPDATE destination_health SET resumes = 0")
     await database.transact(lambda connection: resume(connection, destination.tenant, destination.stream), tenant=None)
     clock.now_s += 62.0
     assert await run_batch(throttled) == Counts(claimed=1, delivered=1)

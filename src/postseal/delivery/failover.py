@@ -150,7 +150,8 @@ WITH paused AS MATERIALIZED (
     WHERE h.paused_until > clock_timestamp()
     FOR NO KEY UPDATE OF h SKIP LOCKED
 ), ended AS (
-    UPDATE destination_health h SET paused_until = NULL FROM locked_rows m WHERE h.ctid = m.row_id
+    UPDATE destination_health h SET paused_until = NULL, resumes = resumes + 1
+    FROM locked_rows m WHERE h.ctid = m.row_id
 )
 SELECT (SELECT count(*) FROM paused) - (SELECT count(*) FROM locked_rows)
 """

@@ -291,7 +291,8 @@ class Concurrency:
     def has_room(self, due: Due) -> bool:
         """Whether enough permits are free to make a claim for the destination worthwhile."""
         destination = due.tenant, due.stream
-        if due.resumes and due.resumes > self.get_flow(*destination).resumes:  # Pushes in flight keep the old flow.
+        # A failover can lower `resumes`. Pushes in flight keep the old flow.
+        if due.resumes and due.resumes != self.get_flow(*destination).resumes:
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
         if self._available(*destination, due.is_failing) <= 0:
             return False
