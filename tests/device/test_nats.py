@@ -282,7 +282,7 @@ async def test_a_flood_waits_for_the_consumer_to_catch_up(
 async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker, client: Client):
     """The broker would send its acknowledgement to any subject, and the JetStream API would take it for a request."""
     jetstream, purge = client.jetstream(), "$JS.API.STREAM.PURGE.POSTSEAL_DELIVERIES_acme"
-    await jetstream.add_stream(name=inbound.STREAM, subjects=[subject_of("*")])
+    await jetstream.add_stream(name=inbound.STREAM, subjects=[inbound.SUBJECT])  # The service adds the rest.
     await inbound.ensure_consumer(client)
     requests, stored = await client.subscribe(purge), await client.subscribe("stored")
     await client.publish(inbound.PULL_SUBJECT, b"2", reply="stored")

@@ -47,6 +47,7 @@ PULL_EXPIRED = "408"
 PEER = "nats"  # The broker does not name publishers, so they share one peer limit.
 LOOKING_UP = "new credentials"  # Stands in for the tenant while a batch's credential is looked up.
 MAX_MESSAGE_BYTES = MAX_BATCH_BYTES + 16_384  # with room for the credential
+SUBJECTS = {SUBJECT, f"{SUBJECT}.*"}
 MAX_STREAM_BYTES = 256 << 20
 MAX_TENANT_MESSAGES = 1024  # Exceeds a tenant's share of a process, because a refusal is quicker than a timeout.
 MAX_AGE_S = 600
@@ -214,12 +215,12 @@ async def ensure_consumer(client: "Client") -> None:
     jetstream = client.jetstream()
     try:
         config = (await jetstream.stream_info(STREAM)).config
-        if not config.no_ack:
-            await jetstream.update_stream(config, no_ack=True)
+        if not config.no_ack or not SUBJECTS.issubset(config.subjects or ()):
+            await jetstream.update_stream(config, no_ack=True, subjects=sorted(SUBJECTS))
     except errors.NotFoundError:
         await jetstream.add_stream(
             name=STREAM,
-            subjects=[SUBJECT, f"{SUBJECT}.*"],
+            subjects=sorted(SUBJECTS),
             retention=api.RetentionPolicy.WORK_QUEUE,
             discard=api.DiscardPolicy.NEW,
             discard_new_per_subject=True,
