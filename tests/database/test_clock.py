@@ -153,13 +153,13 @@ def test_the_sweep_waits_for_a_wrong_clock(shared_access: Access, monkeypatch: p
     orders.as_owner("UPDATE settlements SET has_expiry = true")
 
     async def sweep() -> int:
-        # After a jump both clocks agree, and only the sweeper's start lies in another time.
-        shift_own_clock(monkeypatch, -7200 if wrong == "jumped forward" else 0)
         async with composed_sweep(Settings(), shared_access) as sweeper:
             shift_own_clock(monkeypatch, {"ahead of": -7200, "behind": 7200}.get(wrong, 0))
+            if wrong == "jumped forward":  # Both clocks agree, but the process started in another time.
+                monkeypatch.setattr(clock, "_BOOTED_S", time.time() - clock.boot_time() - 7200)
             with pytest.raises(AdminError, match=wrong):
                 await sweeper.once()
-        shift_own_clock(monkeypatch, 0)
+        monkeypatch.undo()
         async with composed_sweep(Settings(), shared_access) as sweeper:
             return (await sweeper.once()).swept
 

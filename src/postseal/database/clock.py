@@ -1,7 +1,7 @@
 """Keeps a wrong clock from destroying data.
 
-The database's clock decides what has expired, and this machine's clock is the second opinion. An expiry is written from
-the later clock and compared with the earlier one. Work that cannot be undone waits while the two disagree.
+Both the database and this machine have a clock. An expiry is written from the later clock and compared with the earlier
+one. Work that cannot be undone waits while the two disagree.
 """
 
 import time
@@ -37,21 +37,21 @@ async def require_agreement(connection: Connection) -> None:
         raise AdminError(
             Reason.CONFLICT,
             f"the database's clock is {abs(ahead_s) / 3600:,.1f} hours {'ahead of' if ahead_s > 0 else 'behind'} the "
-            "clock of postseal's machine, so nothing is removed for its age: synchronise both clocks",
+            "clock of postseal's machine, so postseal cannot tell what has expired: synchronise both clocks",
         )
 
 
-class JumpDetector:
-    """Notices that this machine's clock jumps forward. A database on the same machine would agree with that clock."""
+_BOOTED_S: Final = unix_time() - boot_time()
 
-    def __init__(self) -> None:
-        self._booted_s = unix_time() - boot_time()
 
-    def require_no_jump(self) -> None:
-        """Raise AdminError while the clock has gained more than MAX_SKEW_S since this object was created."""
-        if (gained_s := unix_time() - boot_time() - self._booted_s) > MAX_SKEW_S:
-            raise AdminError(
-                Reason.CONFLICT,
-                f"this machine's clock jumped forward by {gained_s / 3600:,.1f} hours, so nothing is removed for its "
-                "age: correct the clock, or restart postseal if the new time is right",
-            )
+def require_no_jump() -> None:
+    """Raise AdminError while this machine's clock has gained more than MAX_SKEW_S since the process started.
+
+    A database on the same machine would agree with the wrong clock.
+    """
+    if (gained_s := unix_time() - boot_time() - _BOOTED_S) > MAX_SKEW_S:
+        raise AdminError(
+            Reason.CONFLICT,
+            f"this machine's clock jumped forward by {gained_s / 3600:,.1f} hours, so postseal cannot tell what has "
+            "expired: correct the clock, or restart postseal if the new time is right",
+        )

@@ -227,7 +227,6 @@ class Sweeper:
         self._retry_at_s: dict[str, float] = {}
         self._failure: Exception | None = None
         self._stop = asyncio.Event()
-        self._jumps = clock.JumpDetector()
         self.counts = Counts()
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -281,9 +280,9 @@ class Sweeper:
 
         async def run(connection: Connection) -> T:
             # The second check rolls the work back if a clock was changed meanwhile.
-            await self._require_right_clocks(connection)
+            await _require_right_clocks(connection)
             result = await work(connection, most=batch, **values)
-            await self._require_right_clocks(connection)
+            await _require_right_clocks(connection)
             return result
 
         try:
@@ -297,9 +296,10 @@ class Sweeper:
             self._batches[part] = min(batch * 2, MAX_BATCH)
         return result
 
-    async def _require_right_clocks(self, connection: Connection) -> None:
-        await clock.require_agreement(connection)
-        self._jumps.require_no_jump()
+
+async def _require_right_clocks(connection: Connection) -> None:
+    await clock.require_agreement(connection)
+    clock.require_no_jump()
 
 
 @asynccontextmanager
