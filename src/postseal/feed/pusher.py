@@ -103,6 +103,7 @@ class Pusher:
         self._running: dict[asyncio.Task[None], DueWebhook] = {}
         self._waiting: dict[int, int] = {}  # The body size of each request in flight, by stream.
         self._wake = asyncio.Event()
+        self._has_unstarted = False  # Whether a due webhook waits for room.
         self._reports = Reports()
         self.totals = Counter[str]()
         """Requests by result: `delivered` or `failed`."""
@@ -131,6 +132,8 @@ class Pusher:
                     self._running[task] = webhook
                     task.add_done_callback(self._running.pop)
                     task.add_done_callback(lambda _: self._wake.set())
+                started = {each.stream for each in self._running.values()}
+                self._has_unstarted = any(each.stream not in started for each in due)
             await wait_until_set(self._wake, self._settings.poll_s)
 
     async def _drain(self, webhook: DueWebhook, stop: asyncio.Event) -> None:
@@ -238,7 +241,8 @@ class Pusher:
             tracing.describe(tenant=lease.tenant, project=lease.project, subscription=lease.subscription)
             tracing.describe(events=len(commits), attempt=request.attempt)
             self._waiting[lease.stream] = len(request.body)
-            self._wake.set()
+            if self._has_unstarted:
+                self._wake.set()
             try:
                 result = await self._sender.send(request)
             finally:
