@@ -220,10 +220,11 @@ class KeyUnusable(HomeUnusable):
 
     code = "key_unusable"
 
-    def __init__(self, problem: str) -> None:
+    def __init__(self, problem: str, advice: str | None = None) -> None:
         super().__init__(
             problem,
-            "Restore it, or ask an operator for a code (`postseal device invite --add-key`) and run "
+            advice
+            or "Restore it, or ask an operator for a code (`postseal device invite --add-key`) and run "
             "`postseal device init`. Pending events are kept.",
         )
 

@@ -673,6 +673,17 @@ def test_a_restore_keeps_and_reports_the_events_of_a_left_project(
         assert (device.sync().lost, device.status().conditions, plane.cursor("sensor", "zeus")) == (1, [], (1, 1))
 
 
+def test_leaving_a_project_that_a_restore_has_taken_away_keeps_its_events(
+    service: Plane, tmp_path: Path, opened: Opened
+):
+    (plane := service.with_tenant(PROJECT, "zeus")).enrol(home := tmp_path / "home", "sensor", PROJECT, "zeus")
+    send(device := opened(home), 1, project="zeus")
+    device._store.write("UPDATE events SET state = 'acknowledged', ended_ms = 1")
+    device.outbox.block("zeus", "route_mismatch")  # The device joined zeus after the backup.
+    plane.enrol(home, "sensor", PROJECT, adds_key=True)
+    assert opened(home).sync().blocked == {"zeus": "service_restored"}
+
+
 def test_a_left_project_keeps_its_events_until_the_others_are_checked_or_it_is_dropped(
     left: Plane, tmp_path: Path, opened: Opened
 ):

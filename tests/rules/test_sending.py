@@ -75,5 +75,5 @@ def test_each_reason_that_stops_a_stream_has_advice() -> None:
         for reason in REASONS_OF_ENVELOPES
         if choose_action(reason, key_is_current=True, is_overtaken=False, is_filler=False) is RefusalAction.BLOCK
     }
-    assert BLOCKED.keys() <= stopping
+    assert BLOCKED.keys() - stopping == {"service_restored"}
     assert all(reason in explain_blocked("apollo", reason)[0] for reason in stopping - BLOCKED.keys())

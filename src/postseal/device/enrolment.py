@@ -29,7 +29,7 @@ from postseal.device.identity import (
     read_identity,
     renewal_time_ms,
 )
-from postseal.device.outbox import BLOCK_LEFT, RESTORED, Outbox
+from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.receive import Settlements
 from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.results import Results, write_waiting
@@ -446,6 +446,7 @@ def _save(
         if project not in next_sequences:
             advice = "If the service was restored, enrol again with all projects, so that it gets their lost events."
             _log.warning("this device has left project %s, because the code does not include it. %s", project, advice)
+    database.execute(BLOCK_WITHDRAWN)
     database.execute("UPDATE streams SET open = 0")
     if reset:
         database.execute("DELETE FROM received")  # Idempotency keys of commands belong to the previous device.

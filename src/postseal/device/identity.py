@@ -106,10 +106,8 @@ class KeyStore:
         except NotPrivate as error:
             raise KeyUnusable(f"the private key {source} is not used: {error}") from None
         except OSError as error:
-            unusable = KeyUnusable(f"the private key {source} cannot be read: {error.strerror}")
-            if isinstance(error, PermissionError):  # The key may be intact, so a new code is the wrong advice.
-                unusable.advice, unusable.args = OWNER_ADVICE, (f"{unusable.problem}. {OWNER_ADVICE}",)
-            raise unusable from None
+            advice = OWNER_ADVICE if isinstance(error, PermissionError) else None  # The key may be intact.
+            raise KeyUnusable(f"the private key {source} cannot be read: {error.strerror}", advice) from None
         except ValueError:
             raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
         return self._cache.setdefault(keyid, key)

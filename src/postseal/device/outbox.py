@@ -85,7 +85,10 @@ _RETAINS: Final = "EXISTS (SELECT 1 FROM events WHERE project = streams.project 
 _UNBLOCK_LEFT: Final = f"""
     UPDATE streams SET blocked = NULL
     WHERE NOT open AND pending = 0 AND NOT (blocked = '{RESTORED}' AND {_RETAINS})"""  # noqa: S608 - constants
-BLOCK_LEFT: Final = f"UPDATE streams SET blocked = '{RESTORED}' WHERE NOT open AND {_RETAINS}"  # noqa: S608 - constants
+_BLOCK: Final = f"UPDATE streams SET blocked = '{RESTORED}' WHERE {_RETAINS}"  # noqa: S608 - constants
+BLOCK_LEFT: Final = f"{_BLOCK} AND NOT open"
+BLOCK_WITHDRAWN: Final = f"{_BLOCK} AND open AND blocked = 'route_mismatch'"
+"""Only a restore takes a project away without an enrolment."""
 _SIZED: Final = "SELECT id, sequence, length(payload) FROM events"
 # The oldest events of all projects. Each project contributes no more than a step can take.
 _EVICTABLE: Final = f"""

@@ -85,7 +85,7 @@ BLOCKED: Final = {
     RESTORED: (
         "the service was restored, and may have lost events of this project, which this device has left",
         (
-            "The device keeps them. To resend them, enrol again with a code that also names {project}."
+            "The device keeps them while it has room. To resend them, enrol again with a code that adds {project}."
             " To delete them, run `postseal device outbox drop --project {project}`."
         ),
     ),
@@ -700,8 +700,8 @@ class Syncer:
         """Prune the outbox, and put the state of the streams into `report` and the conditions."""
         conditions = self._home.conditions
         report.pending, report.blocked = 0, {}
-        # Only the other projects can show a restore to a dormant one. Their comparison blocks it first, so the streams
-        # must be read after this time.
+        # Only the other projects can show a restore to a dormant one. A comparison that finds a restore blocks the
+        # dormant projects before it sets `compared_ms`, so read that time before the streams.
         others_ms = min((each.compared_ms for each in self._senders.values() if not each.is_dormant), default=0)
         for sender, stream in self._streams():
             compared_ms = 0 if stream.blocked == RESTORED else others_ms if sender.is_dormant else sender.compared_ms

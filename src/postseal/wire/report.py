@@ -34,7 +34,7 @@ class RejectedEvent(Struct, frozen=True):
 
 
 class OutboxReport(Struct, frozen=True, rename="camel"):
-    """The outbox of one project. `blocked` is the reason for which the service refuses the whole stream."""
+    """The outbox of one project. `blocked` is the reason why the whole stream is stopped."""
 
     project: Id
     waiting: Count
