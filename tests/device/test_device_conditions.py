@@ -279,6 +279,40 @@ def test_a_command_that_crashed_is_claimed_alone_and_reported_until_it_ends(plan
     assert (device.receive(print).handled, problems(device)) == (1, {})
 
 
+def test_a_command_that_crashed_runs_after_the_others_are_settled_and_their_results_are_uploaded(
+    plane: Plane, opened: Opened, tmp_path: Path
+):
+    """Regression: each call ended before its sync, so no result of another project arrived."""
+    plane, home = plane.with_tenant("apollo", "gemini"), tmp_path / "shared"
+    plane.enrol(home, "sensor", "apollo", "gemini")
+    plane.deliver("sensor")
+    device, seen = opened(home), list[object]()
+    with pytest.raises(SystemExit):
+        device.receive(Mock(side_effect=SystemExit))
+    plane.make_due()
+    plane.deliver("sensor", 3, "gemini")
+
+    def handle(command: Command) -> None:
+        if command.project == "apollo":
+            seen.append((plane.states("sensor").count("delivered"), len(plane.retained("sensor", "gemini"))))
+
+    assert (device.receive(handle).handled, seen) == (4, [(3, 3)])
+
+
+def test_an_upload_that_cannot_start_does_not_hold_back_a_command_that_crashed(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.client.UPLOAD_WAIT_S", 0.01)
+    monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 3_600)
+    plane.deliver("sensor")
+    with pytest.raises(SystemExit):
+        device.receive(Mock(side_effect=SystemExit))
+    plane.make_due()
+    send(device, 1)
+    with device._home.lock("syncing"), pytest.raises(SystemExit):
+        device.receive(Mock(side_effect=SystemExit))
+
+
 @pytest.mark.parametrize("error", [SystemExit(0), asyncio.CancelledError()], ids=repr)
 def test_a_handler_that_ends_the_call_is_a_condition_until_its_queue_moves_on(
     plane: Plane, device: Device, error: BaseException

@@ -37,6 +37,7 @@ IDLE_SYNC_S: Final = 60.0
 ERROR_PAUSE_S: Final = 60.0  # The longest pause after an error that may need a person.
 DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
 SHUTDOWN_GRACE_S: Final = 3.0
+UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
 MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
@@ -259,8 +260,17 @@ class Device:
         def renew() -> None:
             self._workers.upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop, waits=True)
 
+        def upload() -> None:  # The upkeep does not run, because it may need the `receiving` lock.
+            with suppress(DeviceError):  # The results stay in the outbox.
+                if pending := {stream.project for stream in self.outbox.streams() if stream.pending}:
+                    timer = start_timer(UPLOAD_WAIT_S, (is_late := threading.Event()).set)
+                    try:
+                        self._workers.syncer.sync(retry_for_s=0.0, stop=is_late, upkeep=lambda: None, needed=pending)
+                    finally:
+                        timer.cancel()
+
         try:
-            report = self._receive(handler, wait_s=math.ceil(min(max(wait_s, 0), MAX_WAIT_S)), stop=stop)
+            report = self._receive(handler, wait_s=math.ceil(min(max(wait_s, 0), MAX_WAIT_S)), stop=stop, upload=upload)
         except (Unreachable, OutboxFull, HomeUnusable):
             renew()
             raise

@@ -9,6 +9,7 @@ project, which keeps its commands in order and leaves their attempts unused. The
 downloaded in that thread, because the download may hang again.
 
 After a crash, any command that was running may be the cause. Their projects take turns, so the healthy commands finish.
+Without threads, these suspects run last, and everything that has finished is settled and uploaded before each of them.
 """
 
 import logging
@@ -143,6 +144,8 @@ class _RunningHandlers:
 
     has_threads: bool = False
     stop: threading.Event | None = None
+    upload: Callable[[], object] | None = None  # Sends the stored results.
+    postponed: set[str] = field(default_factory=set[str])  # The suspects, until the other projects have had their turn.
     projects: set[str] = field(default_factory=set[str])  # The projects that have a thread.
     started_s: dict[str, float] = field(default_factory=dict[str, float])  # When each of these threads started.
     busy_since_s: float = 0.0  # Some thread has been running ever since.
@@ -180,9 +183,18 @@ class Receiver:
         return bool(self._watcher.running)
 
     def receive(
-        self, handler: Handlers | None, *, wait_s: int, stop: threading.Event, in_threads: bool = False
+        self,
+        handler: Handlers | None,
+        *,
+        wait_s: int,
+        stop: threading.Event,
+        in_threads: bool = False,
+        upload: Callable[[], object] | None = None,
     ) -> ReceiveReport:
-        """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled."""
+        """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled.
+
+        With `upload`, the suspects go last, and `upload` runs before each claim that includes them.
+        """
         report = ReceiveReport()
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (
@@ -190,10 +202,15 @@ class Receiver:
             self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
         ):
             if is_locked:
-                self._handlers = _RunningHandlers(in_threads, stop)
+                self._handlers = _RunningHandlers(in_threads, stop, upload)
                 self._watcher.resume()
                 try:
-                    self._claim_and_handle(handler, min(wait_s, self._max_wait_s), report, stop)
+                    if upload and self._watcher.suspects:
+                        self._handlers.postponed = self._watcher.suspects
+                        self._claim_and_handle(handler, 0, report, stop)
+                        self._handlers.postponed = set()
+                    wait_s = 0 if report.claimed else min(wait_s, self._max_wait_s)
+                    self._claim_and_handle(handler, wait_s, report, stop)
                 finally:
                     self._follow_threads(handler, report, stop)
         return report
@@ -324,6 +341,8 @@ class Receiver:
                 self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
 
     def _claim(self, wait_s: int) -> _Claim:
+        if self._handlers.upload and self._watcher.suspects - self._handlers.postponed:
+            self._handlers.upload()  # After the claim, the upload would use up the lease.
         started_s = uptime_s()
         try:
             if self._handlers.has_threads and len(self._outbox.streams()) > 1:
@@ -365,6 +384,7 @@ class Receiver:
         if orphaned := self._find_orphans():
             wait_s = min(wait_s, math.ceil(BUSY_POLL_S))
         skipped |= self._handlers.projects | self._left_to_application | orphaned | self._find_waiting_suspects()
+        skipped |= self._handlers.postponed
         self._skipped = skipped
         if self._watcher.suspects:
             self._claim_size = 1  # A command that kills the process must not use up others' attempts.
