@@ -30,6 +30,7 @@ else:
 LOCKED_BYTE = 1024  # Windows refuses to read a locked range, so the lock lies beyond the file's content.
 LINUX_FLOCK = "hhqqi0q"  # The C structure: type, whence, start, length and process id.
 FIRST_FREE_DESCRIPTOR = 100  # Shell scripts use low numbers for their own redirections.
+FIRST_NON_POSIX_DESCRIPTOR = 10  # A portable script cannot name this descriptor or a higher one.
 
 
 def state_folder(environment: Mapping[str, str]) -> Path:
@@ -89,7 +90,10 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
         yield {}
         return
     with os.fdopen(open_private(lock_file, os.O_TRUNC)) as file:
-        descriptor = fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, FIRST_FREE_DESCRIPTOR)
+        try:
+            descriptor = fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, FIRST_FREE_DESCRIPTOR)
+        except OSError:  # `ulimit -n` is low.
+            descriptor = fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, FIRST_NON_POSIX_DESCRIPTOR)
 
     def lock() -> None:
         if try_lock(descriptor):
