@@ -4,6 +4,7 @@ import json
 import logging
 import os
 import re
+import resource
 import signal
 import sqlite3
 import subprocess
@@ -275,12 +276,23 @@ def test_commands_wait_for_a_program_that_outlives_its_receiver_but_not_for_its_
     ("number", "options"), [(signal.SIGTERM, ["--follow"]), (signal.SIGTERM, []), (signal.SIGINT, [])], ids=str
 )
 def test_signals_end_the_receiver_and_a_program_that_hangs(
-    device: Machine, decide: Decide, number: int, options: list[str]
+    device: Machine, decide: Decide, shared_access: Access, tenant: str, number: int, options: list[str]
 ):
+    """Regression: a program that `timeout` ended in every run stayed out of the status."""
     decide()
+    end_hanging_program(device, number, options)
+    assert "!" not in device("status").text
+    with as_owner(shared_access) as owner:
+        owner.execute("UPDATE queue SET due_at = now() WHERE tenant = %s", [tenant])
+    if not options:
+        end_hanging_program(device, number, ["--wait", "30"])
+        assert [each["code"] for each in device("status", "--json").document["conditions"]] == ["handler_died"]
+
+
+def end_hanging_program(device: Machine, number: int, options: list[str]) -> None:
     # The program reads its input first. Before that, the receiver may not know its process id yet.
     words = ["--exec", "sh -c 'read line; sleep 60 & echo $!; wait'", "--home", str(device.home), *options]
-    with started("device", "receive", *words) as (running, out, _):
+    with started("device", "receive", *words) as (running, out, err):
         stat = Path(f"/proc/{int(out.next())}/stat")
 
         def has_ended() -> bool:
@@ -289,20 +301,21 @@ def test_signals_end_the_receiver_and_a_program_that_hangs(
             return True
 
         running.send_signal(number)
-        if options:
-            until(lambda: running.send_signal(number) or running.poll() is not None)
+        if "--follow" in options:
+            assert "A second signal" in err.next()
+            running.send_signal(number)
         assert running.wait(DEADLINE_S) == 128 + number
         until(has_ended)
-    assert "!" not in device("status").text
 
 
-def test_inherited_signal_state_and_closed_streams_do_not_affect_the_program(device: Machine, decide: Decide):
+def test_inherited_signal_state_limits_and_closed_streams_do_not_affect_the_program(device: Machine, decide: Decide):
     """With SIGCHLD ignored, every program seemed to succeed."""
 
     def inherit() -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         os.closerange(0, 2)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
 
     decide()
     program = "import os, signal; os.write(1, b'x'); signal.raise_signal(signal.SIGTERM)"
@@ -519,6 +532,23 @@ def test_result_file_is_private_and_in_memory_unless_that_is_full(
     handler = own_device._program_handler(program, own_device.Home(tmp_path))
     result: Any = handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {}))
     assert result["output"].startswith(f"700 {os.environ['XDG_RUNTIME_DIR'] if free_bytes else tmp_path}/")
+
+
+def test_result_folder_of_a_killed_receiver_is_removed_by_the_next_command_of_its_project(tmp_path: Path):
+    def run(home: Path, project: str) -> Path:
+        home.mkdir(exist_ok=True)
+        handler = own_device._program_handler("sh -c 'dirname $RESULT_FILE > $RESULT_FILE'", own_device.Home(home))
+        result: Any = handler(own_device.Command("", project, 1, "", "", "", 0, "disk.free", {}))
+        return Path(result["output"])
+
+    folders = [run(tmp_path, "apollo"), run(tmp_path, "apollo-2"), run(tmp_path / "other", "apollo")]
+    for folder in folders:
+        folder.mkdir()
+        (folder / "result").touch()
+    Path(f"{folders[0]}-link").symlink_to(folders[1])
+    run(tmp_path, "apollo")
+    assert [(folder / "result").exists() for folder in folders] == [False, True, True]
+    assert not folders[0].exists()
 
 
 def test_a_daemon_that_keeps_the_programs_input_and_output_does_not_delay_the_result(tmp_path: Path):

@@ -4,6 +4,7 @@ Scripts start a process per event, so this module uses argparse and imports noth
 """
 
 import errno
+import hashlib
 import io
 import json
 import logging
@@ -265,7 +266,9 @@ def _program_handler(line: str, home: Home) -> Handler:
 
     def handle(command: Command) -> object:
         # A pipe would stay open for as long as any daemon that the program starts.
-        with _create_result_folder(home) as folder:
+        prefix = _name_result_folders(home, command.project)
+        with _create_result_folder(home, prefix) as folder:
+            _remove_abandoned_folders(Path(folder), prefix)
             file = Path(folder, "result")
             env = os.environ | {"RESULT_FILE": str(file)}
             exit_code = _run_program(program, json.dumps(record(command)), env, home.program_lock(command.project))
@@ -287,9 +290,23 @@ def _program_handler(line: str, home: Home) -> Handler:
     return handle
 
 
-def _create_result_folder(home: Home) -> TemporaryDirectory[str]:
+def _name_result_folders(home: Home, project: str) -> str:
+    """Return a prefix that no other running program has. Containers can have different homes at the same path."""
+    status = home.root.stat()
+    return f"postseal-result-{hashlib.sha256(f'{status.st_dev} {status.st_ino} {project}'.encode()).hexdigest()[:16]}-"
+
+
+def _remove_abandoned_folders(own: Path, prefix: str) -> None:
+    """Remove the folders of killed receivers. Other users can create the same names, and `rmtree` follows no link."""
+    with suppress(OSError):
+        for folder in list(own.parent.glob(f"{prefix}*")):
+            if folder != own and folder.lstat().st_uid == own.stat().st_uid:
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _create_result_folder(home: Home, prefix: str) -> TemporaryDirectory[str]:
     """Prefer memory, because a program cannot write its result to a full disk."""
-    create = partial(TemporaryDirectory, prefix="postseal-result-", ignore_cleanup_errors=True)
+    create = partial(TemporaryDirectory, prefix=prefix, ignore_cleanup_errors=True)
     with suppress(OSError):
         if sys.platform == "linux" and system.disk_bytes(MEMORY_FOLDER)[1] >= MAX_PAYLOAD_BYTES:
             return create(dir=MEMORY_FOLDER)
@@ -342,6 +359,8 @@ def _stay_connected(device: Device, handler: Handler | None) -> None:
             time.sleep(0.2)
         for number in signals:
             signal.signal(number, _exit_now)
+        if _programs:
+            logging.getLogger("postseal.device").info("waiting for the program to end. A second signal kills it.")
 
 
 def _status(args: Namespace) -> None:

@@ -3,6 +3,8 @@
 While a handler runs, an empty file names its command. A name needs no free block, so this also works on a full disk.
 A file that outlives its process becomes the condition `handler_died`. The condition makes its project a suspect until
 the command has run without a crash, or has ended.
+
+A stop by a signal counts as a crash from a command's second attempt on, because a time limit may end every attempt.
 """
 
 import os
@@ -26,7 +28,7 @@ HANG_REPORT_S: Final = 5.0  # The time between reports of a hang. A full disk or
 MARKER: Final = re.compile(r"handling\.(\d+)\.([0-9a-f]{32})\.(.+)")  # Attempt, delivery and project.
 CRASH_SUBJECT: Final = re.compile(r"command (\S+) in (.+)")  # Delivery and project.
 
-_markers: Final = set[Path]()  # The files of this process's running handlers.
+_markers: Final = set[Path]()  # The files of this process's running handlers that are in their first attempt.
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -60,18 +62,19 @@ class Watcher:
 
     @contextmanager
     def watch(self, attempt: Attempt, lease_s: float) -> Generator[None]:
-        """Report a block that outlasts the lease, or that ends the process for another reason than a signal."""
+        """Report a block that outlasts the lease, or that ends the process."""
         marker = self._home.root / f"handling.{attempt.attempt}.{attempt.delivery.hex}.{attempt.project}"
         has_ended = threading.Event()
         timer = start_timer(lease_s, self._report_hang, attempt.project, lease_s, has_ended)
         try:
             self.running.add(attempt.project)
-            _markers.add(marker)
+            if attempt.attempt == 1:
+                _markers.add(marker)
             with suppress(OSError):
                 marker.touch(0o600)
             yield
         except BaseException as error:
-            if not (isinstance(error, Exception) or _is_interruption(error)):
+            if not (isinstance(error, Exception) or (attempt.attempt == 1 and _is_interruption(error))):
                 _report_crash(self._home, attempt, f"the application's handler raised {type(error).__name__}")
             raise
         finally:
@@ -82,7 +85,8 @@ class Watcher:
             timer.join()
 
     def _report_hang(self, project: str, lease_s: float, has_ended: threading.Event) -> None:
-        subject, advice = f"handling in {project}", f"If it hangs, restart process {os.getpid()}."
+        subject = f"handling in {project}"
+        advice = f"If it hangs, restart process {os.getpid()}. If SIGTERM does not end it, send the signal again."
         problem = f"commands wait for a handler of {project}: it has not returned within {lease_s:g} s"
         while not has_ended.is_set():
             self._conditions.report(subject, "handler_hangs", problem, advice)
@@ -106,7 +110,7 @@ class Watcher:
 
 
 def remove_markers() -> None:
-    """Keep the exit of this process from counting as a crash of its running handlers."""
+    """Keep the exit of this process from counting as a crash of the handlers that are in their first attempt."""
     for marker in _markers.copy():
         _remove_marker(marker)
 
