@@ -560,3 +560,16 @@ def test_a_daemon_that_keeps_the_programs_input_and_output_does_not_delay_the_re
         assert Path(f"/proc/{result['output']}/fd/0").exists()
     finally:
         os.kill(int(result["output"]), signal.SIGKILL)
+
+
+def test_an_unread_log_drops_lines_and_counts_them():
+    """The threads of `receive --follow` blocked for as long as the reader of stderr stalled."""
+    reader, writer = os.pipe()
+    with open(writer, "w") as stream, open(reader, "rb", buffering=0) as pipe:  # noqa: PTH123 - descriptors
+        os.set_blocking(writer, False)  # A write that would block fails instead.
+        handler = own_device._StderrHandler(stream)
+        for number in range(200):
+            handler.handle(logging.makeLogRecord({"msg": f"{number} {'x' * 10_000}"}))
+        written = pipe.read(2**21).count(b"\n")
+        handler.handle(logging.makeLogRecord({"msg": "again"}))
+        assert pipe.read(2**21).decode() == f"postseal: again (log lines dropped before this one: {200 - written})\n"

@@ -9,6 +9,7 @@ import io
 import json
 import logging
 import os
+import select
 import shlex
 import shutil
 import signal
@@ -48,6 +49,8 @@ CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
 MEMORY_FOLDER = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S108 - only a private folder's parent
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
+LOG_WAIT_S = 0.1
+MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
 
 _programs: set[int] = set()  # The process ids of the running `--exec` programs.
 
@@ -451,9 +454,20 @@ def _print_sent(args: Namespace, sent: Sent) -> None:
 
 
 class _StderrHandler(logging.StreamHandler[Any]):
-    """Prints one line per record, without tracebacks or repeats: a week offline is reported once."""
+    """Prints one line per record, without tracebacks or repeats: a week offline is reported once.
 
-    _last = ""
+    Lines are dropped while the reader of a pipe is stalled, because a blocked write would stop sending and receiving.
+    """
+
+    _last, _dropped = "", 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with suppress(OSError, TypeError, ValueError):  # The stream has no descriptor that `select` supports.
+            if not select.select([], [self.stream], [], 0 if self._dropped else LOG_WAIT_S)[1]:
+                self._dropped += 1
+                return
+        super().emit(record)
+        self._dropped = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
         previous, self._last = self._last, record.getMessage()
@@ -461,4 +475,5 @@ class _StderrHandler(logging.StreamHandler[Any]):
 
     def format(self, record: logging.LogRecord) -> str:
         _, error, _ = record.exc_info or (None, None, None)
-        return " ".join(f"postseal: {record.getMessage()}{f': {error}' if error else ''}".split())
+        line = " ".join(f"postseal: {record.getMessage()}{f': {error}' if error else ''}".split())[:MAX_LOG_CHARACTERS]
+        return f"{line} (log lines dropped before this one: {self._dropped})" if self._dropped else line
