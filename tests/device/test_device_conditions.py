@@ -22,8 +22,9 @@ from plane import Opened, Plane, program, run_program, send, set_url
 
 from postseal.device import Command, Device, OutboxFull, Unreachable, store
 from postseal.device import home as home_module
-from postseal.device.home import Conditions
+from postseal.device.home import Conditions, FileLock
 from postseal.device.receive import Receiver
+from postseal.device.sync import SyncReport
 from postseal.errors import Busy
 from until import until
 
@@ -152,12 +153,90 @@ def test_hung_process_is_a_condition_but_a_busy_one_is_not(home: Path, device: D
             device.sync(retry_for_s=0)
         assert problems(device) == {}
         monkeypatch.setattr(home_module, "STUCK_S", -2)
+        assert problems(device) == {"sending": "stuck"}
         with pytest.raises(Unreachable, match=f"process {other.pid} of this device"):
             device.sync(retry_for_s=0)
         assert problems(device) == {"sending": "stuck"}
         other.communicate()
-    device.sync()
     assert problems(device) == {}
+
+
+@pytest.mark.parametrize(("activity", "subject"), [("syncing", "sending"), ("receiving", "receiving")])
+def test_a_lock_holder_is_stuck_only_if_no_sync_progresses_while_the_machine_runs(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, activity: str, subject: str
+):
+    clock = SimpleNamespace(time=time.time, time_ns=time.time_ns, monotonic=time.monotonic)
+    monkeypatch.setattr(home_module, "time", clock)
+    monkeypatch.setattr(device.outbox, "pending_age_s", lambda _project: 600)
+    command = program(home, f"with Device(home)._home.lock({activity!r}): print(flush=True); sys.stdin.read()")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        clock.time = lambda: time.time() + 600
+        assert problems(device) == {}, "the machine was suspended, or its clock was set"
+        clock.monotonic = lambda: time.monotonic() + 600
+        assert problems(device) == {subject: "stuck"}
+        assert f"process {other.pid} " in device.status().conditions[0].text
+        device._workers.syncer._show_progress(SyncReport(), is_delivering=True)
+        assert problems(device) == {}
+
+
+def test_a_handler_that_freezes_its_process_is_a_condition(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """A call that keeps the GIL also stops the thread that reports a hang."""
+    plane.deliver("sensor")
+    code = "import ctypes; Device(home).receive(lambda _: print(flush=True) or ctypes.PyDLL(None).pause())"
+    with subprocess.Popen(program(home, code), stdout=subprocess.PIPE) as other:
+        try:
+            other.stdout.readline()
+            assert problems(device) == {}
+            monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + 200)
+            assert problems(device) == {"handling in apollo": "handler_hangs"}
+            assert f"process {other.pid}." in device.status().conditions[0].advice
+        finally:
+            other.kill()
+
+
+def test_a_handler_that_drops_the_locks_leaves_no_crash_after_its_success(plane: Plane, home: Path, device: Device):
+    def read_lock_file(_command: Command) -> None:
+        (home / "receiving").read_bytes()
+        run_program(home, "Device(home).status()")
+
+    plane.deliver("sensor")
+    assert (device.receive(read_lock_file).handled, problems(device)) == (1, {})
+
+
+def test_an_orphaned_program_is_a_condition_only_while_it_has_its_lock(device: Device):
+    with FileLock(device._home.program_lock("apollo")).hold(0, 0):
+        device._workers.receiver._find_orphans()
+        assert problems(device) == {"program in apollo": "program_running"}
+    assert problems(device) == {}
+
+
+def test_a_failed_send_is_a_condition_only_until_the_disk_has_room(device: Device, monkeypatch: pytest.MonkeyPatch):
+    with monkeypatch.context() as full:
+        full.setattr("postseal.device.system.disk_bytes", lambda _folder: (1 << 30, 1 << 20))
+        with pytest.raises(OutboxFull):
+            device.send("acme.note", {"text": "x" * 50_000})
+        assert problems(device) == {"outbox": "disk_full"}
+    assert problems(device) == {}
+
+
+def test_a_full_outbox_is_no_condition_after_its_events_are_dropped(home: Path, opened: Opened):
+    device = opened(home, max_pending=1)
+    device.send("acme.unknown", {})
+    device.sync()
+    with pytest.raises(OutboxFull):
+        send(device, 1)
+    device.outbox.drop(device.outbox.entries("rejected")[0].number)
+    assert problems(device) == {}
+
+
+def test_a_condition_is_stored_before_the_log_can_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    conditions, stored = Conditions(tmp_path), list[object]()
+    monkeypatch.setattr(home_module.condition_log, "warning", lambda *_: stored.extend(conditions.current()))
+    conditions.report("sending", "unreachable", "no route")
+    assert len(stored) == 1
 
 
 @pytest.mark.parametrize(("activity", "subject"), [("syncing", "sending"), ("receiving", "receiving")])
@@ -229,7 +308,7 @@ def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     conditions.report("receiving", "key_revoked", "revoked")
     conditions.report("other", "rare", "rare")
     assert [condition.code for condition in conditions.current()] == ["disk_full", "key_revoked", "unreachable"]
-    assert all("is full" in condition.text for condition in conditions.current())
+    assert all(" full, so" in condition.text for condition in conditions.current())
 
 
 def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog: pytest.LogCaptureFixture):

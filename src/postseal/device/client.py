@@ -17,8 +17,8 @@ from weakref import finalize
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.events import Event, Sent
-from postseal.device.handling import check_ended_receiver
-from postseal.device.home import Condition, Home, IdentityChanged, file_error
+from postseal.device.handling import check_handlers
+from postseal.device.home import Condition, FileLock, Home, IdentityChanged, file_error
 from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient, start_timer
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.outbox import MAX_PENDING, Outbox, Stream
@@ -26,8 +26,9 @@ from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
 from postseal.device.report import Reporter, read_version
 from postseal.device.results import Results
-from postseal.device.store import Store
+from postseal.device.store import RESERVE_BYTES, Store
 from postseal.device.sync import Syncer, SyncReport, rejected_condition
+from postseal.device.system import lacks_inodes
 from postseal.device.trust import TrustedKeys
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 from postseal.private_files import close_to_group
@@ -332,11 +333,12 @@ class Device:
         except (HomeUnusable, OutboxFull) as error:
             return _status_from_snapshot(self._home, error)
         try:
-            if all(condition.subject != "database" for condition in self._home.find_suspended()):
+            if all(condition.subject != "database" for condition in self._home.find_stuck()):
                 self._store.require_writable()
         except (HomeUnusable, OutboxFull) as error:
             return _status(self._home, identity, streams, error)
-        return _status(self._home, identity, streams, None, age_s)
+        has_room = self._store.spare_bytes() > RESERVE_BYTES and not lacks_inodes(self._home.root)
+        return _status(self._home, identity, streams, None, age_s, has_room=has_room)
 
     @classmethod
     def inspect(cls, home: Path | str | None = None) -> Status:
@@ -516,18 +518,37 @@ def _status_from_snapshot(home: Home, failure: DeviceError) -> Status:
     return _status(home, identity, streams, failure)
 
 
+def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_room: bool) -> bool:
+    """Check a stored condition where that is possible offline. Its cause may have ended since the last attempt."""
+    prefix, _, project = condition.subject.rpartition(" ")
+    if prefix == "project":  # Dropping events can end a block.
+        return any(stream.blocked for stream in streams if stream.project == project)
+    if prefix == "program in":
+        return FileLock(home.program_lock(project)).is_held()
+    if (condition.subject, condition.code) == ("outbox", "outbox_full"):  # Only the application knows its limit.
+        return any(stream.pending or stream.rejected for stream in streams)
+    if condition.code == "disk_full" and condition.subject != "results":  # Results wait until the next sync.
+        return not has_room
+    return condition.code != "stuck"  # `Home.find_stuck` checks the locks.
+
+
 def _status(
-    home: Home, identity: Identity | None, streams: list[Stream], failure: DeviceError | None, pending_age_s: float = 0
+    home: Home,
+    identity: Identity | None,
+    streams: list[Stream],
+    failure: DeviceError | None,
+    pending_age_s: float = 0,
+    *,
+    has_room: bool = False,
 ) -> Status:
-    check_ended_receiver(home)
-    rejected, conditions = sum(stream.rejected for stream in streams), home.conditions.current()
-    blocked = {f"project {stream.project}" for stream in streams if stream.blocked}  # Dropping events can end a block.
-    conditions = [each for each in conditions if each.subject in blocked or not each.subject.startswith("project ")]
-    conditions += [each for each in home.find_suspended() if str(each) not in map(str, conditions)]
+    hangs, rejected = check_handlers(home), sum(stream.rejected for stream in streams)
+    conditions = [each for each in home.conditions.current() if _is_current(each, home, streams, has_room=has_room)]
+    sending = next((each for each in conditions if each.subject == "sending"), None)
+    conditions += [*hangs, *home.find_stuck(pending_age_s)]
     has_key_problem = any(each.code in KEY_PROBLEMS and each.subject != "reporting" for each in conditions)
-    if has_key_problem or home.conditions.get("sending"):  # An outage or a refused key needs only one line.
+    if has_key_problem or sending:  # An outage or a refused key needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
-    if sending := home.conditions.get("sending"):
+    if sending:
         conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]
     if failure and failure.code not in {condition.code for condition in conditions}:
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))

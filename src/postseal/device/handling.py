@@ -2,7 +2,8 @@
 
 While a handler runs, an empty file names its command. A name needs no free block, so this also works on a full disk.
 A file that outlives its process becomes the condition `handler_died`. The condition makes its project a suspect until
-the command has run without a crash, or has ended.
+the command has run without a crash, or has ended. The file's modification time is the end of the lease, so another
+process can see a hang that also stops this process's threads.
 
 A stop by a signal counts as a crash from a command's second attempt on, because a time limit may end every attempt.
 """
@@ -11,6 +12,7 @@ import os
 import re
 import signal
 import threading
+import time
 import traceback
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
@@ -20,7 +22,7 @@ from uuid import UUID
 
 import msgspec
 
-from postseal.device.home import FileLock, Home
+from postseal.device.home import Condition, FileLock, Home, stamp
 from postseal.device.http import start_timer
 from postseal.wire.payload import Id
 
@@ -70,8 +72,7 @@ class Watcher:
             self.running.add(attempt.project)
             if attempt.attempt == 1:
                 _markers.add(marker)
-            with suppress(OSError):
-                marker.touch(0o600)
+            stamp(marker, ahead_s=lease_s)
             yield
         except BaseException as error:
             if not (isinstance(error, Exception) or (attempt.attempt == 1 and _is_interruption(error))):
@@ -95,6 +96,7 @@ class Watcher:
 
     def clear_crash(self, attempt: Attempt, *, is_ordered: bool) -> None:
         """Record that a command was handled without a crash. In an ordered project, all earlier commands have ended."""
+        self._conditions.clear(_crash_subject(attempt))  # `status` sees a crash if the handler has dropped the lock.
         for subject, project in self._crashed.copy().items():
             if subject == _crash_subject(attempt) or (is_ordered and project == attempt.project):
                 self._crashed.pop(subject, None)
@@ -115,13 +117,21 @@ def remove_markers() -> None:
         _remove_marker(marker)
 
 
-def check_ended_receiver(home: Home) -> None:
-    """Update the conditions about handlers, unless a receiver is running."""
-    has_hang = any(condition.code == "handler_hangs" for condition in home.conditions.current())
-    with suppress(OSError):  # A receiver holds the lock, which causes a TimeoutError.
-        if has_hang or any(home.root.glob("handling.*")):
-            with FileLock(home.root / "receiving").hold(timeout_s=0, poll_s=0):
+def check_handlers(home: Home) -> list[Condition]:
+    """Record the crashes of an ended receiver, or return the hangs that a running receiver has not reported."""
+    reported = {condition.subject for condition in home.conditions.current() if condition.code == "handler_hangs"}
+    lock, hangs = FileLock(home.root / "receiving"), list[Condition]()
+    with suppress(OSError):
+        if reported or any(home.root.glob("handling.*")):
+            with suppress(TimeoutError), lock.hold(timeout_s=0, poll_s=0):
                 _report_crashes(home)
+                return []
+        for marker in sorted(home.root.glob("handling.*")):
+            if (match := MARKER.fullmatch(marker.name)) and marker.stat().st_mtime < time.monotonic():
+                problem = f"commands wait for a handler of {match[3]}: it has not returned within its lease"
+                advice = f"If it hangs, restart {f'process {lock.holder_pid}' if lock.holder_pid else 'the receiver'}."
+                hangs.append(Condition(f"handling in {match[3]}", "handler_hangs", problem, advice))
+    return [hang for hang in hangs if hang.subject not in reported]
 
 
 def _report_crashes(home: Home) -> list[str]:

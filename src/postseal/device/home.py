@@ -150,6 +150,13 @@ def measure_wait_s(path: Path) -> float:
     return now_s - since_s
 
 
+def stamp(file: Path, ahead_s: float = 0) -> None:
+    """Create an empty file whose modification time stores the monotonic clock, as in `measure_wait_s`."""
+    with suppress(OSError):
+        os.close(open_private(file))
+        os.utime(file, (at_s := time.monotonic() + ahead_s, at_s))
+
+
 class Home:
     """The private directory of one device. It may not exist yet."""
 
@@ -168,6 +175,7 @@ class Home:
         self.enrolling = self.root / "enrolling"  # Exists while an enrolment is unfinished.
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
+        self.progress = self.root / "progress"  # A sync stamps this file at its start, and every few seconds.
         self.conditions = Conditions(self.root)
 
     def program_lock(self, project: str) -> Path:
@@ -200,7 +208,7 @@ class Home:
         except OSError as error:
             raise file_error(self.root, "created", error) from None
 
-    def idle_s(self, activity: Literal["syncing", "receiving", "renewing", "reconfiguring"]) -> float:
+    def idle_s(self, activity: str) -> float:
         """Seconds since any process last started or continued the activity, or 0 if unknown."""
         with suppress(OSError):
             return time.time() - (self.root / activity).stat().st_mtime
@@ -218,13 +226,9 @@ class Home:
         def explain(error: OSError) -> DeviceError:
             if not isinstance(error, TimeoutError):
                 return file_error(self.root, "written", error)
-            if system.is_suspended(lock.holder_pid):
-                return _suspended(lock.holder_pid, activity)
-            if lock.holder_pid and min(time.monotonic() - lock.held_since_s, self.idle_s(activity)) > STUCK_S:
-                problem = f"process {lock.holder_pid} of this device has been {activity} for more than 5 minutes"
-                return Unreachable(problem, advice="If it hangs, stop it.", code="stuck")
             advice = "Try again later. If this persists, stop the application that uses this device."
-            return Busy(f"another process of this device is still {activity}", advice=advice)
+            busy = Busy(f"another process of this device is still {activity}", advice=advice)
+            return self._explain_holder(lock, activity, may_hang=activity != "syncing" or self._is_sync_idle()) or busy
 
         lock = FileLock(self.root / activity, explain, records_holder=True)
         return lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop)
@@ -240,19 +244,35 @@ class Home:
         if FileLock(self.root / "reconfiguring").is_held():
             stop.wait(GIVE_WAY_S)
 
-    def find_suspended(self) -> Generator["Condition"]:
-        """Describe the suspended processes that hold a lock. They cannot report that themselves."""
-        subjects = {"syncing": "sending", "receiving": "receiving", "renewing": "renewal", "writing": "database"}
-        for activity, subject in subjects.items():
+    def find_stuck(self, pending_age_s: float = 0) -> Generator["Condition"]:
+        """Describe the processes that hold a lock, and are suspended or seem to hang. They cannot report that."""
+        is_idle, reported = self._is_sync_idle(), self.conditions.get("receiving")
+        # Busy handlers can keep the `receiving` lock forever. That matters only if events or another receiver wait.
+        is_awaited = (is_idle and pending_age_s > STUCK_S) or bool(reported and reported.code == "stuck")
+        for activity, subject, may_hang in (
+            ("syncing", "sending", is_idle),
+            ("receiving", "receiving", is_awaited),
+            ("renewing", "renewal", True),
+            ("writing", "database", False),  # This lock does not record since when it is held.
+        ):
             lock = FileLock(self.root / activity)
-            if lock.is_held() and system.is_suspended(lock.holder_pid):
-                error = _suspended(lock.holder_pid, activity)
+            if lock.is_held() and (error := self._explain_holder(lock, activity, may_hang=may_hang)):
                 yield Condition(subject, error.code, f"{subject}: {error.problem}", error.advice)
 
+    def _is_sync_idle(self) -> bool:
+        with suppress(OSError):  # A stamp from before a restart of the machine can be in the future.
+            return abs(time.monotonic() - self.progress.stat().st_mtime) > STUCK_S
+        return True
 
-def _suspended(pid: int, activity: str) -> Unreachable:
-    problem = f"process {pid} of this device was suspended while {activity}"
-    return Unreachable(problem, advice=f"Resume it with `kill -CONT {pid}`, or end it.", code="stuck")
+    def _explain_holder(self, lock: "FileLock", activity: str, *, may_hang: bool) -> Unreachable | None:
+        if system.is_suspended(pid := lock.holder_pid):
+            problem = f"process {pid} of this device was suspended while {activity}"
+            return Unreachable(problem, advice=f"Resume it with `kill -CONT {pid}`, or end it.", code="stuck")
+        # On a full disk, the lock cannot record `held_since_s`, and only the wall clock remains.
+        if may_hang and pid and min(time.monotonic() - lock.held_since_s, abs(self.idle_s(activity))) > STUCK_S:
+            problem = f"process {pid} of this device has been {activity} for more than 5 minutes"
+            return Unreachable(problem, advice="If it hangs, stop it.", code="stuck")
+        return None
 
 
 class FileLock:
@@ -351,15 +371,17 @@ class Conditions:
         self._logged: dict[str, str] = {}
 
     def report(self, subject: str, code: str, text: str, advice: str = "") -> None:
-        """Log and store a condition. It keeps its start time while its code stays the same. Never raises."""
+        """Store and log a condition. It keeps its start time while its code stays the same. Never raises."""
         previous = self.get(subject)
         since_ms = previous.since_ms if previous and previous.code == code else None
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
         condition = Condition(subject, code, text, advice, since_ms, os.getpid())
-        self._log_once(subject, str(condition))
-        if condition == previous:
-            return
-        file = self._file(subject)
+        if condition != previous:
+            self._write(condition)
+        self._log_once(subject, str(condition))  # This comes last, because the application's log may block.
+
+    def _write(self, condition: Condition) -> None:
+        file, code = self._file(condition.subject), condition.code
         temporary = file.with_name(f".{file.name}.{os.getpid()}")
         try:
             os.close(open_private(temporary))  # The home's owner must be able to read a file that root wrote.
@@ -389,7 +411,7 @@ class Conditions:
         if (code := SPARSE_CODES[len(raw) - 1]) == "gap_open":
             text = f"The disk under {self._folder} is full, so a gap stays open, and readers get no later events"
         elif code != "disk_full":
-            text = f"{subject}: {code}. The disk under {self._folder} is full, so the details appear only in the log"
+            text = f"{subject}: {code}. The disk under {self._folder} was full, so the details appear only in the log"
         return Condition(subject, code, text, DISK_ADVICE[errno.ENOSPC])
 
     def current(self) -> list[Condition]:

@@ -34,7 +34,7 @@ import msgspec
 from postseal.device.batches import Batcher, Pause, Verdict, post_batch
 from postseal.device.database import Inode
 from postseal.device.events import PendingEvent
-from postseal.device.home import Condition, Home, condition_log
+from postseal.device.home import Condition, Home, condition_log, stamp
 from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Unsigned, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
 from postseal.device.outbox import RESTORED, Outbox, Stream
@@ -580,6 +580,7 @@ class Syncer:
         try:
             with self._home.conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
+                    stamp(self._home.progress)
                     send = partial(Sender.send, retry_for_s=retry_for_s, newest=self._outbox.newest_number())
                     self._run_jobs(send, report, stop, on_round)
                     self._record(report)
@@ -688,6 +689,7 @@ class Syncer:
     def _show_progress(self, report: SyncReport, *, is_delivering: bool) -> None:
         """Keep the status current during a long sync."""
         self._record(report)
+        stamp(self._home.progress)
         with suppress(OSError):
             os.utime(self._home.root / "syncing")  # See `Home.idle_s`.
         if error := self._find_error():
