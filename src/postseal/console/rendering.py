@@ -3,6 +3,7 @@
 Templates escape every value, and no filter returns markup.
 """
 
+import gc
 import hashlib
 import re
 import time
@@ -63,6 +64,8 @@ def render(page: Page, visit: Visit | None = None) -> Response:
     """Build the response for a page. Without a visit the page has no navigation."""
     template = _environment().get_template(page.template)
     html = template.render(page.variables, visit=visit, http_status=HTTPStatus(page.status))
+    # Jinja's macros and contexts form reference cycles that keep the page's variables, and no API breaks them.
+    gc.collect(0)
     return from_content(html.encode(), "text/html; charset=utf-8", NO_STORE, *HEADERS, status=page.status)
 
 
