@@ -1,4 +1,4 @@
-"""Signal handling. Each test runs in its own process."""
+"""Signal handling and garbage collection. Each test runs in its own process."""
 
 import signal
 import subprocess
@@ -129,3 +129,24 @@ with defer_signals():
     )
     assert done.returncode == 143
     assert "shutdown timed out" in done.stdout + done.stderr
+
+
+def test_a_cycle_is_freed_although_few_objects_are_allocated() -> None:
+    program = """
+import gc, postseal.process
+postseal.process.COLLECT_EVERY_S, postseal.process.FULL_COLLECTION_SHARE = 0.001, 0.5
+class Cycle:
+    def __del__(self):
+        freed.set()
+async def main():
+    collect_rarely()
+    cycle = Cycle()
+    cycle.own = cycle
+    gc.collect()  # The cycle is old, like that of a long poll.
+    gc.disable()
+    del cycle
+    await asyncio.wait_for(freed.wait(), 10)
+freed = asyncio.Event()
+asyncio.run(main())
+"""
+    assert run_program(program) == (0, [])

@@ -11,6 +11,7 @@ import os
 import resource
 import signal
 import sys
+import time
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -28,6 +29,9 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 SPARE_DESCRIPTORS = 128  # For the database, logs and accepting.
 OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
+
+COLLECT_EVERY_S = 1.0
+FULL_COLLECTION_SHARE = 0.001  # Of the process's time. A full collection takes longer with every open connection.
 
 
 @dataclass(slots=True)
@@ -146,13 +150,25 @@ def _force_exit() -> None:
 
 
 def collect_rarely() -> None:
-    """Tune memory management for a long-running process. Call it once, after startup."""
+    """Tune memory management for a long-running process. Call it once in the event loop, after startup."""
     gc.freeze()
     # The default threshold is reached every few requests, although requests leave almost no reference cycles.
     gc.set_threshold(50_000)
+    _collect_regularly(0.0)
     # After freeing a block of this size, glibc reuses smaller buffers instead of mapping new pages for each batch of
     # large payloads. See M_MMAP_THRESHOLD in mallopt(3).
     bytes(8 * 1024 * 1024)
+
+
+def _collect_regularly(full_due_s: float) -> None:
+    """Limit the age of garbage. The threshold counts objects, so a few cycles with large bodies never reach it."""
+    now_s, cpu_s = time.monotonic(), time.thread_time()
+    if now_s < full_due_s:
+        gc.collect(1)
+    else:
+        gc.collect()
+        full_due_s = now_s + (time.thread_time() - cpu_s) / FULL_COLLECTION_SHARE
+    asyncio.get_running_loop().call_later(COLLECT_EVERY_S, _collect_regularly, full_due_s)
 
 
 def allow_open_files(count: int) -> None:
