@@ -298,11 +298,50 @@ def test_pages_count_against_the_limit_of_calls(
     assert visitor.post("/sign-out").status == 303
 
 
+@pytest.mark.parametrize(
+    ("operation", "size_bytes", "status"),
+    [("nowhere", 1000, 404), ("devices.retire_device", 1000, 403), ("destinations.list_destinations", 1_000_000, 429)],
+)
+def test_a_form_is_refused_by_its_head(
+    site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch, operation: str, size_bytes: int, status: int
+):
+    headers = {"Cookie": site.sign_in(site.link(read_only=True)).cookie, "Content-Length": str(size_bytes)}
+    headers |= {"Origin": site.url, "Content-Type": "application/x-www-form-urlencoded"}
+    monkeypatch.setattr(site.service.authenticator, "calls", RateLimiter(Rate(1, 1000), lambda: 0))
+    assert request(site.url, f"{sample.base}operations/{operation}", b"", headers).status == status
+
+
+@pytest.mark.parametrize("is_console", [True, False])
+@pytest.mark.parametrize("is_chunked", [True, False])
+def test_sending_the_head_early_does_not_evade_the_limit(
+    site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch, is_console: bool, is_chunked: bool
+):
+    """The permits run out because of the body itself, or because of other calls while the body is awaited."""
+    secret, body = issue(site.access, sample.name, None, ["apollo"], "operator").reveal(), b" " * 16_000
+    if is_console:
+        url, path = site.url, sample.base + RETIRE
+        headers = {"Cookie": site.sign_in(secret).cookie, "Origin": url}
+        headers["Content-Type"] = "application/x-www-form-urlencoded"
+    else:
+        url, path = site.api_url, "/v1/admin/devices"
+        headers = {"Authorization": f"Bearer {secret}", "Content-Type": "application/json"}
+    headers |= {"Transfer-Encoding": "chunked"} if is_chunked else {"Content-Length": str(len(body))}
+    calls = RateLimiter(Rate(1, 1000), lambda: 0)
+    monkeypatch.setattr(site.service.authenticator, "calls", calls)
+    with closing(HTTPConnection(url.removeprefix("http://"), timeout=60)) as connection:
+        connection.request("POST", path, None, headers)
+        until(lambda: calls.granted.requests > 0)
+        [(key, bucket)] = calls._buckets.items()
+        calls.charge(key, int(bucket.tokens) + (not is_chunked))
+        connection.send(b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body) if is_chunked else body)
+        assert connection.getresponse().status == 429
+
+
 def test_a_session_is_charged_for_database_time(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
     visitor = site.sign_in(site.link(sample.name))
     monkeypatch.setattr(site.service.authenticator, "calls", RateLimiter(Rate(1, 10_000), lambda: 0))
     monkeypatch.setattr("postseal.registry.authentication.CALLS", Rate(1e12, 1))  # Any transaction costs a burst.
-    assert [visitor.get(sample.base + "now").status for _ in range(2)] == [200, 429]
+    assert [visitor.get("/-/-/projects").status for _ in range(2)] == [200, 429]
 
 
 def test_escapes_are_decoded_once_and_broken_ones_are_refused(site: ConsoleSite, sample: Tenant):

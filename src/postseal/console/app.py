@@ -121,7 +121,10 @@ class Console:
         visit = None
         try:
             visit = await self._authorise(request)
+            if request.scope["method"] == "POST":
+                visit = await self._add_form(request, visit)
             async with self._pages.permit(visit.grant.caller.tenant):
+                self._service.authenticator.require_no_debt(visit.grant.caller)
                 await pause_if_busy(visit.grant.tenant)
                 query_type = handler.__annotations__[handler.__code__.co_varnames[1]]
                 page = await handler(visit, forms.read_request(query_type, {**visit.query, **request.path}))
@@ -164,34 +167,38 @@ class Console:
         return grant
 
     async def _authorise(self, request: Request) -> Visit:
-        cookie, form = _cookie(request), None
-        # The session comes first, so that a stranger cannot make the service read a large form.
+        cookie = _cookie(request)
         grant = await self._find_session(request, cookie)
-        self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS)
-        if request.scope["method"] == "POST":
-            form = await self._read_form(request, cookie, LARGE_BODY_BYTES)
-            grant = await self._find_session(request, cookie)  # The session can end while the body arrives.
+        expected_bytes = min(request.declared_bytes, LARGE_BODY_BYTES)
+        self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS + expected_bytes // BYTES_A_PERMIT)
         tenant, project = request.path.get("tenant", NONE), request.path.get("project", NONE)
         query = _decode(request.scope["query_string"])
-        visit = Visit(self._service, grant, csrf_token(cookie), tenant, project, request.scope["path"], query, form)
+        visit = Visit(self._service, grant, csrf_token(cookie), tenant, project, request.scope["path"], query, None)
         await visit.authorise()
         return visit
 
-    async def _read_form(self, request: Request, cookie: str | None, max_bytes: int) -> dict[str, str]:
-        """Read a form that one of our own pages submitted. Only the sign-in form has no cookie and no token."""
+    async def _add_form(self, request: Request, visit: Visit) -> Visit:
+        """Read an operation's form. The form can be large, so every check that does not need it comes first."""
+        forms.find_operation(visit, request.path["operation"])
+        body, cookie = await self._read_form(request, LARGE_BODY_BYTES), _cookie(request)
+        if not request.declared_bytes:
+            self._charge(request, body)
+        self._service.authenticator.require_no_debt(visit.grant.caller)
+        # The session can end or lose a project while the body arrives.
+        visit = replace(visit, grant=await self._find_session(request, cookie))
+        await visit.authorise()
+        return replace(visit, form=_decode_with_token(body, cookie))
+
+    async def _read_form(self, request: Request, max_bytes: int) -> bytes:
+        """Read a form that one of our own pages submitted."""
         _require_own_origin(request, self._service.settings.console_url)
-        body = await request.read_body("application/x-www-form-urlencoded", max_bytes)
-        self._charge(request, body)
-        form = _decode(body)
-        if cookie is not None and not hmac.compare_digest(form.get("csrf", "").encode(), csrf_token(cookie).encode()):
-            raise Refused(Reason.ROLE_FORBIDDEN, "the form belongs to another session: reload the page")
-        return form
+        return await request.read_body("application/x-www-form-urlencoded", max_bytes)
 
     async def _sign_in(self, request: Request) -> Response:
         if request.scope["method"] != "POST":
             return render(Page("sign_in.html", has_private_host=has_private_host(self._service.settings)))
         try:
-            form = await self._read_form(request, None, MAX_SIGN_IN_BYTES)
+            form = _decode(await self._read_form(request, MAX_SIGN_IN_BYTES))
             secret = form.get("secret", "").strip().rpartition("/sign-in#")[2]
             if secret.startswith(LINK_PREFIX):
                 cookie = await self._sessions.start_with_link(request.peer, secret)
@@ -210,7 +217,7 @@ class Console:
             cookie = _cookie(request)
             grant = await self._find_session(request, cookie)
             try:
-                await self._read_form(request, cookie, MAX_SIGN_IN_BYTES)
+                _decode_with_token(await self._read_form(request, MAX_SIGN_IN_BYTES), cookie)
             except Refused:  # Only a failure can be repeated, so a session over its limit may still sign out.
                 self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS)
                 raise
@@ -242,6 +249,14 @@ def _decode(encoded: bytes) -> dict[str, str]:
         raise Refused(Reason.REQUEST_INVALID, "the form or the query is malformed")
     fields = (field.partition(b"=") for field in encoded.split(b"&") if field)
     return {_unquote(name): _unquote(value) for name, _, value in fields}
+
+
+def _decode_with_token(body: bytes, cookie: str) -> dict[str, str]:
+    """Decode a form, and require the session's CSRF token in it."""
+    form = _decode(body)
+    if not hmac.compare_digest(form.get("csrf", "").encode(), csrf_token(cookie).encode()):
+        raise Refused(Reason.ROLE_FORBIDDEN, "the form belongs to another session: reload the page")
+    return form
 
 
 def _unquote(text: bytes) -> str:

@@ -151,14 +151,20 @@ class OperationName(Request):
     operation: str
 
 
-async def form_page(visit: Visit, name: OperationName) -> Page:
-    """Show an operation's form, or run it. A write needs a POST that has confirmed the same values, if it asks."""
-    operation = operations().get(name.operation)
+def find_operation(visit: Visit, name: str) -> AnyOperation:
+    """Return an operation that the session may try. Raises Refused."""
+    operation = operations().get(name)
     if operation is None:
         raise Refused(Reason.NOT_FOUND, "there is no such operation")
-    if not visit.may_run(name.operation):
+    if not visit.may_run(name):
         raise Refused(Reason.ROLE_FORBIDDEN, "this session may not run the operation: sign in with more rights")
     visit.require_tenant(operation)
+    return operation
+
+
+async def form_page(visit: Visit, name: OperationName) -> Page:
+    """Show an operation's form, or run it. A write needs a POST that has confirmed the same values, if it asks."""
+    operation = find_operation(visit, name.operation)
     _check_size(operation, visit.form or {}, visit.service.settings.max_payload_bytes)
     if names_tenant(operation) or operation is sweep_now:
         visit = replace(visit, tenant=NONE, project=NONE)

@@ -237,6 +237,8 @@ class Router:
             self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
         if request.deadline is not None:  # Many bodies can arrive at once.
             await share.begin()
+        if request.deadline is not None or not request.declared_bytes:
+            self.authenticator.require_no_debt(caller)
         await request.reserve_decoded(raw)
         decoded = body.decode(raw)
         signer = await authenticate()  # The credential may have been revoked while the body arrived.

@@ -188,6 +188,13 @@ class Authenticator:
         """Charge further cost after a call. A negative balance refuses the next calls."""
         self.calls.charge(caller_key(caller), permits)
 
+    def require_no_debt(self, caller: VerifiedIdentity) -> None:
+        """Raise RateLimited if the balance is negative.
+
+        Call this after a wait. A caller could otherwise start many calls before the first one is charged for its work.
+        """
+        self.take_permits(caller, 0)
+
     def charge_time(self, caller: VerifiedIdentity, duration_s: float) -> None:
         """Charge for a call's duration at the refill rate, so that only concurrent calls use up permits."""
         self.charge_caller(caller, max(0, int(duration_s * CALLS.per_s) - CALL_PERMITS))
