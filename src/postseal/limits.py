@@ -326,6 +326,10 @@ class RateLimiter:
         bucket.tokens = min(self.rate.burst, bucket.tokens + permits)
         self.returned_permits += permits
 
+    def remaining(self, key: str) -> float:
+        """Return the available permits. A debt is negative."""
+        return self._refill(key).tokens
+
     def _refill(self, key: str) -> _Bucket:
         now_s = self._clock()
         bucket = self._buckets.get(key)

@@ -21,10 +21,11 @@ from postseal.database.pool import Connection, Database, Part
 from postseal.delivery.sweep import composed_sweep
 from postseal.feed import polls, subscriptions
 from postseal.feed.events import CLOUDEVENTS, FeedPage, FeedReader
+from postseal.http.routing import ApiRequest
 from postseal.ingest import store
 from postseal.recovery.invariants import CHECKS
 from postseal.registry import feed
-from postseal.registry.authentication import Authenticator
+from postseal.registry.authentication import CALLS, Authenticator
 from postseal.settings import Settings
 from until import until, until_async, waits_for_lock
 
@@ -143,6 +144,20 @@ def test_a_long_poll_wakes_for_its_selection_in_any_process(project: Project, mo
             writer.send(project.a, sequence)
             writer.send(project.b, sequence)
             assert summarise(waiting.result().document) == [f"{2 * sequence}:b{sequence}"]
+
+
+@pytest.mark.parametrize(("burst_used", "pause_s"), [(0, 1e-6), (2, 64e-6)])
+def test_partitions_are_read_less_often_when_permits_are_scarce(
+    project: Project, monkeypatch: pytest.MonkeyPatch, burst_used: int, pause_s: float
+):
+    """Each commit woke all 64 readers of one credential, which reached its limit at 40 events a second."""
+    pauses, sleep, charge = list[float](), asyncio.sleep, Authenticator.charge_caller
+    monkeypatch.setattr("postseal.http.feed.REREAD_S", 1e-6)
+    monkeypatch.setattr(asyncio, "sleep", lambda delay_s: pauses.append(delay_s) or sleep(delay_s))
+    monkeypatch.setattr(Authenticator, "charge_caller", lambda *call: charge(*call[:2], burst_used * CALLS.burst))
+    monkeypatch.setattr(ApiRequest, "wait_for_more", lambda *_: sleep(0, result=False))
+    assert project.get("events?wait=30&partition=1/64").status == 200
+    assert pause_s in pauses
 
 
 def test_retention_skips_nothing_silently(project: Project):

@@ -225,7 +225,9 @@ class FeedEndpoints:
             return page
         with waiting.register(feed, page.next, request.caller) as waiter:
             while waiter.may_wait and not page.items and page.next == page.head:
-                await asyncio.sleep(REREAD_S)
+                # A commit wakes the readers of all partitions, which may share one credential and its permits.
+                readers = selection.partitions if authenticator.has_few_permits(request.caller) else 1
+                await asyncio.sleep(min(REREAD_S * readers, deadline_s - time.monotonic()))
                 if not await request.wait_for_more(waiter, deadline_s):
                     break
                 try:

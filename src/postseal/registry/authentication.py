@@ -195,6 +195,10 @@ class Authenticator:
         """
         self.take_permits(caller, 0)
 
+    def has_few_permits(self, caller: VerifiedIdentity) -> bool:
+        """Whether the caller has used more than half of its burst."""
+        return self.calls.remaining(caller_key(caller)) < self.calls.rate.burst / 2
+
     def charge_time(self, caller: VerifiedIdentity, duration_s: float) -> None:
         """Charge for a call's duration at the refill rate, so that only concurrent calls use up permits."""
         self.charge_caller(caller, max(0, int(duration_s * CALLS.per_s) - CALL_PERMITS))
