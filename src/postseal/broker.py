@@ -1,6 +1,7 @@
 """Connections to a NATS server. The client library is optional, so it is imported on first use."""
 
 import asyncio
+import re
 from contextlib import suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -12,6 +13,7 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT_S = 5
 PING_EVERY_S = 10  # Two missed responses close the connection.
 CLOSE_TIMEOUT_S = 1.0
+STATUS_LINE = re.compile(rb"NATS/1\.0 (\d{3})")
 
 
 def check_url(url: str) -> None:
@@ -25,20 +27,30 @@ def check_url(url: str) -> None:
     raise ValueError("write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT")
 
 
-async def connect(url: str) -> "Client":
-    """Open a connection that never reconnects, so it buffers nothing during an outage. Raises the library's errors."""
+async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client":
+    """Open a connection that never reconnects, so it buffers nothing during an outage. Raises the library's errors.
+
+    The connection ignores incoming messages above `max_message_bytes`, and all headers except the status.
+    """
     from nats.aio.client import Client  # noqa: PLC0415
 
-    class TolerantClient(Client):
+    class GuardedClient(Client):
+        """The broker forwards whatever a publisher sends, and the library parses it on the event loop."""
+
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
-            # The server forwards malformed headers, and the library would stop reading permanently.
-            with suppress(ValueError, IndexError):
-                return await super()._process_headers(headers)  # pyright: ignore[reportUnknownMemberType]
+            status = STATUS_LINE.match(headers or b"")
+            return {"Status": status[1].decode()} if status else None
+
+        async def _process_msg(self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes) -> None:
+            if max_message_bytes is None or len(data) <= max_message_bytes:
+                # The library stops reading permanently at a subject that is not UTF-8.
+                subject, reply = (name if name.isascii() else b"" for name in (subject, reply))
+                await super()._process_msg(sid, subject, reply, data, headers)
 
     async def on_error(_error: Exception) -> None:
         """Replace the library's logging. The caller reports the operation that fails."""
 
-    client = TolerantClient()
+    client = GuardedClient()
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             await client.connect(

@@ -16,7 +16,7 @@ async def test_an_attempt_that_ends_does_not_cancel_the_connection(monkeypatch: 
     """The next attempt started again with the little time that it had left, so a slow connection never opened."""
     clients, may_end = list[object](), asyncio.Event()
 
-    async def connect(_url: str) -> object:
+    async def connect(_url: str, **_limits: int) -> object:
         clients.append(SimpleNamespace(is_connected=True))
         await may_end.wait()
         return clients[-1]

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 NATS_URL = re.compile("nats:([a-z0-9_-]{1,63})")
 HEADER_BYTES = 4096  # Headers count towards the broker's limit, and exceeding it would close the shared connection.
+MAX_ACK_BYTES = 4096  # A subscriber can reply in place of the stream, and the reply is parsed as JSON.
 MESSAGE_TOO_LARGE = 10054  # JetStream's error code
 
 _TOO_LARGE = AttemptResult(
@@ -67,7 +68,7 @@ class NatsSender:
         return self._client if self._client and self._client.is_connected else await self._connecting.run()
 
     async def _reconnect(self) -> "Client":
-        self._client = await broker.connect(self._url)
+        self._client = await broker.connect(self._url, max_message_bytes=MAX_ACK_BYTES)
         return self._client
 
     async def _publish(self, client: "Client", request: PushRequest, name: str) -> AttemptResult:
