@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ import msgspec
 import pytest
 from nats.aio.client import Client
 from nats.aio.msg import Msg
+from nats.errors import Error
 from nats.js.errors import NotFoundError
 from plane import Opened, Plane, running_plane, send
 
@@ -43,13 +44,17 @@ from postseal.rules.delivery import Code
 from postseal.service.worker import running_worker
 from postseal.settings import Settings
 from postseal.wire.envelope import unwrap
-from postseal.wire.nats import SUBJECT, Exchange, Reply, ServiceKey, subject_of
+from postseal.wire.nats import Exchange, Reply, ServiceKey, subject_of
 from until import WAIT_LIMIT_S, until, until_async
 
 pytestmark = pytest.mark.anyio
 
-[DOCUMENTED] = re.findall(r"^permissions: .*", (Path(__file__).parents[2] / "docs/nats.md").read_text(), re.MULTILINE)
-PERMISSIONS = DOCUMENTED.replace(subject_of("acme"), subject_of("*"))  # Each test has another tenant.
+[DOCUMENTED] = re.findall(r"```text\n(.*?)```", (Path(__file__).parents[2] / "docs/nats.md").read_text(), re.DOTALL)
+# Each test has another tenant, so the user `device` may use the subjects of all tenants.
+ANY_TENANT = """{user: device, password: secret,
+    permissions: {publish: "postseal.envelopes.*", subscribe: "postseal.verdicts.*.*"}}"""
+CONFIGURATION = re.sub(r"\$\w+", "secret", DOCUMENTED).replace("{user: service", ANY_TENANT + ", {user: service")
+ACME = subject_of("acme")
 DIES_AFTER_COMMIT = """
 import os, signal
 from postseal.cli import main
@@ -64,7 +69,7 @@ main()
 
 
 class Broker:
-    """A nats-server whose devices have the documented permissions."""
+    """A nats-server with the documented configuration."""
 
     def __init__(self, folder: Path) -> None:
         self.port, self.store, self.config = free_port(), folder / "jetstream", folder / "nats.conf"
@@ -73,10 +78,8 @@ class Broker:
             listen: "127.0.0.1:{self.port}"
             max_payload: 2MB
             jetstream {{ store_dir: "{folder}", max_file_store: 1GB }}
-            authorization {{
-                timeout: 60
-                users: [{{user: service, password: secret}}, {{user: device, password: secret, {PERMISSIONS}}}]
-            }}""")
+            authorization {{ timeout: 60 }}
+            {CONFIGURATION}""")
 
     def start(self) -> None:
         """Start the server and wait for its port."""
@@ -93,6 +96,14 @@ class Broker:
         """Kill the server."""
         self.process.kill()
         self.process.wait()
+
+    def send_raw(self, user: str, commands: bytes) -> bytes:
+        """Send commands that the client library would refuse to send. Return the broker's first response."""
+        with socket.create_connection(("127.0.0.1", self.port), WAIT_LIMIT_S) as raw, raw.makefile("rb") as lines:
+            lines.readline()
+            login = json.dumps({"user": user, "pass": "secret", "headers": True, "verbose": False})
+            raw.sendall(b"CONNECT %b\r\n%bPING\r\n" % (login.encode(), commands))
+            return lines.readline()
 
     async def drained(self) -> int:
         """Wait until the consumer exists and the stream is empty. Return how many messages the stream has taken."""
@@ -137,11 +148,11 @@ def key(tmp_path: Path) -> ServiceKey:
     return ServiceKey(load_deployment_key(tmp_path / "deployment.key", make=True).nats_seed)
 
 
-async def ask(client: Client, key: ServiceKey, credential: str, body: bytes, subject: str = SUBJECT) -> list[str]:
+async def ask(client: Client, key: ServiceKey, credential: str, body: bytes) -> list[str]:
     """Publish a batch and return its outcomes and reasons."""
     exchange = Exchange.start(key.public)
-    replies = await client.subscribe(exchange.reply_subject)
-    await client.publish(subject, exchange.encrypt_batch(f"Bearer {credential}".encode(), body))
+    replies = await client.subscribe(exchange.reply_subject(ACME))
+    await client.publish(ACME, exchange.encrypt_batch(f"Bearer {credential}".encode(), body))
     lines = exchange.decrypt_reply((await replies.next_msg(2 * WAIT_LIMIT_S)).data).body.splitlines()
     return [line.get("outcome") or line["reason"] for line in map(json.loads, lines)]
 
@@ -234,7 +245,7 @@ async def test_invented_credentials_leave_room_for_a_new_one(
     monkeypatch.setattr(App, "respond", stall_the_flood)
     monkeypatch.setattr(inbound, "IN_FLIGHT_BYTES", 8 * inbound.MIN_BATCH_BYTES)
     for count in range(4):
-        await client.publish(SUBJECT, Exchange.start(key.public).encrypt_batch(b"Bearer %d" % count, b"flood"))
+        await client.publish(ACME, Exchange.start(key.public).encrypt_batch(b"Bearer %d" % count, b"flood"))
         await until_async(lambda count=count: len(stalled) > count)
     assert await ask(client, key, sensor.token.reveal(), sensor.envelope(1)) == ["accepted"]
 
@@ -255,7 +266,7 @@ async def test_only_a_few_batches_of_a_flood_run_at_once(
     monkeypatch.setattr(App, "respond", count_the_flood)
     message = Exchange.start(key.public).encrypt_batch(f"Bearer {loud.token.reveal()}".encode(), b"flood")
     for _ in range(100):
-        await client.publish(SUBJECT, message)
+        await client.publish(ACME, message)
     assert await ask(client, key, quiet.token.reveal(), quiet.envelope(1)) == ["accepted"]
     assert len(started) == inbound.RUNNING_BATCHES
 
@@ -273,10 +284,47 @@ async def test_a_flood_waits_for_the_consumer_to_catch_up(
     await inbound.ensure_consumer(client)
     message = Exchange.start(key.public).encrypt_batch(f"Bearer {loud.token.reveal()}".encode(), b"flood")
     for _ in range(20):
-        await client.publish(SUBJECT, message)
+        await client.publish(ACME, message)
     await client.flush()
     with running_plane(access, tmp_path, nats_url=broker.url):
         await until_async(lambda: bool(waits))
+
+
+async def test_documented_limits_confine_a_tenant_to_its_own_verdicts(plane: Plane, broker: Broker, key: ServiceKey):
+    """Thousands of subscriptions to everyone's verdicts stalled the consumer's connection."""
+    for subject in (b"postseal.verdicts.>", b"postseal.verdicts.other.*", b"_INBOX.>"):
+        assert b"Permissions Violation" in broker.send_raw("acme", b"SUB %b 1\r\n" % subject)
+    subscriptions = b"".join(b"SUB postseal.verdicts.acme.* %d\r\n" % number for number in range(10))
+    assert b"maximum subscriptions exceeded" in broker.send_raw("acme", subscriptions)
+    async with AsyncExitStack() as stack:
+        url = broker.url.replace("service", "acme")
+        acme = await stack.enter_async_context(await connections.connect(url))
+        for credential in ("wrong", fleet.enrol(plane.access, tenant="other").token.reveal()):
+            assert await ask(acme, key, credential, b"{") in (["unauthenticated"], ["envelope_malformed"])
+        for _ in range(40):
+            with suppress(Error, OSError):
+                await stack.enter_async_context(await connections.connect(url))
+        assert b"maximum account active connections" in broker.send_raw("acme", b"")
+        assert broker.send_raw("device", b"") == b"PONG\r\n"
+
+
+async def test_only_the_status_of_a_header_is_parsed(broker: Broker, client: Client):
+    """Thousands of header lines stalled the event loop, and a reply subject that is not UTF-8 stopped the reader."""
+    messages, header = await client.subscribe("inbox"), b"NATS/1.0 100 x\r\n" + b"a: b\r\n" * 10_000 + b"\r\n"
+    await client.jetstream().account_info()  # The round trip confirms the subscription.
+    for reply in (b"", b"\xff"):
+        broker.send_raw("service", b"HPUB inbox %b %d %d\r\n%b\r\n" % (reply, len(header), len(header), header))
+        assert (await messages.next_msg(WAIT_LIMIT_S)).headers == {"Status": "100"}
+
+
+async def test_stream_keeps_no_message_ids_and_no_oversized_messages(client: Client):
+    """The broker kept every `Nats-Msg-Id` in memory for two minutes, outside the stream's limits."""
+    await inbound.ensure_consumer(client)
+    config = (await client.jetstream().stream_info(inbound.STREAM)).config
+    assert (config.duplicate_window, config.max_msg_size) == (0.1, inbound.MAX_MESSAGE_BYTES)
+    await client.jetstream().update_stream(config, duplicate_window=120)
+    await inbound.ensure_consumer(client)
+    assert (await client.jetstream().stream_info(inbound.STREAM)).config.duplicate_window == 0.1
 
 
 async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker, client: Client):
@@ -288,7 +336,7 @@ async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker,
     await client.publish(inbound.PULL_SUBJECT, b"2", reply="stored")
     async with await connections.connect(broker.device_url) as attacker:
         for _ in range(2):
-            await attacker.publish(subject_of("acme"), b"x", reply=purge)
+            await attacker.publish(ACME, b"x", reply=purge)
             await stored.next_msg(WAIT_LIMIT_S)
     assert requests.pending_msgs == 0
 
@@ -316,18 +364,18 @@ async def test_device_uses_http_if_its_broker_leads_to_another_cell(
 async def test_poison_is_dropped_and_chooses_no_subject(plane: Plane, broker: Broker, client: Client, key: ServiceKey):
     victim = await client.subscribe("victim")
     pulls = await client.subscribe(inbound.PULL_SUBJECT)
-    await client.publish((await pulls.next_msg(WAIT_LIMIT_S)).reply, b"", reply="victim", headers={"Status": "408"})
+    inbox = (await pulls.next_msg(WAIT_LIMIT_S)).reply.encode()
+    broker.send_raw("service", b"HPUB %b victim 16 16\r\nNATS/1.0 408\r\n\r\n\r\n" % inbox)
     for poison in (b"", b"short", bytes(100), key.public, key.public + bytes(100), bytes(1_500_000)):
-        await client.publish(SUBJECT, poison)
-    with socket.create_connection(("127.0.0.1", broker.port)) as raw, raw.makefile("rb") as lines:
-        raw.sendall(b'CONNECT {"user":"device","pass":"secret","headers":true}\r\n')
-        for header in (b"x", b"NATS/1.0 \xff\xff\xff\r\n\r\n", b"NATS/1.0 408\r\n\r\n"):
-            raw.sendall(b"HPUB %b %d %d\r\n%b\r\n" % (b"postseal.envelopes.acme", len(header), len(header), header))
-        raw.sendall(b"PING\r\n")
-        assert b"PONG\r\n" in lines
+        await client.publish(ACME, poison)
+    for header in (b"x", b"NATS/1.0 \xff\xff\xff\r\n\r\n", b"NATS/1.0 408\r\n\r\n"):
+        broker.send_raw("device", b"HPUB %b %d %d\r\n%b\r\n" % (ACME.encode(), len(header), len(header), header))
+    batch = Exchange.start(key.public).encrypt_batch(b"Bearer wrong", b"{")
+    for tenant in (b"\xff", b"x" * 4050):  # The broker would close the connection for a reply subject of this length.
+        broker.send_raw("device", b"PUB postseal.envelopes.%b %d\r\n%b\r\n" % (tenant, len(batch), batch))
     sensor = fleet.enrol(plane.access)
     assert await ask(client, key, sensor.token.reveal(), sensor.envelope(1)) == ["accepted"]
-    assert await broker.drained() == 10
+    assert await broker.drained() == 11  # The broker refuses the largest message.
     assert victim.pending_msgs == 0
 
 
@@ -377,7 +425,7 @@ async def test_broker_that_forges_verdicts_loses_no_event(
 
     async def forge(message: Msg) -> None:
         for forged in (b"", msgspec.json.encode(reply), of_other_batch, message.data[32:]):
-            await client.publish(f"postseal.verdicts.{message.data[:32].hex()}", forged)
+            await client.publish(f"postseal.verdicts.{plane.tenant}.{message.data[:32].hex()}", forged)
 
     forger = await client.subscribe(subject_of(plane.tenant), cb=forge)
     config = (await client.jetstream().stream_info(inbound.STREAM)).config
@@ -392,8 +440,8 @@ async def test_leaving_connected_ends_the_wait_for_a_verdict(
     monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 3600)
     monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 0)
     device._workers.syncer._idle[-1]._service_key = ServiceKey(bytes(32)).public  # The service cannot answer.
-    device._workers.syncer._idle[-1]._subject = subject_of("acme")
-    published = await client.subscribe(subject_of("acme"))
+    device._workers.syncer._idle[-1]._subject = ACME
+    published = await client.subscribe(ACME)
     await client.jetstream().account_info()  # The round trip confirms the subscription.
     send(device, 1)
     with device.connected():
@@ -437,6 +485,19 @@ async def test_tenant_reaches_only_its_own_stream(broker: Broker, client: Client
         1,
         0,
     ]
+
+
+async def test_sender_ignores_a_large_reply(broker: Broker, client: Client):
+    """A receiver that may reply to a push would choose how much JSON the worker parses."""
+
+    async def reply(message: Msg) -> None:
+        await message.respond(json.dumps({"error": {"code": 500, "description": "x" * 100_000}}).encode())
+        await message.respond(b'{"stream":"POSTSEAL_DELIVERIES_a","seq":1}')
+
+    await client.subscribe("postseal.deliveries.a.>", cb=reply)
+    await client.jetstream().account_info()  # The round trip confirms the subscription.
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        assert (await sender.send(push("a"))).delivered
 
 
 async def test_sender_spends_no_attempt_on_a_broker_restart(broker: Broker, client: Client):

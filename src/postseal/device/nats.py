@@ -18,7 +18,7 @@ from postseal import broker
 from postseal.device.http import HttpClient, Response, Session
 from postseal.errors import DeviceError, Reason, Unreachable
 from postseal.wire.envelope import from_base64url
-from postseal.wire.nats import BATCH_PATH, KEY_PATH, SUBJECT, Exchange, NatsKey, Reply
+from postseal.wire.nats import BATCH_PATH, KEY_PATH, Exchange, NatsKey, Reply
 
 REPLY_TIMEOUT_S: Final = 30.0
 FALLBACK_S: Final = 60.0  # How long batches use HTTP after a failure.
@@ -42,7 +42,7 @@ class NatsClient(HttpClient):
         super().__init__(session)
         self._nats_url = nats_url
         self._service_key: bytes | None = None
-        self._subject = SUBJECT
+        self._subject = ""
         self._fallback_until_s = 0.0
 
     def _exchange(
@@ -89,7 +89,7 @@ class NatsClient(HttpClient):
         try:
             if len(message) > client.max_payload:
                 return None
-            replies = await client.subscribe(exchange.reply_subject, pending_msgs_limit=16)
+            replies = await client.subscribe(exchange.reply_subject(self._subject), pending_msgs_limit=16)
             await client.publish(self._subject, message)
             deadline_s = time.monotonic() + REPLY_TIMEOUT_S
             while time.monotonic() < deadline_s and not self._aborted.is_set():

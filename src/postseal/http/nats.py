@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from email.utils import formatdate
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import structlog
@@ -47,10 +47,10 @@ PULL_EXPIRED = "408"
 PEER = "nats"  # The broker does not name publishers, so they share one peer limit.
 LOOKING_UP = "new credentials"  # Stands in for the tenant while a batch's credential is looked up.
 MAX_MESSAGE_BYTES = MAX_BATCH_BYTES + 16_384  # with room for the credential
-SUBJECTS = {SUBJECT, f"{SUBJECT}.*"}
 MAX_STREAM_BYTES = 256 << 20
 MAX_TENANT_MESSAGES = 1024  # Exceeds a tenant's share of a process, because a refusal is quicker than a timeout.
 MAX_AGE_S = 600
+DUPLICATE_WINDOW_S = 0.1  # The broker's minimum. It keeps every `Nats-Msg-Id` of the window in memory.
 PULL_MESSAGES = 32  # The broker disconnects a client for which it buffers 64 MiB.
 IN_FLIGHT_BYTES = 64 << 20  # per process
 MIN_BATCH_BYTES = 64 << 10  # Smaller batches count as this size, which bounds their number.
@@ -142,6 +142,7 @@ class NatsConsumer:
             return
         try:
             exchange = Exchange.accept(self._key, message.data)
+            reply_subject = exchange.reply_subject(message.subject)
             authorization, body = exchange.decrypt_batch(message.data)
         except (CryptoError, ValueError):
             await self._drop(message, Reason.REQUEST_INVALID)
@@ -149,7 +150,7 @@ class NatsConsumer:
         reply = await self._post(authorization, body)
         statuses = [line["status"] for line in msgspec.json.Decoder().decode_lines(reply.body)]
         is_decided = HTTPStatus.SERVICE_UNAVAILABLE not in statuses
-        await client.publish(exchange.reply_subject, exchange.encrypt_reply(reply))
+        await client.publish(reply_subject, exchange.encrypt_reply(reply))
         await (message.ack() if is_decided else message.term())  # The device retries.
 
     async def _post(self, authorization: bytes, body: bytes) -> Reply:
@@ -205,29 +206,30 @@ class NatsConsumer:
 
 
 async def ensure_consumer(client: "Client") -> None:
-    """Create the stream and the consumer if missing. Existing ones keep their configuration, except `no_ack`.
+    """Create the stream and the consumer if missing. Existing ones keep their configuration, except for `required`.
 
-    The broker would publish its acknowledgement to a subject that the publisher chooses, without checking permissions.
+    Without `no_ack`, the broker would acknowledge to a subject that the publisher chooses, ignoring permissions.
     Its own API would take that message for a request, for example to purge a tenant's deliveries.
     """
     from nats.js import api, errors  # noqa: PLC0415 - the library is optional
 
     jetstream = client.jetstream()
+    required: dict[str, Any] = {"subjects": [f"{SUBJECT}.*"], "no_ack": True, "duplicate_window": DUPLICATE_WINDOW_S}
     try:
         config = (await jetstream.stream_info(STREAM)).config
-        if not config.no_ack or not SUBJECTS.issubset(config.subjects or ()):
-            await jetstream.update_stream(config, no_ack=True, subjects=sorted(SUBJECTS))
+        if config.evolve(**required) != config:
+            await jetstream.update_stream(config, **required)
     except errors.NotFoundError:
         await jetstream.add_stream(
             name=STREAM,
-            subjects=sorted(SUBJECTS),
             retention=api.RetentionPolicy.WORK_QUEUE,
             discard=api.DiscardPolicy.NEW,
             discard_new_per_subject=True,
             max_msgs_per_subject=MAX_TENANT_MESSAGES,
+            max_msg_size=MAX_MESSAGE_BYTES,
             max_bytes=MAX_STREAM_BYTES,
             max_age=MAX_AGE_S,
-            no_ack=True,
+            **required,
         )
     with suppress(errors.NotFoundError):
         await jetstream.consumer_info(STREAM, CONSUMER)

@@ -4,6 +4,7 @@ A device makes a key pair for each batch. Only that device and the service know 
 reveals no credential, and nobody else can forge the reply or reuse it for another batch.
 """
 
+import re
 from dataclasses import dataclass
 from typing import Annotated, Self
 
@@ -14,6 +15,7 @@ from nacl.secret import Aead
 KEY_PATH = "/v1/device/nats-key"
 BATCH_PATH = "/v1/envelopes/batch"
 SUBJECT = "postseal.envelopes"
+TENANT_SUBJECT = re.compile(r"^postseal\.envelopes\.([a-z0-9_~-]{1,63})\Z")
 KEY_BYTES = 32
 CONTEXT = b"postseal-nats-v1"
 
@@ -27,7 +29,7 @@ class NatsKey(msgspec.Struct, frozen=True, rename="camel"):
     """The service's X25519 public key, in base64url. It is null if the service does not use NATS."""
 
     public_key: Annotated[str, msgspec.Meta(min_length=43, max_length=43)] | None
-    subject: Annotated[str, msgspec.Meta(pattern=r"^postseal\.envelopes(\.[!-~]+)?\Z")] = SUBJECT
+    subject: Annotated[str, msgspec.Meta(pattern=TENANT_SUBJECT.pattern)]
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -65,10 +67,15 @@ class Exchange:
         public = message[:KEY_BYTES]
         return cls(public, *map(Aead, bindings.crypto_kx_server_session_keys(key.public, key.secret, public)))
 
-    @property
-    def reply_subject(self) -> str:
-        """The subject of the reply. It is derived, so a publisher cannot make the service publish elsewhere."""
-        return f"postseal.verdicts.{self.batch_key.hex()}"
+    def reply_subject(self, subject: str) -> str:
+        """Return the subject of the reply to a batch on `subject`. Raises ValueError unless that is a tenant's subject.
+
+        The broker has checked that the publisher may use `subject`. The reply therefore stays under the publisher's
+        prefix, whatever credential the batch contains.
+        """
+        if not (tenant := TENANT_SUBJECT.match(subject)):
+            raise ValueError("the subject names no tenant")
+        return f"postseal.verdicts.{tenant[1]}.{self.batch_key.hex()}"
 
     def encrypt_batch(self, authorization: bytes, body: bytes) -> bytes:
         """Return the message for an Authorization header's value and a batch."""
