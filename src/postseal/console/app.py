@@ -121,11 +121,12 @@ class Console:
         visit = None
         try:
             visit = await self._authorise(request)
-            if request.scope["method"] == "POST":
-                visit = await self._add_form(request, visit)
+            body = await self._read_operation(request, visit) if request.scope["method"] == "POST" else None
             async with self._pages.permit(visit.grant.caller.tenant):
                 self._service.authenticator.require_no_debt(visit.grant.caller)
                 await pause_if_busy(visit.grant.tenant)
+                if body is not None:
+                    visit = await self._add_form(request, visit, body)
                 query_type = handler.__annotations__[handler.__code__.co_varnames[1]]
                 page = await handler(visit, forms.read_request(query_type, {**visit.query, **request.path}))
         except (Refused, Unavailable) as error:
@@ -169,6 +170,8 @@ class Console:
     async def _authorise(self, request: Request) -> Visit:
         cookie = _cookie(request)
         grant = await self._find_session(request, cookie)
+        if request.scope["method"] == "POST":  # Another site's page must not use up the session's permits.
+            _require_own_origin(request, self._service.settings.console_url)
         expected_bytes = min(request.declared_bytes, LARGE_BODY_BYTES)
         self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS + expected_bytes // BYTES_A_PERMIT)
         tenant, project = request.path.get("tenant", NONE), request.path.get("project", NONE)
@@ -177,14 +180,17 @@ class Console:
         await visit.authorise()
         return visit
 
-    async def _add_form(self, request: Request, visit: Visit) -> Visit:
+    async def _read_operation(self, request: Request, visit: Visit) -> bytes:
         """Read an operation's form. The form can be large, so every check that does not need it comes first."""
         forms.find_operation(visit, request.path["operation"])
-        body, cookie = await self._read_form(request, LARGE_BODY_BYTES), _cookie(request)
+        body = await self._read_form(request, LARGE_BODY_BYTES)
         if not request.declared_bytes:
             self._charge(request, body)
-        self._service.authenticator.require_no_debt(visit.grant.caller)
-        # The session can end or lose a project while the body arrives.
+        return body
+
+    async def _add_form(self, request: Request, visit: Visit, body: bytes) -> Visit:
+        """Authorise again, because the session can end or lose a project while the request waits."""
+        cookie = _cookie(request)
         visit = replace(visit, grant=await self._find_session(request, cookie))
         await visit.authorise()
         return replace(visit, form=_decode_with_token(body, cookie))

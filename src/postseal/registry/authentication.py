@@ -193,7 +193,8 @@ class Authenticator:
 
         Call this after a wait. A caller could otherwise start many calls before the first one is charged for its work.
         """
-        self.take_permits(caller, 0)
+        if self.calls.remaining(caller_key(caller)) < 0:
+            self.take_permits(caller, 0)
 
     def has_few_permits(self, caller: VerifiedIdentity) -> bool:
         """Whether the caller has used more than half of its burst."""
