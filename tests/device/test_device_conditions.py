@@ -1,6 +1,8 @@
 """Anything that blocks sending or receiving is logged and stays in the status until it is resolved."""
 
 import asyncio
+import errno
+import io
 import logging
 import os
 import signal
@@ -15,6 +17,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
+from zipfile import ZipFile
 
 import pytest
 from hostile import answer, between, listening
@@ -219,7 +222,32 @@ def test_a_failed_send_is_a_condition_only_until_the_disk_has_room(device: Devic
         with pytest.raises(OutboxFull):
             device.send("acme.note", {"text": "x" * 50_000})
         assert problems(device) == {"outbox": "disk_full"}
+    with monkeypatch.context() as quota:
+        quota.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(errno.EDQUOT, "Disk quota exceeded")))
+        assert problems(device) == {"outbox": "disk_full"}
     assert problems(device) == {}
+
+
+def test_a_home_that_has_synced_fits_into_a_zip_file(device: Device, home: Path):
+    """ZIP refuses a file that is dated before 1980."""
+    device.sync()
+    device.close()
+    with ZipFile(io.BytesIO(), "w") as archive:
+        for file in home.iterdir():
+            archive.write(file, file.name)
+        assert "progress" in archive.namelist()
+
+
+def test_a_receiver_that_finishes_commands_is_not_idle(plane: Plane, home: Path, device: Device):
+    plane.deliver("sensor", 2)
+    idle_s = list[float]()
+
+    def handle(_command: Command) -> None:
+        idle_s.append(device._home.idle_s("receiving"))
+        os.utime(home / "receiving", (0, 0))
+
+    device.receive(handle)
+    assert idle_s[1] < home_module.STUCK_S
 
 
 def test_a_full_outbox_is_no_condition_after_its_events_are_dropped(home: Path, opened: Opened):

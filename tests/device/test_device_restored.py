@@ -681,7 +681,10 @@ def test_leaving_a_project_that_a_restore_has_taken_away_keeps_its_events(
     device._store.write("UPDATE events SET state = 'acknowledged', ended_ms = 1")
     device.outbox.block("zeus", "route_mismatch")  # The device joined zeus after the backup.
     plane.enrol(home, "sensor", PROJECT, adds_key=True)
-    assert opened(home).sync().blocked == {"zeus": "service_restored"}
+    device = opened(home)
+    assert device.sync().blocked == {"zeus": "service_restored"}
+    device._store.write("DELETE FROM events")  # A size limit has evicted them.
+    assert device.sync().blocked == {}
 
 
 def test_a_left_project_keeps_its_events_until_the_others_are_checked_or_it_is_dropped(

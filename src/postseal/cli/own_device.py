@@ -269,7 +269,7 @@ def _program_handler(line: str, home: Home) -> Handler:
 
     def handle(command: Command) -> object:
         # A pipe would stay open for as long as any daemon that the program starts.
-        prefix = _name_result_folders(home, command.project)
+        prefix = _result_folder_prefix(home, command.project)
         with _create_result_folder(home, prefix) as folder:
             _remove_abandoned_folders(Path(folder), prefix)
             file = Path(folder, "result")
@@ -293,7 +293,7 @@ def _program_handler(line: str, home: Home) -> Handler:
     return handle
 
 
-def _name_result_folders(home: Home, project: str) -> str:
+def _result_folder_prefix(home: Home, project: str) -> str:
     """Return a prefix that no other running program has. Containers can have different homes at the same path."""
     status = home.root.stat()
     return f"postseal-result-{hashlib.sha256(f'{status.st_dev} {status.st_ino} {project}'.encode()).hexdigest()[:16]}-"
@@ -464,7 +464,7 @@ class _StderrHandler(logging.StreamHandler[Any]):
     def emit(self, record: logging.LogRecord) -> None:
         with suppress(OSError, TypeError, ValueError):  # The stream has no descriptor that `select` supports.
             if not select.select([], [self.stream], [], 0 if self._dropped else LOG_WAIT_S)[1]:
-                self._dropped += 1
+                self._last, self._dropped = "", self._dropped + 1  # A repeat of the line must get through.
                 return
         super().emit(record)
         self._dropped = 0

@@ -105,7 +105,7 @@ class Batcher:
         self.evidence = Counter[int]()  # By event number, the losses that count towards MIN_LOSSES.
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
-        self.had_more_time = False  # The last lost request had `upload_s`. A probe follows, however long that took.
+        self.had_more_time = False  # Whether the last lost request had the extra time of `upload_s`.
         self._outbox = outbox
         self._lost_probes = 0
         self._repeats = 0  # Since the last batch that arrived.
@@ -114,7 +114,7 @@ class Batcher:
         self._worked_bytes = 0  # The largest batch that arrived since the last timeout.
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
         self._timed_out_bytes = math.inf  # The last batch that timed out, until a similar one arrives quickly.
-        self._slow = 0  # The number of a large event that timed out, and has not had more time yet.
+        self._timed_out_event = 0  # The number of a large event that has not had more time yet.
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
 
     def read_stream(self) -> Stream:
@@ -138,8 +138,8 @@ class Batcher:
             sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
         waiting = self.suspects.keys() | {number for number, pause in self.paused.items() if pause.is_active}
         due = [number for number in sizes if number not in waiting]
-        if not due and self._slow in sizes:  # The process may end after this attempt, and forget the timeout.
-            due, self._slow, self.is_probing = [self._slow], 0, False
+        if not due and self._timed_out_event in sizes:  # Retry now, because the next process forgets the timeout.
+            due, self._timed_out_event, self.is_probing = [self._timed_out_event], 0, False
         if self.is_probing:
             self.is_probing = bool(due)
             return self._outbox.load(sorted(due, key=lambda number: (self._losses[number], sizes[number]))[:1])
@@ -188,9 +188,9 @@ class Batcher:
         if elapsed_s >= FAST_BATCH_S:
             self._timed_out_bytes = _size_bytes(events)
         if self.had_more_time:
-            self._slow = 0
+            self._timed_out_event = 0
         elif elapsed_s >= RESPONSE_TIMEOUT_S and self.upload_s(events):
-            self._slow = events[0].number
+            self._timed_out_event = events[0].number
         if len(events) > 1:
             is_at_limit = self._threshold_bytes < MAX_BATCH_BYTES and _size_bytes(events) > self._worked_bytes
             if elapsed_s < FAST_BATCH_S and not is_at_limit and self._repeats < QUICK_REPEATS:

@@ -28,7 +28,6 @@ from postseal.device.report import Reporter, read_version
 from postseal.device.results import Results
 from postseal.device.store import RESERVE_BYTES, Store
 from postseal.device.sync import Syncer, SyncReport, rejected_condition
-from postseal.device.system import lacks_inodes
 from postseal.device.trust import TrustedKeys
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 from postseal.private_files import close_to_group
@@ -256,15 +255,16 @@ class Device:
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
-        stop = threading.Event()
+        stop, is_late = threading.Event(), threading.Event()
 
         def renew() -> None:
             self._workers.upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop, waits=True)
 
         def upload() -> None:  # The upkeep does not run, because it may need the `receiving` lock.
             with suppress(DeviceError):  # The results stay in the outbox.
-                if pending := {stream.project for stream in self.outbox.streams() if stream.pending}:
-                    timer = start_timer(UPLOAD_WAIT_S, (is_late := threading.Event()).set)
+                pending = {stream.project for stream in self.outbox.streams() if stream.pending}
+                if pending and not is_late.is_set():  # One stalled upload must not delay every command.
+                    timer = start_timer(UPLOAD_WAIT_S, is_late.set)
                     try:
                         self._workers.syncer.sync(retry_for_s=0.0, stop=is_late, upkeep=lambda: None, needed=pending)
                     finally:
@@ -337,7 +337,7 @@ class Device:
                 self._store.require_writable()
         except (HomeUnusable, OutboxFull) as error:
             return _status(self._home, identity, streams, error)
-        has_room = self._store.spare_bytes() > RESERVE_BYTES and not lacks_inodes(self._home.root)
+        has_room = self._store.spare_bytes() > RESERVE_BYTES and self._home.can_store_file()
         return _status(self._home, identity, streams, None, age_s, has_room=has_room)
 
     @classmethod

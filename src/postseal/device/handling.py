@@ -1,18 +1,18 @@
 """Detection of handlers that hang or end their process.
 
 While a handler runs, an empty file names its command. A name needs no free block, so this also works on a full disk.
-A file that outlives its process becomes the condition `handler_died`. The condition makes its project a suspect until
+A file that outlives its process becomes the condition `handler_died`. The condition marks its project as crashed until
 the command has run without a crash, or has ended. The file's modification time is the end of the lease, so another
 process can see a hang that also stops this process's threads.
 
-A stop by a signal counts as a crash from a command's second attempt on, because a time limit may end every attempt.
+Ctrl-C, or a signal that the process handles by exiting, is no crash in a command's first attempt. In a later attempt it
+is, because a time limit may end every attempt.
 """
 
 import os
 import re
 import signal
 import threading
-import time
 import traceback
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
@@ -22,7 +22,7 @@ from uuid import UUID
 
 import msgspec
 
-from postseal.device.home import Condition, FileLock, Home, stamp
+from postseal.device.home import Condition, FileLock, Home, read_stamp_age_s, stamp
 from postseal.device.http import start_timer
 from postseal.wire.payload import Id
 
@@ -53,7 +53,7 @@ class Watcher:
         self.running: set[str] = set()  # The projects whose handler runs.
 
     @property
-    def suspects(self) -> set[str]:
+    def crashed_projects(self) -> set[str]:
         """The projects with a command that was running when a process died."""
         return set(self._crashed.copy().values())
 
@@ -80,6 +80,7 @@ class Watcher:
             raise
         finally:
             _remove_marker(marker)
+            self._home.show_activity("receiving")
             self.running.discard(attempt.project)
             has_ended.set()
             timer.cancel()
@@ -127,7 +128,7 @@ def check_handlers(home: Home) -> list[Condition]:
                 _report_crashes(home)
                 return []
         for marker in sorted(home.root.glob("handling.*")):
-            if (match := MARKER.fullmatch(marker.name)) and marker.stat().st_mtime < time.monotonic():
+            if (match := MARKER.fullmatch(marker.name)) and read_stamp_age_s(marker) > 0:
                 problem = f"commands wait for a handler of {match[3]}: it has not returned within its lease"
                 advice = f"If it hangs, restart {f'process {lock.holder_pid}' if lock.holder_pid else 'the receiver'}."
                 hangs.append(Condition(f"handling in {match[3]}", "handler_hangs", problem, advice))

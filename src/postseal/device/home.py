@@ -37,6 +37,7 @@ SPARSE_CODES: Final = (
     *("key_unknown", "key_revoked", "key_retired", "stream_retired", "sequence_conflict", "route_mismatch"),
     *("gap_open", "service_restored", "handler_hangs", "handler_died"),
 )
+STAMP_EPOCH_S: Final = 946_684_800  # The year 2000. ZIP and FAT cannot store a time before 1980.
 BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
 MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
@@ -154,7 +155,12 @@ def stamp(file: Path, ahead_s: float = 0) -> None:
     """Create an empty file whose modification time stores the monotonic clock, as in `measure_wait_s`."""
     with suppress(OSError):
         os.close(open_private(file))
-        os.utime(file, (at_s := time.monotonic() + ahead_s, at_s))
+        os.utime(file, (at_s := STAMP_EPOCH_S + time.monotonic() + ahead_s, at_s))
+
+
+def read_stamp_age_s(file: Path) -> float:
+    """Return the seconds since the time that `stamp` stored. A restart can make this negative. Raises OSError."""
+    return STAMP_EPOCH_S + time.monotonic() - file.stat().st_mtime
 
 
 class Home:
@@ -195,6 +201,12 @@ class Home:
             return system.is_read_only(self.root)
         return False
 
+    def can_store_file(self) -> bool:
+        """Whether a new file takes one block. The free space shows neither a lack of inodes nor an exhausted quota."""
+        with suppress(OSError), tempfile.TemporaryFile(dir=self.root, buffering=0) as file:
+            return file.write(bytes(BLOCK)) == BLOCK
+        return False
+
     def create(self) -> None:
         """Create the directory if it is missing. Raises HomeUnusable if other users can access it."""
         try:
@@ -207,6 +219,11 @@ class Home:
                 raise HomeUnusable(f"other users can access {self.root}", advice)
         except OSError as error:
             raise file_error(self.root, "created", error) from None
+
+    def show_activity(self, activity: str) -> None:
+        """Reset `idle_s`. The file is not opened, because closing it would release its lock."""
+        with suppress(OSError):
+            os.utime(self.root / activity)
 
     def idle_s(self, activity: str) -> float:
         """Seconds since any process last started or continued the activity, or 0 if unknown."""
@@ -260,8 +277,8 @@ class Home:
                 yield Condition(subject, error.code, f"{subject}: {error.problem}", error.advice)
 
     def _is_sync_idle(self) -> bool:
-        with suppress(OSError):  # A stamp from before a restart of the machine can be in the future.
-            return abs(time.monotonic() - self.progress.stat().st_mtime) > STUCK_S
+        with suppress(OSError):
+            return abs(read_stamp_age_s(self.progress)) > STUCK_S
         return True
 
     def _explain_holder(self, lock: "FileLock", activity: str, *, may_hang: bool) -> Unreachable | None:

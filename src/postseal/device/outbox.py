@@ -88,7 +88,7 @@ _UNBLOCK_LEFT: Final = f"""
 _BLOCK: Final = f"UPDATE streams SET blocked = '{RESTORED}' WHERE {_RETAINS}"  # noqa: S608 - constants
 BLOCK_LEFT: Final = f"{_BLOCK} AND NOT open"
 BLOCK_WITHDRAWN: Final = f"{_BLOCK} AND open AND blocked = 'route_mismatch'"
-"""Only a restore takes a project away without an enrolment."""
+"""Blocks the projects that the service has taken away. Without an enrolment, only a restore does that."""
 _SIZED: Final = "SELECT id, sequence, length(payload) FROM events"
 # The oldest events of all projects. Each project contributes no more than a step can take.
 _EVICTABLE: Final = f"""
@@ -415,7 +415,8 @@ class Outbox:
 
     def block(self, project: str, reason: str | None) -> None:
         """Record why the service refuses the whole stream. A project that the device has left blocks only events."""
-        value = f"CASE WHEN blocked = '{RESTORED}' AND ?1 NOTNULL THEN blocked WHEN open OR pending THEN ?1 END"
+        is_kept = f"blocked = '{RESTORED}' AND ?1 NOTNULL AND {_RETAINS}"
+        value = f"CASE WHEN {is_kept} THEN blocked WHEN open OR pending THEN ?1 END"
         select = f"SELECT 1 FROM streams WHERE blocked IS NOT {value} AND project = ?2"  # noqa: S608 - a constant
         update = f"UPDATE streams SET blocked = {value} WHERE project = ?2"  # noqa: S608 - a constant
         if self._store.query(select, reason, project):  # Every sync repeats this, and a durable write is slow.

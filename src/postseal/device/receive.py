@@ -8,8 +8,8 @@ A connected device handles each project's commands in a thread of their own. Whi
 project, which keeps its commands in order and leaves their attempts unused. The commands of a lost claim are also
 downloaded in that thread, because the download may hang again.
 
-After a crash, any command that was running may be the cause. Their projects take turns, so the healthy commands finish.
-Without threads, these suspects run last, and everything that has finished is settled and uploaded before each of them.
+After a crash, any command that was running may be the cause. Their projects run one at a time.
+Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
 """
 
 import logging
@@ -145,10 +145,10 @@ class _RunningHandlers:
     has_threads: bool = False
     stop: threading.Event | None = None
     upload: Callable[[], object] | None = None  # Sends the stored results.
-    postponed: set[str] = field(default_factory=set[str])  # The suspects, until the other projects have had their turn.
+    postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
     projects: set[str] = field(default_factory=set[str])  # The projects that have a thread.
     started_s: dict[str, float] = field(default_factory=dict[str, float])  # When each of these threads started.
-    busy_since_s: float = 0.0  # Some thread has been running ever since.
+    busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     ended: SimpleQueue[_Ended] = field(default_factory=SimpleQueue[_Ended])
     lock: threading.Lock = field(default_factory=threading.Lock)  # Guards the waiting results.
@@ -193,7 +193,7 @@ class Receiver:
     ) -> ReceiveReport:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled.
 
-        With `upload`, the suspects go last, and `upload` runs before each claim that includes them.
+        With `upload`, the crashed projects go last, and `upload` runs before each claim that includes them.
         """
         report = ReceiveReport()
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
@@ -205,8 +205,8 @@ class Receiver:
                 self._handlers = _RunningHandlers(in_threads, stop, upload)
                 self._watcher.resume()
                 try:
-                    if upload and self._watcher.suspects:
-                        self._handlers.postponed = self._watcher.suspects
+                    if upload and self._watcher.crashed_projects:
+                        self._handlers.postponed = self._watcher.crashed_projects
                         self._claim_and_handle(handler, 0, report, stop)
                         self._handlers.postponed = set()
                     wait_s = 0 if report.claimed else min(wait_s, self._max_wait_s)
@@ -287,7 +287,7 @@ class Receiver:
                 if settle_error:  # The claim may be empty only because an unsettled command holds back the others.
                     raise settle_error
                 return
-            may_have_more = self._watcher.suspects or any(item.ordered for item in claim.items)
+            may_have_more = self._watcher.crashed_projects or any(item.ordered for item in claim.items)
             deferred_before = report.deferred
             self._handle_claim(claim, handler, report, stop)
             is_stuck = report.deferred - deferred_before == len(claim.items)
@@ -341,7 +341,7 @@ class Receiver:
                 self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
 
     def _claim(self, wait_s: int) -> _Claim:
-        if self._handlers.upload and self._watcher.suspects - self._handlers.postponed:
+        if self._handlers.upload and self._watcher.crashed_projects - self._handlers.postponed:
             self._handlers.upload()  # After the claim, the upload would use up the lease.
         started_s = uptime_s()
         try:
@@ -383,10 +383,10 @@ class Receiver:
         skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
         if orphaned := self._find_orphans():
             wait_s = min(wait_s, math.ceil(BUSY_POLL_S))
-        skipped |= self._handlers.projects | self._left_to_application | orphaned | self._find_waiting_suspects()
+        skipped |= self._handlers.projects | self._left_to_application | orphaned | self._find_waiting_projects()
         skipped |= self._handlers.postponed
         self._skipped = skipped
-        if self._watcher.suspects:
+        if self._watcher.crashed_projects:
             self._claim_size = 1  # A command that kills the process must not use up others' attempts.
         document = self._describe_claim() | {"wait": wait_s}
         if len(skipped) <= MAX_NAMED_PROJECTS:
@@ -419,14 +419,14 @@ class Receiver:
         """Return the projects that may get commands. A restored service may serve one that the device has left."""
         return {stream.project for stream in self._outbox.streams(with_retained=True)}
 
-    def _find_waiting_suspects(self) -> set[str]:
-        """Return the suspects if they must wait for a thread. They wait unclaimed, because a crash costs an attempt.
+    def _find_waiting_projects(self) -> set[str]:
+        """Return the crashed projects while a thread runs. They wait unclaimed, because a crash costs an attempt.
 
-        Other threads may hang or overlap forever, so the wait lasts for one lease. A suspect's own turn extends it.
+        Threads may hang or overlap forever, so the wait lasts for one lease. A crashed project's thread restarts it.
         """
-        handlers, suspects = self._handlers, self._watcher.suspects
-        since_s = max([handlers.busy_since_s, *(handlers.started_s[each] for each in handlers.projects & suspects)])
-        return suspects if handlers.projects and uptime_s() < since_s + self._lease_s else set()
+        handlers, crashed = self._handlers, self._watcher.crashed_projects
+        since_s = max([handlers.busy_since_s, *(handlers.started_s[each] for each in handlers.projects & crashed)])
+        return crashed if handlers.projects and uptime_s() < since_s + self._lease_s else set()
 
     def _find_orphans(self) -> set[str]:
         """Report and return the projects whose `--exec` program has outlived an earlier receiver."""

@@ -14,7 +14,6 @@ One process syncs at a time. It may crash at any point: events without a recorde
 """
 
 import math
-import os
 import random
 import threading
 import time
@@ -690,8 +689,7 @@ class Syncer:
         """Keep the status current during a long sync."""
         self._record(report)
         stamp(self._home.progress)
-        with suppress(OSError):
-            os.utime(self._home.root / "syncing")  # See `Home.idle_s`.
+        self._home.show_activity("syncing")
         if error := self._find_error():
             self._home.conditions.report("sending", error.code, f"sending: {error.problem}", error.advice)
         elif is_delivering:
