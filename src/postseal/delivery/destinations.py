@@ -382,7 +382,7 @@ UPDATE destination_health SET last_failure_at = NULL WHERE tenant = %(tenant)s A
 async def change_destination(operator: Operator, request: DestinationChange) -> Destination:
     """Change a destination's URL, order or limit. Setting the URL ends a pause and makes up to 1,000 retries due.
 
-    A new URL also enables a destination that HTTP 410 disabled.
+    If more deliveries wait, run `delivery send-now` afterwards. A new URL enables a destination that HTTP 410 disabled.
     """
     if request.url:
         require_valid_url(operator, request.url)
