@@ -238,6 +238,17 @@ def test_a_home_that_has_synced_fits_into_a_zip_file(device: Device, home: Path)
         assert "progress" in archive.namelist()
 
 
+def test_receive_retries_the_upload_of_a_result(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """A device that never calls `sync` kept the result until its next command."""
+    plane.deliver("sensor")
+    with monkeypatch.context() as outage:
+        outage.setattr("postseal.device.sync.post_batch", Mock(side_effect=Unreachable("the gateway is down")))
+        assert device.receive(lambda _: None).handled == 1
+    assert (len(plane.retained("sensor")), problems(device)) == (0, {"sending": "unreachable"})
+    assert device.receive(lambda _: None).claimed == 0
+    assert (len(plane.retained("sensor")), problems(device)) == (1, {})
+
+
 def test_a_receiver_that_finishes_commands_is_not_idle(plane: Plane, home: Path, device: Device):
     plane.deliver("sensor", 2)
     idle_s = list[float]()

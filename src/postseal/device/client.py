@@ -276,9 +276,10 @@ class Device:
             renew()
             raise
         renew()
-        if report.claimed > report.deferred:
-            with suppress(DeviceError):  # The results stay in the outbox.
-                self._sync_now(0.0, report.projects)
+        with suppress(DeviceError):  # The results stay in the outbox, and the next call tries again.
+            unsent = self.outbox.projects_with_results()
+            if unsent or report.claimed > report.deferred:
+                self._sync_now(0.0, report.projects | unsent)
         return report
 
     def connected(self, handler: Handlers | None = None) -> AbstractContextManager[object]:

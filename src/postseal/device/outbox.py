@@ -460,6 +460,15 @@ class Outbox:
         return self._store.query("SELECT coalesce(max(id), 0) FROM events")[0][0]
 
     @retry_repaired
+    @retry_repaired
+    def projects_with_results(self) -> set[str]:
+        """Return the unblocked projects in which the result of a command is pending."""
+        select = """
+            SELECT project FROM streams s WHERE pending AND blocked IS NULL AND EXISTS (
+                SELECT 1 FROM events WHERE project = s.project AND state = 'pending' AND idempotency_key GLOB 'result:*'
+            )"""
+        return {project for [project] in self._store.query(select)}
+
     def has_pending(self, project: str, newest: int) -> bool:
         """Whether a filler, or an event with a number up to `newest`, is pending."""
         select = "SELECT 1 FROM events WHERE state = 'pending' AND project = ? AND (id <= ? OR is_filler) LIMIT 1"
