@@ -35,7 +35,7 @@ async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client"
     from nats.aio.client import Client  # noqa: PLC0415
 
     class GuardedClient(Client):
-        """The broker forwards whatever a publisher sends, and the library parses it on the event loop."""
+        """Limits parsing, because a publisher chooses the headers and the library parses them on the event loop."""
 
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
             status = STATUS_LINE.match(headers or b"")

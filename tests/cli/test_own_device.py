@@ -325,7 +325,7 @@ def test_inherited_signal_state_limits_and_closed_streams_do_not_affect_the_prog
 
 
 def test_receive_refuses_to_print_commands_to_a_closed_stdout(device: Machine, monkeypatch: pytest.MonkeyPatch):
-    """The commands succeeded, although nobody saw them."""
+    """Regression: the commands succeeded, although they were never printed."""
     monkeypatch.setattr(sys, "stdout", None)
     with pytest.raises(own_device.DeviceError, match="stdout is closed"):
         own_device._receive(own_device.parser().parse_args(["receive", "--home", str(device.home)]))

@@ -8,7 +8,7 @@ A connected device handles each project's commands in a thread of their own. Whi
 project, which keeps its commands in order and leaves their attempts unused. The commands of a lost claim are also
 downloaded in that thread, because the download may hang again.
 
-After a crash, any command that was running may be the cause. Their projects run one at a time.
+After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
 """
 

@@ -71,7 +71,7 @@ class Exchange:
         """Return the subject of the reply to a batch on `subject`. Raises ValueError unless that is a tenant's subject.
 
         The broker has checked that the publisher may use `subject`. The reply therefore stays under the publisher's
-        prefix, whatever credential the batch contains.
+        prefix, even if the batch contains another tenant's credential.
         """
         if not (tenant := TENANT_SUBJECT.match(subject)):
             raise ValueError("the subject names no tenant")
