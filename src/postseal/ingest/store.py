@@ -98,7 +98,7 @@ class Group(Struct, frozen=True):
     event_of_idempotency_hash: dict[tuple[StreamKey, bytes], bytes] = {}
     fenced: set[str] = set()  # moving tenants, whose refusals must write no audit event
 
-    retained: list[Arrival] = []
+    retained: list[Arrival] = []  # the envelopes to store: neither duplicates nor refused
     audits: list[tuple[Entry, str, Reason | None]] = []  # entry, outcome, reason
     cursors: dict[StreamKey, Cursor] = {}  # only the changed ones
     heads: dict[FeedKey, int] = {}  # the last position of each feed that the commit has advanced
