@@ -6,7 +6,7 @@ import ssl
 import threading
 import time
 from collections.abc import Generator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from http.client import HTTPResponse
 from itertools import count, repeat
@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from hostile import Script, answer, listening, problem, read_request, recording, responding
+from hostile import Script, answer, between, listening, problem, read_request, recording, responding
 from plane import Plane, set_url
 
 from certificates import make_authority
@@ -113,6 +113,32 @@ def test_a_problem_document_cannot_postpone_the_deadline(monkeypatch: pytest.Mon
     script = drip(b"HTTP/1.1 502 X\r\nContent-Type: application/problem+json\r\nContent-Length: 1000\r\n\r\n")
     with calling(script) as client, pytest.raises(RequestLost, match="timed out"):
         client.get("/")
+
+
+@pytest.mark.parametrize(
+    ("client_class", "failures", "requests"), [(HttpClient, 1, 2), (HttpClient, 2, 2), (_Client, 1, 1)]
+)
+@pytest.mark.parametrize("stopped_s", [60, 0], ids=["process stopped", "machine suspended"])
+def test_a_request_that_fails_during_a_suspension_is_repeated(
+    monkeypatch: pytest.MonkeyPatch, client_class: type[HttpClient], failures: int, requests: int, stopped_s: int
+):
+    """Regression: `status` showed an outage. A real outage still fails, and a consumer's request may not be safe."""
+    seen, uptime_s = list[bytes](), http.system.uptime_s
+
+    def respond(request: bytes) -> bytes:
+        seen.append(request)
+        if len(seen) == 1:
+            monkeypatch.setattr(http.system, "uptime_s", lambda: uptime_s() + 60)
+            monkeypatch.setattr(http, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + stopped_s))
+        return b"" if len(seen) <= failures else answer("200 OK", b"1")
+
+    with (
+        listening(between("", respond)) as port,
+        closing(client_class(Session(f"http://127.0.0.1:{port}"))) as client,
+        pytest.raises(RequestLost) if failures == requests else nullcontext(),
+    ):
+        client.get("/")
+    assert len(seen) == requests
 
 
 def test_a_limited_number_of_interim_responses_is_skipped():

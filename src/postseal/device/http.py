@@ -43,6 +43,8 @@ RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within RESPONSE_TIMEOUT_S.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 CLOSE_TIMEOUT_S: Final = 0.2
+WATCH_INTERVAL_S: Final = 1.0
+SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
 MAX_INTERIM_RESPONSES: Final = 100
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
@@ -268,7 +270,7 @@ class HttpClient:
     user_agent = "postseal-device"
     success_statuses: tuple[int, ...] = (HTTPStatus.OK,)
     max_response_bytes = MAX_RESPONSE_BYTES
-    throttled_repeats = 4  # Every request of a device is safe to repeat.
+    throttled_repeats = 4  # Every request of a device is safe to repeat. With 0, no request is ever repeated.
 
     def __init__(self, session: Session) -> None:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
@@ -277,7 +279,7 @@ class HttpClient:
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.session = session
         self._lock = threading.Lock()
-        self._is_closed = self._is_long_poll = self._is_failing = False
+        self._is_closed = self._is_long_poll = self._is_failing = self._was_suspended = False
         self._aborted = threading.Event()  # Each request has its own.
         self._started_s = 0.0  # The start of the latest request.
         self._url = ""
@@ -367,16 +369,27 @@ class HttpClient:
         """Repeat a throttled request, except in an outage. A flow that started again would fail at the same request."""
         backoff, repeats = Backoff(), 0 if self._is_failing else self.throttled_repeats
         headers = {"User-Agent": self.user_agent, **headers}
+
+        def exchange() -> Response:
+            self._was_suspended = False
+            try:
+                return self._exchange(method, url, path, body, headers, wait_s)
+            except Unreachable:
+                if not (self._was_suspended and self.throttled_repeats) or self._aborted.is_set():
+                    raise
+            # A suspension uses up the deadline and breaks connections, so that failure does not show an outage.
+            return self._exchange(method, url, path, body, headers, wait_s)
+
         with self._lock:
             try:
                 self._aborted, self._is_long_poll, self._started_s = threading.Event(), wait_s > 0, time.monotonic()
                 for _ in range(repeats):
                     try:
-                        return self._exchange(method, url, path, body, headers, wait_s)
+                        return exchange()
                     except _Throttled:
                         if time.monotonic() - self._started_s > REPEATS_S or self._aborted.wait(backoff.pause_s(None)):
                             raise
-                return self._exchange(method, url, path, body, headers, wait_s)
+                return exchange()
             finally:
                 self._is_long_poll = False
 
@@ -469,8 +482,15 @@ class HttpClient:
         """Abort the block after `timeout_s`. A socket timeout would restart with every byte.
 
         The yielded function counts received bytes, which postpone the deadline while they arrive at MIN_BYTES_PER_S.
+        A suspension during the block sets `_was_suspended`.
         """
-        deadline_s, has_ended = time.monotonic() + timeout_s, threading.Event()
+        deadline_s, has_ended, awake_s = time.monotonic() + timeout_s, threading.Event(), system.uptime_s()
+
+        def detect_suspension() -> None:
+            nonlocal awake_s
+            if (now_s := system.uptime_s()) - awake_s >= SUSPENSION_S:
+                self._was_suspended = True
+            awake_s = now_s
 
         def on_progress(count: int) -> None:
             nonlocal deadline_s
@@ -478,12 +498,13 @@ class HttpClient:
                 deadline_s = min(deadline_s + count / MIN_BYTES_PER_S, now_s + timeout_s)
 
         def watch() -> None:
-            while not has_ended.wait(deadline_s - time.monotonic()):
+            while not has_ended.wait(min(deadline_s - time.monotonic(), WATCH_INTERVAL_S)):
+                detect_suspension()
                 if time.monotonic() >= deadline_s:
                     self._shut_down_socket()
                     return
 
-        start_timer(0, watch)
+        watcher = start_timer(0, watch)
         try:
             yield on_progress
         except (OSError, http.client.HTTPException, RequestLost):
@@ -491,6 +512,9 @@ class HttpClient:
                 raise
         finally:
             has_ended.set()
+            detect_suspension()  # This thread may resume before the watcher.
+            if time.monotonic() >= deadline_s:
+                watcher.join()  # The watcher must not shut down the socket of the next request.
         if time.monotonic() >= deadline_s:
             raise TimeoutError  # A truncated response can look complete.
 
