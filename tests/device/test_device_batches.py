@@ -134,6 +134,30 @@ def test_a_large_event_gets_more_time_after_a_timeout(
     assert device.status().streams[0].pending == left
 
 
+def test_a_large_event_that_timed_out_waits_only_for_the_backlog(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: it was skipped for as long as each request found a new event, and readers waited at its gap."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
+    for module in (sync, batches):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+    monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.0)
+    requests: list[str] = []
+
+    def produce(body: bytes) -> bytes | None:
+        requests.append("L" if len(body) > 60_000 else ".")
+        if len(requests) < 10:
+            send(device, len(requests))
+        clock.now_s += 30 if requests == ["L"] else 1
+        return b"" if requests == ["L"] else None
+
+    device.send("acme.unknown", {"text": "x" * 60_000})
+    with through(device, plane, produce):
+        assert device.sync(retry_for_s=0).pending == 0
+    assert "".join(requests).startswith("L..L.")  # The timeout, the probe, the backlog and the second attempt.
+
+
 def test_batches_grow_again_after_a_limit_is_lifted(plane: Plane, device: Device):
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 41)])
     with through(device, plane, refusing(4_000, answer("413 X", PAGE))):

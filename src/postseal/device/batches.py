@@ -94,7 +94,7 @@ class Batcher:
     A batch that times out or is lost repeatedly is resent in smaller parts. If a single event is lost, the smallest
     other event is sent as a probe. If the probe arrives, the first event is paused with backoff and others continue.
     Otherwise no further event is paused, because the cause may be an outage.
-    A large event cannot be split, so it gets more time after a timeout. The other events go first.
+    A large event cannot be split, so it gets more time after a timeout. The events that are pending then go first.
     """
 
     def __init__(self, outbox: Outbox, project: str) -> None:
@@ -115,6 +115,7 @@ class Batcher:
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
         self._timed_out_bytes = math.inf  # The last batch that timed out, until a similar one arrives quickly.
         self._timed_out_event = 0  # The number of a large event that has not had more time yet.
+        self._backlog_end = 0  # Events up to this number go before a large event whose pause has ended.
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
 
     def read_stream(self) -> Stream:
@@ -143,7 +144,11 @@ class Batcher:
         if self.is_probing:
             self.is_probing = bool(due)
             return self._outbox.load(sorted(due, key=lambda number: (self._losses[number], sizes[number]))[:1])
-        due = [number for number in due if not (number in self.paused and self._is_slow(sizes[number]))] or due
+        slow = [number for number in due if number in self.paused and self._is_slow(sizes[number])]
+        self._backlog_end = (self._backlog_end or self._outbox.newest_number()) if slow else 0
+        due = [number for number in due if number not in slow]
+        if slow and not any(number <= self._backlog_end for number in due):  # Later events might never stop coming.
+            due, self._backlog_end = slow, 0
         if due and due[0] in self.paused:
             return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
         batch, size_bytes = list[int](), 0
