@@ -5,23 +5,25 @@ import logging
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 from hostile import answer, between, forward, listening, problem, read_request, responding
-from plane import Plane, beat, send, set_url
+from plane import BOOT_ID, Plane, beat, send, set_url
 
 from postseal.device import Device, DeviceError, Event, NotEnrolled, Unreachable
-from postseal.device.enrolment import enrol
+from postseal.device.enrolment import _is_same_tenant, enrol
 from postseal.device.home import Home
 from postseal.wire.envelope import unwrap
 
 LARGEST = 2**53 - 1
 BATCH, STREAM, CLAIM = "/v1/envelopes/batch", "/v1/projects/apollo/streams/sensor", "/v1/deliveries/claim"
+SETTLE = "/v1/deliveries/settle"
 
 Line = Callable[[int, int], dict[str, Any]]
 """Builds the verdict for an event from its sequence and the number of requests."""
@@ -29,7 +31,8 @@ Line = Callable[[int, int], dict[str, Any]]
 
 def stream_state(**changes: Any) -> dict[str, Any]:
     """A stream of which nothing is known."""
-    return {"replayFloor": 0, "contiguousThrough": 0, "highest": 0, "missing": []} | changes
+    names = {"project": "apollo", "producer": "sensor"}
+    return names | {"replayFloor": 0, "contiguousThrough": 0, "highest": 0, "missing": []} | changes
 
 
 class Impostor:
@@ -212,6 +215,66 @@ def test_responses_from_other_servers_do_not_use_up_an_enrolment_code(plane: Pla
         with listening(responding(response)) as port, pytest.raises(Unreachable):
             enrol(Home(tmp_path / "home"), url=f"http://127.0.0.1:{port}", **target)
     enrol(Home(tmp_path / "home"), url=plane.url, **target)
+
+
+@contextmanager
+def altering(plane: Plane, path: str, changes: dict[str, Any]) -> Generator[str]:
+    """Yield the URL of a gateway that changes members of the service's responses for `path`."""
+
+    def alter(request: bytes) -> bytes | None:
+        if not request.split(b" ")[1].startswith(path.encode()):
+            return None
+        document = json.loads(forward(plane.url, request).partition(b"\r\n\r\n")[2])
+        return answer("200 OK", json.dumps(document | changes).encode())
+
+    with listening(between(plane.url, alter)) as port:
+        yield f"http://127.0.0.1:{port}"
+
+
+OTHER_LEASE = {"delivery": BOOT_ID, "project": "apollo", "sequence": 1, "attempt": 1, "token": BOOT_ID, "envelope": {}}
+
+
+@pytest.mark.parametrize(
+    ("path", "changes"),
+    [
+        (BATCH, {"eventIdentity": "0" * 64}),
+        (STREAM, {"project": "zeus"}),
+        (STREAM, {"producer": "other"}),
+        (CLAIM, {"items": [OTHER_LEASE]}),
+        (SETTLE, {"items": []}),
+        (SETTLE, {"items": [{"project": "apollo", "sequence": 2, "fenced": False}]}),
+        ("/v1/device/keys", {"keyid": "other"}),
+    ],
+)
+def test_a_success_that_does_not_match_the_request_is_not_believed(
+    plane: Plane, device: Device, path: str, changes: dict[str, Any]
+):
+    plane.deliver("sensor")
+    send(device, 1)
+    calls = {BATCH: partial(device.sync, retry_for_s=0), CLAIM: partial(device.receive, print)}
+    calls |= {STREAM: calls[BATCH], SETTLE: calls[CLAIM]}
+    with altering(plane, path, changes) as url:
+        set_url(device, url)
+        with pytest.raises(Unreachable, match="not from the service"):
+            calls.get(path, device.rotate_key)()
+
+
+def test_an_enrolment_does_not_believe_a_success_for_another_device(plane: Plane, tmp_path: Path):
+    target = {"tenant": plane.tenant, "device": "sensor", "code": plane.invite("sensor")}
+    for path, member in [(STREAM, "producer"), *(("/v1/enrolments", each) for each in ("tenant", "device", "keyid"))]:
+        with altering(plane, path, {member: "other"}) as url, pytest.raises(Unreachable, match="not from the service"):
+            enrol(Home(tmp_path / "home"), url=url, **target)
+
+
+@pytest.mark.parametrize("path", [SETTLE, "/v1/device/kinds"])
+def test_a_gateways_success_does_not_prove_that_a_service_knows_the_device(device: Device, path: str):
+    """The device would have sent its events to another service with the same tenant name."""
+    with listening(responding(answer("200 OK", b'{"items":[]}'))) as port:
+        new = replace(device.status().identity, url=f"http://127.0.0.1:{port}", trusted={"other": b""})
+        if path != SETTLE:
+            set_url(device, new.url)
+        with pytest.raises(Unreachable, match="not from the service"):
+            _is_same_tenant(device._store, device._keys, new)
 
 
 def test_status_names_the_end_of_a_long_pause(device: Device):

@@ -62,12 +62,14 @@ def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float
         response = http.send("/v1/envelopes/batch", body, "application/x-ndjson")
     finally:
         http.upload_s = 0.0
-    verdicts = response.read_lines(Verdict, len(events))
-    for event, verdict in zip(events, verdicts, strict=True):
-        if verdict.outcome and verdict.event_identity != unwrap(event.envelope).identity.hex():
-            problem = "the response does not match the events that were sent"
-            raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
-    return verdicts, response.now_ms or 0
+
+    def matches(verdicts: list[Verdict]) -> bool:
+        return all(
+            not verdict.outcome or verdict.event_identity == unwrap(event.envelope).identity.hex()
+            for event, verdict in zip(events, verdicts, strict=True)
+        )
+
+    return response.read_lines(Verdict, len(events), matches), response.now_ms or 0
 
 
 @dataclass(slots=True)

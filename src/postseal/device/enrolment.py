@@ -30,11 +30,11 @@ from postseal.device.identity import (
     renewal_time_ms,
 )
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
-from postseal.device.receive import Settlements
+from postseal.device.receive import confirm_settlements
 from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.results import Results, write_waiting
 from postseal.device.store import Store, retry_repaired
-from postseal.device.sync import Syncer, explain_blocked
+from postseal.device.sync import Kinds, Syncer, explain_blocked, read_stream
 from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
@@ -47,13 +47,12 @@ _log = logging.getLogger("postseal.device")
 
 
 class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):
+    tenant: str
+    device: str
+    keyid: str
     projects: list[str]
     credential: str
     expires_at_ms: int
-
-
-class _Position(msgspec.Struct, frozen=True, rename="camel"):
-    next_sequence: int
 
 
 @retry_repaired
@@ -353,10 +352,12 @@ def _redeem(
             raise _explain_refusal(tenant, device, code, is_own_name=is_own_name)
         if response.reason == Reason.METHOD_NOT_ALLOWED:
             raise DeviceError(f"the service is not at {url}", "Use the API's URL, not the console's.")
-        enrolment = response.read(_Enrolment)
+        enrolment = response.read(
+            _Enrolment, lambda new: (new.tenant, new.device, new.keyid) == (tenant, device, key.keyid)
+        )
         session.credential = enrolment.credential
         next_sequences = {
-            project: http.get(f"/v1/projects/{project}/streams/{device}").read(_Position).next_sequence
+            project: read_stream(http.get(f"/v1/projects/{project}/streams/{device}"), project, device).highest + 1
             for project in enrolment.projects
         }
         try:
@@ -414,7 +415,7 @@ def _is_same_tenant(store: Store, keys: KeyStore, new: Identity) -> bool:
             return True
         # The private keys may be lost. No other URL may see the credential.
         with closing(HttpClient(Session(old.url, old.credential))) as http, suppress(NotEnrolled):
-            http.get("/v1/device/kinds").read(dict[str, object])
+            http.get("/v1/device/kinds").read(Kinds)
             return True
     with closing(HttpClient(Session(new.url, new.credential))) as http:
         for keyid in (old.keyid, *earlier_keyids(store)):  # A restored service may know only an earlier key.
@@ -430,7 +431,7 @@ def _is_key_known(http: HttpClient, key: SigningKey) -> bool:
     probe = {"items": [{"project": "none", "sequence": 1, "attempt": 1, "token": str(uuid4()), "verdict": "retry"}]}
     response = http.post("/v1/deliveries/settle", probe, seed=key.seed)
     if response.reason not in KEY_PROBLEMS:
-        response.read(Settlements)
+        confirm_settlements(response, probe["items"])
     return response.reason != Reason.KEY_UNKNOWN
 
 

@@ -175,18 +175,21 @@ class Response:
         """The reason for a refusal, or an empty string."""
         return self.problem.reason if self.problem else ""
 
-    def read(self, schema: type[T]) -> T:
-        """Decode one JSON document. Raises Unreachable for a refusal or an unexpected body."""
-        return self._decode([self.body], schema)[0]
+    def read(self, schema: type[T], matches: Callable[[T], bool] = lambda _: True) -> T:
+        """Decode one JSON document. Raises Unreachable for a refusal or an unexpected body.
 
-    def read_lines(self, schema: type[T], count: int) -> list[T]:
+        `matches` compares the document with the request, because a gateway's own response can fit the schema.
+        """
+        return self._decode([self.body], schema, lambda documents: matches(documents[0]))[0]
+
+    def read_lines(self, schema: type[T], count: int, matches: Callable[[list[T]], bool]) -> list[T]:
         """Decode exactly `count` documents, one per line. Raises like `read`."""
         documents = self.body.removesuffix(b"\n").split(b"\n", count)
         if not self.problem and len(documents) != count:
             raise _foreign_response(HTTPStatus.OK)
-        return self._decode(documents, schema)
+        return self._decode(documents, schema, matches)
 
-    def _decode(self, documents: list[bytes], schema: type[T]) -> list[T]:
+    def _decode(self, documents: list[bytes], schema: type[T], matches: Callable[[list[T]], bool]) -> list[T]:
         if self.reason in (Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT):
             setting = "receive_deadline_s" if self.reason == Reason.REQUEST_TIMEOUT else "max_payload_bytes"
             advice = f"{RETRIES} ask the service's operator to raise {setting}."
@@ -206,6 +209,8 @@ class Response:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
         except (ValueError, RecursionError):
             raise _foreign_response(HTTPStatus.OK) from None
+        if not matches(decoded):
+            raise _foreign_response(HTTPStatus.OK)
         self.on_verified()
         return decoded
 

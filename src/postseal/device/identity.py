@@ -451,5 +451,5 @@ class Renewer:
         document = key.registration(identity.tenant, identity.device, signer.keyid)
         response = self._http.post("/v1/device/keys", document, seed=signer.seed)
         if response.reason not in (Reason.ENROLMENT_REFUSED, Reason.CONFLICT, *KEY_PROBLEMS):
-            response.read(_RegisteredKey)
+            response.read(_RegisteredKey, lambda registered: registered.keyid == key.keyid)
         return response.reason

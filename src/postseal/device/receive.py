@@ -111,8 +111,9 @@ class _Claim(msgspec.Struct, frozen=True, rename="camel"):
         return self.sent_s + max(self.lease_s - LEASE_MARGIN_S, self.lease_s / 2)
 
 
-def _read_claim(response: Response) -> _Claim:
-    return msgspec.structs.replace(response.read(_Claim), sent_s=response.sent_s)
+def _read_claim(response: Response, token: str) -> _Claim:
+    claim = response.read(_Claim, lambda claim: all(item.token == token for item in claim.items))
+    return msgspec.structs.replace(claim, sent_s=response.sent_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,10 +130,20 @@ class _Lease:
         return uptime_s() > self.last_start_s
 
 
-class Settlements(msgspec.Struct, frozen=True):
-    """The response to a settle request."""
+class _Settled(msgspec.Struct, frozen=True):
+    project: str
+    sequence: int
+    fenced: bool
 
-    items: list[msgspec.Raw]
+
+class _SettledList(msgspec.Struct, frozen=True):
+    items: list[_Settled]
+
+
+def confirm_settlements(response: Response, items: Iterable[Mapping[str, object]]) -> None:
+    """Raise Unreachable unless the response has a result for each of these settlements."""
+    sent = [(item["project"], item["sequence"]) for item in items]
+    response.read(_SettledList, lambda settled: [(each.project, each.sequence) for each in settled.items] == sent)
 
 
 _Ended = tuple[str, _Settlements, _Claim | None]  # A thread's project, settlements and downloaded claim.
@@ -354,7 +365,7 @@ class Receiver:
                     self._is_claim_lost, self._max_wait_s = True, max(1, wait_s // 2)
                 return _Claim([], math.inf)
             self._is_claim_lost = self._is_claim_unconfirmed = response.reason == Reason.UNAVAILABLE
-            claim = _read_claim(response)
+            claim = _read_claim(response, self._claim_token)
         except RequestLost:
             self._is_claim_lost = True
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
@@ -452,7 +463,7 @@ class Receiver:
 
     def _renew_claim(self, token: str) -> _Claim:
         """Restart the leases with this token. The response lists them in `omitted`."""
-        return _read_claim(self._post("/v1/deliveries/claim", self._describe_listing(token) | {"renew": True}))
+        return _read_claim(self._post("/v1/deliveries/claim", self._describe_listing(token) | {"renew": True}), token)
 
     def _recover_claim(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> bool:
         """Fetch and handle the leases of a lost claim by project, because a firewall may refuse a single command.
@@ -462,7 +473,9 @@ class Receiver:
 
         def repeat(document: dict[str, Any], http: HttpClient) -> _Claim:
             response = self._post("/v1/deliveries/claim", document, http=http)
-            return _Claim([], 0) if response.reason == Reason.CLAIM_REPEATED else _read_claim(response)
+            return (
+                _Claim([], 0) if response.reason == Reason.CLAIM_REPEATED else _read_claim(response, document["token"])
+            )
 
         def download(project: str, http: HttpClient) -> _Claim | None:
             try:
@@ -633,7 +646,7 @@ class Receiver:
         while self._unconfirmed:
             items = [settlement for _, settlement in self._unconfirmed[:count]]
             try:
-                self._post("/v1/deliveries/settle", {"items": items}).read(Settlements)
+                confirm_settlements(self._post("/v1/deliveries/settle", {"items": items}), items)
                 del self._unconfirmed[:count]
             except RequestLost as error:
                 if count == 1:

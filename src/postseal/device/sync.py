@@ -34,7 +34,7 @@ from postseal.device.batches import Batcher, Pause, Verdict, post_batch
 from postseal.device.database import Inode
 from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, Home, condition_log, stamp
-from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Unsigned, start_timer, upkeep_pause_s
+from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Response, Unsigned, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.store import Store, retry_repaired
@@ -139,14 +139,20 @@ class _Range(msgspec.Struct, frozen=True):
     last: Unsigned = msgspec.field(name="to")
 
 
-class _RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
+class RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
+    """The service's state of a stream."""
+
+    project: str
+    producer: str
     replay_floor: Unsigned
     contiguous_through: Unsigned
     highest: Unsigned
     missing: list[_Range]
 
 
-class _Kinds(msgspec.Struct, frozen=True):
+class Kinds(msgspec.Struct, frozen=True):
+    """The kinds of events that the service knows."""
+
     kinds: set[str]
 
 
@@ -746,7 +752,7 @@ class Syncer:
         started_s = time.monotonic()
         try:
             with conditions.watch(subject, stop):
-                for kind in sorted(known := awaited & http.get("/v1/device/kinds").read(_Kinds).kinds):
+                for kind in sorted(known := awaited & http.get("/v1/device/kinds").read(Kinds).kinds):
                     self._outbox.retry_kind(kind)
         finally:
             self._kinds_due_s = time.monotonic() + max(KINDS_INTERVAL_S, upkeep_pause_s(started_s))
@@ -772,9 +778,15 @@ class Syncer:
         return has_changed
 
 
-def _fetch_stream(http: HttpClient, store: Store, project: str) -> _RemoteStream | None:
-    response = http.get(f"/v1/projects/{project}/streams/{read_identity(store).device}")
-    return None if response.reason == Reason.NOT_FOUND else response.read(_RemoteStream)
+def _fetch_stream(http: HttpClient, store: Store, project: str) -> RemoteStream | None:
+    device = read_identity(store).device
+    response = http.get(f"/v1/projects/{project}/streams/{device}")
+    return None if response.reason == Reason.NOT_FOUND else read_stream(response, project, device)
+
+
+def read_stream(response: Response, project: str, device: str) -> RemoteStream:
+    """Decode the response to a request for this stream. Raises Unreachable."""
+    return response.read(RemoteStream, lambda stream: (stream.project, stream.producer) == (project, device))
 
 
 def _deferred() -> Unreachable:
