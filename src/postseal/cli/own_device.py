@@ -49,6 +49,7 @@ CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
 MEMORY_FOLDER = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S108 - only a private folder's parent
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
+RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
 LOG_WAIT_S = 0.1
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
 
@@ -233,11 +234,12 @@ def _receive(args: Namespace) -> None:
             _stay_connected(device, handler)
             return
         signal.signal(signal.SIGTERM, _exit_now)
-        report = device.receive(handler, wait_s=args.wait)
-        deferred = report.deferred
+        report, deferred, due_s = device.receive(handler, wait_s=args.wait), 0, 0.0
         while report.claimed:
-            report = device.receive(handler)
-            deferred += report.deferred
+            deferred += report.deferred - report.released
+            if report.released:
+                due_s = time.monotonic() + RELEASE_WAIT_S
+            report = device.receive(handler, wait_s=due_s - time.monotonic())
     subjects = ("signing keys", "destination", "commands of ", "program in ")
     conditions = Home(args.home).conditions.current()  # A failed handler has already printed its error.
     problems = [each for each in conditions if each.subject.startswith(subjects) and each.code != "handler_failed"]

@@ -60,6 +60,7 @@ MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a cla
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
+SETTLE_AFTER_S: Final = 5.0  # After handlers have run for this long, their commands are settled before the next starts.
 MAX_WAIT_S: Final = 30
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
@@ -81,6 +82,7 @@ class ReceiveReport:
     duplicates: int = 0
     deferred: int = 0
     rejected: int = 0
+    released: int = 0  # The deferred commands that did not start because earlier ones used up their time.
     projects: set[str] = field(default_factory=set[str], compare=False, repr=False)  # The projects of these commands.
 
     @property
@@ -146,7 +148,8 @@ def confirm_settlements(response: Response, items: Iterable[Mapping[str, object]
     response.read(_SettledList, lambda settled: [(each.project, each.sequence) for each in settled.items] == sent)
 
 
-_Ended = tuple[str, _Settlements, _Claim | None]  # A thread's project, settlements and downloaded claim.
+# A thread's project, settlements and downloaded claim. The project is None if the thread still runs.
+_Ended = tuple[str | None, _Settlements, _Claim | None]
 
 
 @dataclass(slots=True)
@@ -251,7 +254,7 @@ class Receiver:
             with suppress(Empty):
                 project, settlements, downloaded = self._handlers.ended.get(timeout=max(pause_s, least_s))
                 self._unconfirmed += settlements
-                busy.remove(project)
+                busy -= {project}
             if not busy and not downloaded:
                 self._settle([])
                 return
@@ -261,6 +264,8 @@ class Receiver:
                         self._handle_claim(downloaded, handler, report, stop)
                     if self._list_projects() - busy:
                         self._claim_and_handle(handler, 0, report, stop)  # A long poll would delay the settlements.
+                    else:
+                        self._settle([])
                 pause_s, backoff = BUSY_POLL_S, Backoff()
             except Exception as error:  # noqa: BLE001 - it is reported as a condition
                 pause_s = BUSY_POLL_S + backoff.pause_s(error.retry_after_s if isinstance(error, Unreachable) else None)
@@ -586,8 +591,11 @@ class Receiver:
         report.projects.update(delivery.project for delivery in claim.items)
 
         def handle_all(leases: list[_Lease], settlements: _Settlements) -> None:
-            released = 0
+            released, settled_s = 0, uptime_s()
             for lease in leases:
+                if settlements and not lease.is_late and uptime_s() - settled_s >= SETTLE_AFTER_S:
+                    self._settle_early(settlements)
+                    settled_s = uptime_s()
                 delivery, verdict = lease.delivery, "release"
                 if not stop.is_set() and not lease.is_late and self._has_room():
                     span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
@@ -603,6 +611,7 @@ class Receiver:
                 settlements.append((lease.ends_s, {**fence, "verdict": verdict}))
             report.deferred += released
             started = len(leases) - released
+            report.released += released if started else 0
             self._claim_size = max(1, started) if released else min(self._claim_size + 1, MAX_CLAIM_SIZE)
             with suppress(OutboxFull, HomeUnusable):
                 prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
@@ -615,6 +624,15 @@ class Receiver:
         else:
             handle_all(leases, settlements := [])
             self._settle(settlements)
+
+    def _settle_early(self, settlements: _Settlements) -> None:
+        """Take these settlements out of a running claim, because their leases could end during its next handler."""
+        if self._handlers.has_threads:
+            self._handlers.ended.put((None, settlements.copy(), None))
+        else:
+            with suppress(Unreachable):  # The settlement at the end of the claim repeats them.
+                self._settle(settlements)
+        settlements.clear()
 
     def _start_thread(self, project: str, work: Callable[[_Settlements], _Claim | None]) -> None:
         """Run `work` unless the project has a thread. `_follow_threads` takes its settlements and its download."""
