@@ -8,6 +8,7 @@ from queueing import NOWHERE, FakeSender, StillClock, answering, batch_worker, m
 from fleet import local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.delivery import pending
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.delivery.pending import PendingDeliveries, send_all_now
 from postseal.delivery.push.http import PushRequest
@@ -87,3 +88,18 @@ async def test_send_now_does_not_shorten_the_retries(access: Access, operator: O
     for _ in range(2):
         await send_all_now(operator, PendingDeliveries())
         assert sql(access, "SELECT schedule_attempt, attempt_limit FROM queue") == [(20, 120)]
+
+
+@pytest.mark.parametrize("is_disabled", [False, True])
+async def test_a_new_url_restarts_the_retries_of_more_than_one_batch(
+    access: Access, operator: Operator, monkeypatch: pytest.MonkeyPatch, is_disabled: bool
+):
+    """Deliveries after the first batch kept their backoff, and died of one failure at the new URL."""
+    monkeypatch.setattr(pending, "MAX_STEP_ROWS", 2)
+    make_destination(access, queued=5, limit=100, stage="retry", due_in_s=3600)
+    sql(access, "UPDATE queue SET attempt = 99")
+    if is_disabled:
+        sql(access, "UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator'")
+    await change_destination(operator, MOVE)
+    assert sql(access, "SELECT due_at <= now(), attempt_limit FROM queue") == [(True, 199)] * 5
+    assert sql(access, "SELECT count(DISTINCT xmin::text) FROM queue") == [(3,)]  # One transaction for each batch.

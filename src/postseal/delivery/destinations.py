@@ -366,7 +366,7 @@ SET url = coalesce(%(url)s::text, url), max_pending = coalesce(%(max_pending)s::
     unordered = coalesce(%(unordered)s::boolean, unordered)
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
-# This restarts the three-day failure period. `failing_since` stays, so that a success brings the other retries forward.
+# This restarts the three-day failure period. The destination counts as failing until a push succeeds.
 FORGET_FAILURE: LiteralString = """
 UPDATE destination_health SET last_failure_at = NULL WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
@@ -376,20 +376,33 @@ UPDATE destination_health SET last_failure_at = NULL WHERE tenant = %(tenant)s A
     "POST",
     PATH + "/{destination}/change",
     errors=[Reason.CONFLICT],
+    atomic=False,
     command="destination change TENANT PROJECT DESTINATION",
     show=_summary,
 )
 async def change_destination(operator: Operator, request: DestinationChange) -> Destination:
-    """Change a destination's URL, order or limit. Setting the URL ends a pause and makes up to 1,000 retries due.
+    """Change a destination's URL, order or limit. Setting the URL ends a pause and makes all retries due.
 
-    If more deliveries wait, run `delivery send-now` afterwards. A new URL enables a destination that HTTP 410 disabled.
+    A new URL enables a destination that HTTP 410 disabled. An interrupted call can be repeated.
     """
     if request.url:
         require_valid_url(operator, request.url)
-    row = await _find(operator, request, lock=True, push_only=bool(request.url))
+    changed, row, step = await operator.transact(_change, request)
+    while step and step.last and step.changed == pending.MAX_STEP_ROWS:
+        step = await operator.transact(_send_batch, row, step.last)
+    return changed
+
+
+async def _send_batch(operator: Operator, row: _Row, after: int) -> pending.Step:
+    return await pending.send_now(operator.connection, operator.tenant, row.stream, after=after, through=row.highest)
+
+
+async def _change(operator: Operator, request: DestinationChange) -> tuple[Destination, _Row, pending.Step | None]:
+    """Change the destination together with the first batch of its deliveries. Also returns the previous row."""
+    row, step = await _find(operator, request, lock=True, push_only=bool(request.url)), None
     await operator.execute(CHANGE, request, stream=row.stream)
     if request.url:
-        await pending.send_now(operator.connection, operator.tenant, row.stream, through=row.highest)
+        step = await _send_batch(operator, row, 0)
         await resume(operator.connection, operator.tenant, row.stream)  # Also if no delivery is waiting.
         if request.url != row.url:
             await operator.execute(FORGET_FAILURE, stream=row.stream)
@@ -400,7 +413,7 @@ async def change_destination(operator: Operator, request: DestinationChange) -> 
     # A URL can contain a token, so the audit event only says whether it changed.
     detail = {"newUrl": changed.url != row.url, "maxPending": changed.max_pending} | _order_detail(request.unordered)
     await _audit(operator, "destination.change", request, **detail)
-    return changed
+    return changed, row, step
 
 
 # This replaces the reason `gone`, or a new URL would undo the operator's decision.
