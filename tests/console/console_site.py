@@ -161,7 +161,7 @@ class Tenant:
             destination.end(sequence, "dead", "status_5xx", attempts=2)
         self.sql("UPDATE attempts SET status = 502 WHERE tenant = %s AND attempt = 2")
         for sequence in (4, 5):
-            self.orders.queued(sequence, "stage = 'retry', attempt = 1, code = 'tls_failed', due_at = now() + '1 day'")
+            self.orders.queued(sequence, "stage = 'retry', attempt = 1, code = 'tls_failed', due_at = now() + '1 h'")
         self.sql(
             "UPDATE destination_health SET failing_since = now(), last_code = 'tls_failed'"
             " WHERE (tenant, stream) = (%s, %s)",

@@ -230,7 +230,7 @@ def test_remove_a_revoked_key(page: Page, tenant: Tenant):
 
 def test_retry_from_rows_and_from_a_destination(page: Page, tenant: Tenant):
     dead = "SELECT sequence FROM settlements WHERE tenant = %s ORDER BY sequence"
-    postponed = "SELECT sequence FROM queue WHERE tenant = %s AND due_at > now() + '1 hour'"
+    postponed = "SELECT sequence FROM queue WHERE tenant = %s AND due_at > now() + '30 min'"
     page.goto(tenant.base + "now")
     page.locator("li", has_text="1 dead letter for ledger").get_by_role("link", name="Redrive").click()
     submit(page)

@@ -14,9 +14,11 @@ from fleet import as_owner
 from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.database.transaction import Connection
 from postseal.delivery import failover
 from postseal.delivery.failover import START, ClockScan, begin_timeline, check_clock, watched_database
 from postseal.delivery.pending import find_expired
+from postseal.delivery.queue import Mode
 from postseal.delivery.sweep import composed_sweep
 from postseal.errors import AdminError
 from postseal.recovery.archive import Folder, archive
@@ -49,6 +51,19 @@ def waits(access: Access, table: str = "queue") -> list[float]:
     statement = f"SELECT extract(epoch FROM due_at - clock_timestamp())::float8 FROM {table}"  # noqa: S608
     with as_owner(access) as owner:
         return [wait_s for (wait_s,) in owner.execute(statement.encode())]
+
+
+def serve_until_due(access: Access) -> None:
+    """Watch the database as `serve` does, until all deliveries are due."""
+
+    async def serve() -> None:
+        async with (
+            Database(access.of(Part.DELIVERY), prepare=True, size=1) as database,
+            watched_database(database, lease_s=60),
+        ):
+            await until_async(lambda: max(waits(access)) <= 0)
+
+    asyncio.run(serve())
 
 
 @pytest.mark.parametrize("cause", ["correction", "failover"])
@@ -101,14 +116,7 @@ def test_a_large_backlog_is_adjusted_in_batches(shared_access: Access) -> None:
             late.append(sum(wait_s > 0 for wait_s in waits(shared_access)))
     assert late == [1501, 501, 1]
 
-    async def serve() -> None:
-        async with (
-            Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database,
-            watched_database(database, lease_s=60),
-        ):
-            await until_async(lambda: max(waits(shared_access)) <= 0)
-
-    asyncio.run(serve())
+    serve_until_due(shared_access)
 
 
 def test_a_locked_destination_is_skipped_until_the_next_check(shared_access: Access) -> None:
@@ -120,6 +128,51 @@ def test_a_locked_destination_is_skipped_until_the_next_check(shared_access: Acc
         assert check(shared_access) == START
     assert check(shared_access) == START
     assert orders.rows("paused_until", "destination_health", "stream") == [(None,)]
+
+
+@pytest.mark.parametrize("mode", ["push", "pull"])
+def test_an_impossible_time_reveals_a_jump_that_no_process_saw(shared_access: Access, mode: Mode) -> None:
+    """A delivery that was enqueued during a brief jump of 30 days waited for 30 days."""
+    empty(shared_access)
+    orders = new_recipient(shared_access, mode=mode)
+    orders.publish()
+    orders.as_owner(
+        "INSERT INTO intents (tenant, project, destination, idempotency_key, data, code) "
+        "VALUES ('acme', 'apollo', 'orders', 'refused-intent', '{}', 'destination_full')"
+    )
+    longest_waits_s = {
+        "queue SET stage = 'fresh', due_at": 5,
+        "queue SET stage = 'retry', due_at": 3600,
+        "queue SET stage = 'leased', token = gen_random_uuid(), due_at": 3600,
+        "intents SET due_at": 300,
+        "destination_health SET paused_until": 3600,
+    }
+    is_set_back = "SELECT seen_at > now() + interval '10 seconds' FROM timelines ORDER BY timeline DESC LIMIT 1"
+
+    async def infer(connection: Connection) -> bool:
+        assert await failover.infer_clock(connection, ("", 0)) == ("", 0)
+        return await (await connection.execute(is_set_back)).fetchone() == (True,)
+
+    for column, wait_s in longest_waits_s.items():
+        orders.as_owner(f"UPDATE {column} = now() + interval '{wait_s} seconds'")
+        assert not transact(shared_access, infer), column
+        orders.as_owner(f"UPDATE {column} = now() + interval '{wait_s + 600} seconds'")
+        assert transact(shared_access, infer), column
+        assert check(shared_access, check(shared_access)) == START
+    assert not transact(shared_access, infer)
+
+
+def test_serve_searches_all_destinations_for_impossible_times(
+    shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    empty(shared_access)
+    monkeypatch.setattr(failover, "DESTINATIONS_PER_CHECK", 1)
+    monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.01)
+    new_recipient(shared_access, "idle")
+    orders = new_recipient(shared_access)
+    orders.publish()
+    orders.as_owner("UPDATE queue SET due_at = now() + interval '30 days'")
+    serve_until_due(shared_access)
 
 
 def test_a_success_in_the_future_does_not_excuse_throttling(shared_access: Access) -> None:

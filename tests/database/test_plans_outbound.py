@@ -29,6 +29,7 @@ from postseal.delivery.dead_letters import (
 )
 from postseal.delivery.deliveries import LOCK_QUEUED, SHOW
 from postseal.delivery.destinations import FIND_REMAINS
+from postseal.delivery.failover import INFER_CLOCK
 from postseal.delivery.intents import SCAN_INTENTS
 from postseal.delivery.listing import PAGE as FOUND
 from postseal.delivery.listing import PAGE_BY_KEY, PAGE_OF_BROADCAST, PAGE_OF_LEASED, PAGE_OF_QUEUE
@@ -232,6 +233,20 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         [FENCE, ("tenants_pkey", {"tenant"}), EXPIRED, ("holds_pkey", {"tenant"}), ("tenants_pkey", {"tenant"})],
     ),
     ("delete expired", DELETE_EXPIRED, [EXPIRED, ("holds_pkey", {"tenant"}), PAYLOAD]),
+    (
+        "infer clock",
+        INFER_CLOCK,
+        [
+            DESTINATION,
+            FENCE,
+            in_queue("push"),
+            in_queue("pull"),
+            HEALTH,
+            RETRIES,
+            ("timelines_pkey", set()),
+            ("timelines_pkey", {"timeline"}),
+        ],
+    ),
     ("send now", SEND_NOW, [QUEUE, QUEUE]),
     ("cancel all", CANCEL_ALL, [QUEUE, QUEUE, HEALTH, HEALTH]),
     ("cancel listed", CANCEL_LISTED, [QUEUE, QUEUE, HEALTH, HEALTH]),

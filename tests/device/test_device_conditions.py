@@ -501,7 +501,7 @@ def test_a_failed_command_leaves_the_status_only_when_its_retry_is_overdue(
     plane.deliver("sensor")
     with suppress(SystemExit):
         device.receive(Mock(side_effect=error))
-    plane.query("UPDATE queue SET due_at = now() + '1 day' WHERE tenant = %s")
+    plane.query("UPDATE queue SET due_at = 'infinity' WHERE tenant = %s")
     [file] = home.glob("condition.*")
     os.utime(file, (time.time() - 3_700,) * 2)
     device.receive(print)
@@ -597,7 +597,7 @@ def test_commands_that_nobody_receives_are_a_condition(
     if ending == "received":
         device._workers.receiver.receive(print, wait_s=0, stop=threading.Event())  # This does not sync.
     else:
-        plane.query("UPDATE queue SET due_at = now() + interval '1 hour' WHERE tenant = %s")
+        plane.query("UPDATE queue SET stage = 'retry', due_at = now() + interval '1 hour' WHERE tenant = %s")
         device.sync()
     assert problems(device) == {}
 

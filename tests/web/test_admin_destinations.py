@@ -233,7 +233,7 @@ def test_send_now_affects_only_the_operators_projects(publisher: Publisher, oper
     publisher.post("/v1/projects/zeus/deliveries", delivery("bills"), credential=sender, idempotency_key=str(uuid4()))
     identity = publisher.send().document["delivery"]
     publisher.send()
-    waits = "stage = 'retry', due_at = now() + interval '9 hours', attempt = 7, code = 'status_5xx'"
+    waits = "stage = 'retry', due_at = now() + interval '1 hour', attempt = 7, code = 'status_5xx'"
     for destination, sequence in ((publisher.destination, 1), (publisher.destination, 2), (zeus, 1)):
         destination.queued(sequence, waits)
     one = f"/v1/admin/projects/apollo/deliveries/{identity}/send-now"

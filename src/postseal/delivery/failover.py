@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, LiteralString
 from uuid import UUID
 
@@ -25,6 +25,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.migrate import find_durability_problem, find_failover_risk
 from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery.pending import execute_indexed
 from postseal.errors import Unavailable
 from postseal.logs import logging_errors
 from postseal.rules.delivery import Backoff
@@ -32,6 +33,7 @@ from postseal.tasks import in_background
 
 CHECK_EVERY_S: Final = 2.0
 CLOCK_TOLERANCE_S: Final = 10.0
+DESTINATIONS_PER_CHECK: Final = 500
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
@@ -257,6 +259,54 @@ async def _reschedule(connection: Connection, scan: ClockScan, lease_s: float) -
     )
 
 
+_TOO_LATE: LiteralString = """
+    SELECT q.due_at FROM queue q
+    WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.mode = '{0}' AND d.mode = '{0}'
+      AND q.due_at > now() + s.longest AND q.due_at < 'infinity'
+    ORDER BY q.due_at LIMIT 1
+"""
+# No setting or receiver can make a row wait longer than `longest`, which includes a margin of one minute. A row that
+# waits longer proves that the clock was ahead. Its index range is otherwise empty, so a backlog costs nothing.
+INFER_CLOCK: LiteralString = """
+WITH page AS MATERIALIZED (
+    SELECT tenant, stream, mode FROM destinations
+    WHERE (tenant, stream) > (%(tenant)s, %(stream)s) ORDER BY tenant, stream LIMIT %(limit)s
+), active AS MATERIALIZED (
+    SELECT * FROM page WHERE (SELECT true FROM fences WHERE fences.tenant = page.tenant) IS NULL
+), reached (at) AS (
+    SELECT q.due_at - s.longest
+    FROM active d
+    CROSS JOIN unnest(ARRAY['fresh', 'retry', 'leased'], ARRAY[interval '65 s', '61 min', '61 min'])
+         AS s (stage, longest)
+    CROSS JOIN LATERAL ({too_late}) AS q
+    UNION ALL
+    SELECT (
+        SELECT h.paused_until - interval '61 min' FROM destination_health h
+        WHERE h.tenant = d.tenant AND h.stream BETWEEN d.stream AND d.stream ORDER BY h.stream LIMIT 1
+    ) FROM active d
+    UNION ALL
+    SELECT (
+        SELECT i.due_at - interval '6 min' FROM intents i
+        WHERE i.tenant = t.tenant AND i.code IS NOT NULL AND i.due_at > now() + '6 min' AND i.due_at < 'infinity'
+        ORDER BY i.due_at LIMIT 1
+    ) FROM (SELECT DISTINCT tenant FROM active) AS t
+), recorded AS (
+    UPDATE timelines SET seen_at = r.at FROM (SELECT max(at) AS at FROM reached) AS r
+    WHERE timeline = (SELECT max(timeline) FROM timelines) AND r.at > greatest(seen_at, clock_timestamp())
+)
+SELECT tenant, stream FROM page ORDER BY tenant, stream OFFSET %(limit)s - 1
+""".replace("{too_late}", f"({_TOO_LATE.format('push')}) UNION ALL ({_TOO_LATE.format('pull')})")
+
+
+async def infer_clock(connection: Connection, after: tuple[str, int]) -> tuple[str, int]:
+    """Record a later time that no process saw but a stored time proves, so that `check_clock` reschedules.
+
+    Examines the destinations that follow the tenant and stream `after`. Returns the position for the next call.
+    """
+    parameters = {"tenant": after[0], "stream": after[1], "limit": DESTINATIONS_PER_CHECK}
+    return await (await execute_indexed(connection, INFER_CLOCK, parameters)).fetchone() or ("", 0)
+
+
 @lru_cache(maxsize=100)
 def _warn_of_skew(ahead_s: float) -> None:
     """Log each distinct skew once per process."""
@@ -286,12 +336,15 @@ async def watched_database(
 
     async def run() -> None:
         nonlocal scan
+        after = ("", 0)
         while True:
             with suppress(Unavailable, psycopg.Error):  # The pool logs both. A provider may hide replication status.
                 on_risk(await database.transact(find_failover_risk, tenant=None, kind=OPTIONAL))
             with logging_errors("database_not_checked"), suppress(Unavailable):  # The pool logs an outage.
                 if (scan := await database.transact(check, tenant=None)) != START:
                     continue
+                infer = partial(infer_clock, after=after)
+                after = await database.transact(infer, tenant=None, kind=f"{OPTIONAL} clock")
             await asyncio.sleep(CHECK_EVERY_S)
 
     async with in_background(run()):
