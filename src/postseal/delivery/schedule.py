@@ -280,7 +280,8 @@ class Concurrency:
         self._by_pool: Counter[str] = Counter()
         self._by_tenant: Counter[tuple[str, str]] = Counter()
         self._by_destination: Counter[Position] = Counter()
-        self._flows: dict[Position, Flow] = {}
+        self._flows: OrderedDict[Position, Flow] = OrderedDict()
+        self._flows_by_tenant: Counter[str] = Counter()
         self._slowness: dict[Position, int] = {}
 
     @property
@@ -333,11 +334,22 @@ class Concurrency:
         flow = self._flows.get((tenant, stream))
         if flow is None:
             if len(self._flows) >= MAX_FLOWS:
-                del self._flows[oldest := next(iter(self._flows))]
-                self._set_slowness(*oldest, HANGING)
-                del self._slowness[oldest]
+                self._evict_flow()
             flow = self._flows[tenant, stream] = Flow(self._per_destination, self._clock())
+            self._flows_by_tenant[tenant] += 1
         return flow
+
+    def _evict_flow(self) -> None:
+        """Forget the oldest flow of the tenants that have at least an equal share of the flows."""
+        share = len(self._flows) // len(self._flows_by_tenant)
+        while self._flows_by_tenant[(oldest := next(iter(self._flows)))[0]] < share:
+            self._flows.move_to_end(oldest)
+        tenant, stream = oldest
+        self._set_slowness(tenant, stream, HANGING)
+        del self._flows[oldest], self._slowness[oldest]
+        self._flows_by_tenant[tenant] -= 1
+        if not self._flows_by_tenant[tenant]:
+            del self._flows_by_tenant[tenant]
 
     def _set_slowness(self, tenant: str, stream: int, slowness: int) -> None:
         """If the destination changes pools, its permits move with it."""
