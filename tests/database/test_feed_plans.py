@@ -3,12 +3,13 @@
 import re
 
 import pytest
+from orders import transact
 
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.exchange import Statement
-from postseal.database.transaction import SET_BOUNDS_AND_PLANS
-from postseal.feed import events
+from postseal.database.transaction import SET_BOUNDS_AND_PLANS, Connection
+from postseal.feed import events, pusher
 from postseal.registry import feed
 
 FILL = """
@@ -60,3 +61,30 @@ def test_feed_statements_read_only_their_rows(access: Access, analysed: str):
             plan = "\n".join(line for (line,) in owner.execute(call)).partition("Planning")[0]
             assert max(map(int, re.findall(r"(?:rows=|loops=|Filter: )(\d+)", plan))) < 20, plan
             assert max(map(int, re.findall(r"hit=(\d+)", plan))) < 50, plan
+
+
+FILL_WEBHOOKS = """
+INSERT INTO tenants VALUES ('t');
+INSERT INTO projects VALUES ('t', 'p');
+INSERT INTO feeds VALUES ('t', 'p', 1);
+INSERT INTO subscriptions SELECT 't', 'p', n, 1 FROM generate_series(1, 500) AS n;
+INSERT INTO subscription_cursors SELECT tenant, project, subscription, 0 FROM subscriptions;
+INSERT INTO webhooks (tenant, project, subscription, url, format, envelopes, max_items, batch_items)
+    SELECT tenant, project, subscription, 'http://127.0.0.1:12345/hang', 'json', false, 1, 1 FROM subscriptions;
+"""
+ROWS_READ = "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables"
+
+
+@pytest.mark.parametrize("analysed", ["never", "empty", "filled"])
+def test_finding_due_webhooks_takes_linear_work(access: Access, analysed: str):
+    """Without current statistics, the statement read all cursors for each webhook."""
+    with as_owner(access) as owner:
+        if analysed == "empty":
+            owner.execute("VACUUM ANALYZE feeds, subscriptions, subscription_cursors, webhooks")
+        owner.execute(FILL_WEBHOOKS + ("ANALYZE" if analysed == "filled" else ""))
+
+    async def count_rows_read(connection: Connection) -> int:
+        assert await pusher.find_due(connection)
+        return (await (await connection.execute(ROWS_READ)).fetchall())[0][0]
+
+    assert transact(access, count_rows_read) <= 3 * 500

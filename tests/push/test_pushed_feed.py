@@ -418,6 +418,15 @@ async def test_a_slow_webhook_that_succeeds_does_not_wait_behind_those_that_hang
     assert [each.stream for each in choose(due, hanging, limit=16)] == [healthy]
 
 
+async def test_a_retry_that_was_scheduled_during_a_clock_jump_is_due(project: Project):
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    assert await project.pusher.once() == 1
+    for wait, due in (("1 hour", 0), ("30 days", 1)):
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET retry_at = now() + %s::interval", [wait])
+        assert await project.pusher.once() == due
+
+
 async def test_tenants_alternate_within_each_state(project: Project):
     receiver = Receiver(url="http://127.0.0.1:1/")
     await project.create(receiver)

@@ -22,6 +22,7 @@ from msgspec import Struct, structs
 from postseal import tracing
 from postseal.database.pool import Connection, Database
 from postseal.delivery.destination_secrets import Targets
+from postseal.delivery.pending import execute_indexed
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.reports import Reports
 from postseal.delivery.schedule import QUICK_IN_A_ROW, QUICK_S
@@ -285,14 +286,15 @@ def choose(
     return list(active.values())[len(running) :]
 
 
-# A seek replaces the cursor's token, which ends the backoff but not the lease. A claim in the future means that the
-# database's clock was set back.
+# A seek replaces the cursor's token, which ends the backoff but not the lease. A claim in the future, or a retry
+# later than MAX_RETRY_AFTER_S allows, means that the database's clock was set back.
 IS_DUE: LiteralString = """
 c.position < f.head AND (
     (w.leased_until > now()) IS NOT TRUE AND (w.retry_at > now() AND c.reader = w.token) IS NOT TRUE
-    OR w.claimed_at > clock_timestamp() + interval '1 minute'
+    OR w.claimed_at > clock_timestamp() + interval '1 minute' OR w.retry_at > clock_timestamp() + interval '61 minutes'
 )
 """
+# The subqueries force one index probe per webhook. With joins, missing statistics can make the plan quadratic.
 FIND_DUE: LiteralString = """
 SELECT tenant, stream, state
 FROM (
@@ -300,8 +302,11 @@ FROM (
            max(w.claimed_at) OVER (PARTITION BY tenant, state) AS tenant_claimed_at,
            row_number() OVER (PARTITION BY tenant, state, is_due ORDER BY w.claimed_at) AS ordinal
     FROM webhooks w
-    JOIN subscription_cursors c USING (tenant, project, subscription)
-    JOIN feeds f USING (tenant, project)
+    CROSS JOIN LATERAL (
+        SELECT c.position, c.reader FROM subscription_cursors c
+        WHERE (c.tenant, c.project, c.subscription) = (w.tenant, w.project, w.subscription) LIMIT 1
+    ) AS c
+    CROSS JOIN LATERAL (SELECT f.head FROM feeds f WHERE (f.tenant, f.project) = (w.tenant, w.project) LIMIT 1) AS f
     CROSS JOIN LATERAL (
         SELECT {is_due},
                CASE WHEN w.failing_since IS NULL THEN CASE WHEN w.slowness > 0 THEN 'slow' ELSE 'healthy' END
@@ -315,7 +320,7 @@ ORDER BY ordinal, tenant_claimed_at, claimed_at
 
 async def find_due(connection: Connection) -> list[DueWebhook]:
     """Return a few due webhooks of each tenant and state. Tenants alternate, and the longest wait comes first."""
-    cursor = await connection.execute(FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES})
+    cursor = await execute_indexed(connection, FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES})
     return [DueWebhook(*row) for row in await cursor.fetchall()]
 
 
