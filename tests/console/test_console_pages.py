@@ -211,14 +211,18 @@ def test_a_slow_list_is_cancelled(site: ConsoleSite, sample: Tenant, monkeypatch
     assert (reply.status, "narrow the filters" in reply.text) == (503, True)
 
 
-def test_counters_add_up_and_are_thinned_out(site: ConsoleSite, tenant: Tenant):
+def test_counters_add_up_and_are_thinned_out(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     for width_s, days in ((60, 2), (1800, 2), (1800, 32)):
         tenant.sql(
             "INSERT INTO counters VALUES (%s, 'apollo', %s, now() - %s * interval '1 day', 'accepted', 1000)",
             width_s,
             days,
         )
-    unsaved = Outcomes({(tenant.name, "apollo", "accepted"): 10})
+    with monkeypatch.context() as patched:  # Only the database's clock says that the counts are old.
+        patched.setattr("postseal.database.clock.unix_time", lambda: 0.0)
+        site.portal.call(save, site.service.delivery, Outcomes({(tenant.name, "apollo", "accepted"): 1}))
+    assert tenant.sql("SELECT count(*) FROM counters WHERE tenant = %s AND count = 1000") == [3]
+    unsaved = Outcomes({(tenant.name, "apollo", "accepted"): 9})
     for _ in range(2):
         site.portal.call(save, site.service.delivery, unsaved)
     assert tenant.sql("SELECT width_s FROM counters WHERE tenant = %s AND count = 1000") == [1800]

@@ -166,7 +166,9 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     assert {each["alert"] for each in pushed} == set(alerts.AlertKind)
 
 
-async def test_an_incident_is_announced_once_and_once_more_at_its_end(watched: Watched):
+async def test_an_incident_is_announced_once_and_once_more_at_its_end(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch
+):
     assert await watched.evaluate(SILENCE, RETURN, WAIT) == []
     assert await watched.evaluate(SILENCE, WAIT) == ["firing"]
     assert await watched.evaluate(WAIT, RETURN, SILENCE, WAIT, RETURN) == ["firing"]
@@ -176,6 +178,9 @@ async def test_an_incident_is_announced_once_and_once_more_at_its_end(watched: W
     first, end, second = (await alerts.read_alert_feed(watched.operator, AlertFeedQuery())).items
     assert first.incident == end.incident != second.incident
     age = "UPDATE alert_entries SET fired_at = now() - interval '91 days' WHERE position < 3"
+    with monkeypatch.context() as patched:  # Only the database's clock says that the entries are old.
+        patched.setattr("postseal.database.clock.unix_time", lambda: 0.0)
+        assert await watched.evaluate(age) == ["firing", "resolved", "firing"]
     assert await watched.evaluate(age) == ["resolved", "firing"]
 
 

@@ -156,7 +156,9 @@ def test_next_cursor_advances_and_stops_at_the_end(site: Site, device: Device, c
     assert read(site, device, consumer, "?after=99").document == {"items": [], "contiguousThrough": 7, "next": 99}
 
 
-def test_expired_payloads_and_closed_ranges_appear_in_sequence(site: Site, device: Device, consumer: str) -> None:
+def test_expired_payloads_and_closed_ranges_appear_in_sequence(
+    site: Site, device: Device, consumer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fill(site, device, 1, 2, 4, 8)
     stream = [device.tenant, device.stream]
     with as_owner(site.access) as owner:
@@ -178,6 +180,9 @@ def test_expired_payloads_and_closed_ranges_appear_in_sequence(site: Site, devic
     assert shapes == [(1, True), (2, True), (3, 3), (4, False), (5, 7), (8, False), (9, 10)]
     assert set(page["items"][0]) == {"sequence", "eventIdentity", "expired"}
     assert set(page["items"][2]) == {"from", "to", "closed"}
+    with monkeypatch.context() as patched:  # Only the database's clock says that the payload has expired.
+        patched.setattr("postseal.database.clock.unix_time", lambda: 0.0)
+        assert "expired" not in read(site, device, consumer).document["items"][1]
     assert page["next"] == 10
     one_by_one: list[object] = []
     after = 0
