@@ -78,6 +78,8 @@ class _Steps:
     light_s: float = -math.inf
     other_light_s: float = -math.inf
     """The last light step of any tenant but `light_tenant`."""
+    contenders: int = 0
+    """The number of open `contending` blocks."""
 
     def add_light(self, tenant: str, now_s: float) -> None:
         if self.light_tenant != tenant:
@@ -85,6 +87,8 @@ class _Steps:
         self.light_s = now_s
 
     def last_light_s(self, *, except_of: str) -> float:
+        if self.contenders:
+            return math.inf
         return self.other_light_s if self.light_tenant == except_of else self.light_s
 
 
@@ -230,6 +234,16 @@ async def pause_in_background(tenant: str | None) -> None:
         await pause_if_busy(tenant)
     finally:
         current_caller.reset(token)
+
+
+@contextmanager
+def contending() -> Generator[None]:
+    """Make busy tenants pause during the block, as they do for another tenant. Work without a tenant needs this."""
+    _steps.contenders += 1
+    try:
+        yield
+    finally:
+        _steps.contenders -= 1
 
 
 async def wait_in_line(*names: str) -> None:

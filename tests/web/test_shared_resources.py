@@ -28,6 +28,7 @@ from postseal.http.routing import decode_body
 from postseal.registry import audit
 from postseal.registry.credentials import NewCredential
 from postseal.service.compose import running_service
+from postseal.service.status import Readiness
 from postseal.settings import Settings
 from postseal.tasks import Waiters
 from postseal.wire.envelope import canonical_json
@@ -105,6 +106,25 @@ async def test_a_flood_delays_a_neighbour_by_few_steps(clock: Clock, step_s: flo
     busy, other = uuid4().hex, uuid4().hex
     *_, ended_s = await asyncio.gather(*(work(clock, busy, step_s) for _ in range(50)), work(clock, other, 0, steps=10))
     assert ended_s <= 0.02 + step_s
+
+
+@pytest.mark.anyio
+async def test_a_flood_pauses_for_the_readiness_probe(clock: Clock) -> None:
+    """The probe has no tenant. Each of its round trips waited for a step of the flood, until it missed its deadline."""
+
+    async def commit() -> None:
+        for _ in range(30):
+            await asyncio.sleep(0)
+
+    async def probe() -> float:
+        committer: Any = SimpleNamespace(probe=commit)
+        await Readiness([], committer, lambda: True, clock.monotonic).require()
+        return clock.now_s
+
+    busy = uuid4().hex
+    *ends_s, probed_s = await asyncio.gather(*(work(clock, busy, 0.1) for _ in range(10)), probe())
+    assert probed_s < 0.15
+    assert max(ends_s) < 1.05  # The pauses end with the probe.
 
 
 @pytest.mark.anyio

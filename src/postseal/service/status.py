@@ -29,6 +29,7 @@ from postseal.feed import subscriptions
 from postseal.feed.pusher import Pusher
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
+from postseal.limits import contending
 from postseal.logs import cause_of, logging_errors
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
@@ -420,7 +421,8 @@ class Readiness:
 
     async def _refresh(self) -> None:
         began_s = self._clock()
-        before, self._fault = self._fault, await self._probe()
+        with contending():  # Otherwise each round trip would wait for a step of a busy tenant.
+            before, self._fault = self._fault, await self._probe()
         if self._fault not in (None, before):
             _log.warning("not_ready", why=self._fault, connection=Session.last_failure)
         elif before and not self._fault:
