@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -25,7 +26,7 @@ from postseal.database.pool import Connection, Database, Part, Shares
 from postseal.http.app import App
 from postseal.http.request import Request
 from postseal.http.routing import decode_body
-from postseal.registry import audit
+from postseal.registry import audit, kind_schemas
 from postseal.registry.credentials import NewCredential
 from postseal.service.compose import running_service
 from postseal.service.status import Readiness
@@ -252,6 +253,15 @@ def test_data_with_too_many_values_is_not_decoded(site: Site, role: str, path: s
         assert tracemalloc.get_traced_memory()[1] < 4_000_000
     finally:
         tracemalloc.stop()
+
+
+def test_inference_stops_at_the_limit_of_a_schema(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A body has room for 30,000 nested arrays, whose schema took 0.1 s to build before it was refused."""
+    monkeypatch.setattr(kind_schemas, "_infer", infer := Mock(wraps=kind_schemas._infer))
+    example = {"kind": "a.b"} | {str(number): json.loads("[" * 20 + "]" * 20) for number in range(100)}
+    with pytest.raises(kind_schemas.SchemaError):
+        kind_schemas.infer_schema([example])
+    assert infer.call_count <= kind_schemas.MAX_SUBSCHEMAS + 1
 
 
 def test_a_repeated_member_of_a_large_body_is_validated_once() -> None:

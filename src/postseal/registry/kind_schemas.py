@@ -435,13 +435,15 @@ class _Among:
 
 def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
     """Return a schema with generous bounds for the examples, named by the first one's `kind`. Raises SchemaError."""
-    schema = _infer(examples)
+    schema = _infer(examples, iter(range(MAX_SUBSCHEMAS)))
     schema["properties"]["kind"] = {"const": examples[0]["kind"]}
     check_tenant_schema(json.dumps(schema).encode())
     return schema
 
 
-def _infer(values: list[Any]) -> dict[str, Any]:
+def _infer(values: list[Any], budget: Iterator[int]) -> dict[str, Any]:
+    if next(budget, None) is None:
+        raise SchemaError((), f"more than {MAX_SUBSCHEMAS} subschemas: use fewer members or less nesting")
     by_type: dict[str, list[Any]] = {}
     for value in values or [""]:  # An empty array is assumed to hold strings.
         by_type.setdefault(value.__class__.__name__, []).append(value)
@@ -452,10 +454,10 @@ def _infer(values: list[Any]) -> dict[str, Any]:
             for name, value in each.items():
                 by_name.setdefault(name, []).append(value)
         required = [name for name, found in by_name.items() if len(found) == len(objects)]
-        members = {name: _infer(found) for name, found in by_name.items()}
+        members = {name: _infer(found, budget) for name, found in by_name.items()}
         branches.append({"type": "object", "additionalProperties": False, "required": required, "properties": members})
     if arrays := by_type.get("list"):
-        items = _infer([item for each in arrays for item in each])
+        items = _infer([item for each in arrays for item in each], budget)
         branches.append({"type": "array", "maxItems": max(100, 2 * max(map(len, arrays))), "items": items})
     if strings := by_type.get("str"):
         branches.append({"type": "string", "maxLength": max(1000, 2 * max(map(len, strings)))})
