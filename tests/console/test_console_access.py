@@ -1,16 +1,21 @@
 """Who gets into the console, and what a session can see and change."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
+from threading import Event
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from console_site import PRIVATE, ConsoleSite, Tenant, Visitor, request, running_console
 
 from fleet import as_owner, enrol, issue
 from outgoing import decision, new_destination
+from postseal.console import app
 from postseal.console.app import PAGES
 from postseal.console.sessions import end_sessions
 from postseal.console.visit import operations
@@ -18,7 +23,8 @@ from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, TENANT_SHARES, UNKNOWN_TENANT
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.operation import Request
-from until import until, waits_for_lock
+from turns import record_turns
+from until import WAIT_LIMIT_S, until, waits_for_lock
 
 RETIRE = "operations/devices.retire_device?device=pump"
 
@@ -130,6 +136,34 @@ def test_a_change_needs_a_post_with_our_origin_and_token(site: ConsoleSite, tena
     assert tenant.changes() == []
     assert visitor.post(path).status == 200
     assert tenant.changes()[0] == "device.retire"
+
+
+def test_a_foreign_form_uses_no_permits(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    """The origin is checked before the limit of calls, the project and the operation."""
+    visitor, calls = site.sign_in(site.link(sample.name)), RateLimiter(Rate(1, 1000), lambda: 0)
+    monkeypatch.setattr(site.service.authenticator, "calls", calls)
+    for path in (sample.base + RETIRE, sample.base + "operations/nowhere", f"/other/apollo/{RETIRE}", "/sign-out"):
+        assert visitor.post(path, "https://evil.example").status == 403
+    assert calls.granted.permits == 0
+
+
+def test_a_change_that_waits_for_its_turn_ends_with_its_session(
+    site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    visitor, is_waiting, has_turn = site.sign_in(site.link(tenant.name)), Event(), Event()
+
+    async def pause(_tenant: str | None) -> None:
+        is_waiting.set()
+        await asyncio.to_thread(has_turn.wait, WAIT_LIMIT_S)
+
+    monkeypatch.setattr(app, "pause_if_busy", pause)
+    with ThreadPoolExecutor() as threads:
+        reply = threads.submit(visitor.post, tenant.base + RETIRE)
+        assert is_waiting.wait(WAIT_LIMIT_S)
+        assert visitor.post("/sign-out").status == 303
+        has_turn.set()
+        assert reply.result().headers.get("Location", "").startswith("/sign-in")
+    assert tenant.changes() == []
 
 
 def test_a_session_stays_in_its_tenant(site: ConsoleSite, sample: Tenant, tenant: Tenant):
@@ -342,6 +376,46 @@ def test_a_session_is_charged_for_database_time(site: ConsoleSite, sample: Tenan
     monkeypatch.setattr(site.service.authenticator, "calls", RateLimiter(Rate(1, 10_000), lambda: 0))
     monkeypatch.setattr("postseal.registry.authentication.CALLS", Rate(1e12, 1))  # Any transaction costs a burst.
     assert [visitor.get("/-/-/projects").status for _ in range(2)] == [200, 429]
+
+
+def test_reading_payloads_is_charged_too(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    """Payloads are read through another pool than the operator's."""
+    visitor, charge_time, transact = site.sign_in(site.link(sample.name)), Mock(), site.service.reads.transact
+
+    async def read(*args: Any, **kwargs: Any) -> Any:
+        charge_time.reset_mock()
+        result = await transact(*args, **kwargs)
+        charges.append(charge_time.call_count)
+        return result
+
+    charges: list[int] = []
+    monkeypatch.setattr(site.service.authenticator, "charge_time", charge_time)
+    monkeypatch.setattr(site.service.reads, "transact", read)
+    for page in ("events", f"deliveries/{sample.deliveries[0]}"):
+        assert visitor.get(sample.base + page).status == 200
+    assert charges == [1, 1]
+
+
+def test_rendering_waits_for_the_tenants_turn(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    """Several pages can get their last rows at once, and would then be rendered one after the other."""
+    visitor, steps = site.sign_in(site.link(sample.name)), list[str]()
+    record_turns(monkeypatch, lambda: steps.append("turn"))
+    monkeypatch.setattr(site.service.authenticator, "charge_time", lambda *_: steps.append("query"))
+    assert visitor.get(sample.base + "audit").status == 200
+    assert steps[-2:] == ["query", "turn"]
+
+
+def test_only_a_form_may_have_a_long_query(site: ConsoleSite, sample: Tenant):
+    """The links in a list repeat its query, which made a page of 2 MB."""
+    visitor, query = site.sign_in(), "?initial_url=" + "%21" * 2048
+    assert visitor.get(f"{sample.base}audit{query}").status == 400
+    assert visitor.get(f"{sample.base}operations/destinations.change_destination{query}").status == 200
+
+
+def test_the_session_is_found_among_other_cookies(site: ConsoleSite):
+    cookie = site.sign_in().cookie
+    assert Visitor(site.url, f'a="b"; {cookie}; x{cookie}x').get("/-/-/projects").status == 200
+    assert Visitor(site.url, f"x{cookie}; a={cookie}").get("/-/-/projects").status == 303
 
 
 def test_escapes_are_decoded_once_and_broken_ones_are_refused(site: ConsoleSite, sample: Tenant):

@@ -1,4 +1,4 @@
-"""The console's routes, and the checks before a page: origin, session, CSRF token, tenant and project."""
+"""The console's routes, and the checks before a page: session, origin, rate limit, tenant and project, CSRF token."""
 
 import asyncio
 import binascii
@@ -14,7 +14,6 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from starlette.datastructures import Headers
-from starlette.requests import cookie_parser
 
 from postseal.console import audit, deliveries, destinations, devices, events, forms, now, projects
 from postseal.console.rendering import redirect, render, static_files
@@ -34,8 +33,12 @@ from postseal.settings import Settings
 
 COOKIE: Final = "__Host-postseal"
 COOKIE_ATTRIBUTES: Final = "Path=/; Secure; HttpOnly; SameSite=Strict"
+OWN_COOKIE: Final = re.compile(rf"; *{COOKIE}=([^; ]*)")
+FORM: Final = "application/x-www-form-urlencoded"
 MAX_SIGN_IN_BYTES: Final = 16 * 1024
 MAX_FIELDS: Final = 64
+MAX_QUERY_BYTES: Final = 2048
+"""For all pages but forms. Each row of a list can have a link that repeats the query."""
 RUNNING_PAGES: Final = 8
 """Per tenant. A page keeps its decoded form and its rows in memory while it waits for its next query."""
 PAGE_PERMITS: Final = 25
@@ -129,6 +132,7 @@ class Console:
                     visit = await self._add_form(request, visit, body)
                 query_type = handler.__annotations__[handler.__code__.co_varnames[1]]
                 page = await handler(visit, forms.read_request(query_type, {**visit.query, **request.path}))
+                await pause_if_busy(visit.grant.tenant)  # Rendering is the longest step of most pages.
         except (Refused, Unavailable) as error:
             return await self._refuse(request, error, visit)
         return self._respond(request, page, visit)
@@ -151,7 +155,8 @@ class Console:
                 caller = replace(caller, tenant=visit.tenant, projects=frozenset([visit.project]))
             self._refusals.audit(refusal, caller, request.peer, request.path.get("project"))
         response = render(page, visit) if isinstance(page, Page) else page
-        self._charge(request, response.body)
+        if visit:
+            self._charge(request, response.body)
         return response
 
     def _charge(self, request: Request, body: bytes) -> None:
@@ -165,16 +170,18 @@ class Console:
         request.caller = grant.caller
         current_caller.set(caller_key(request.caller))
         request.set_tenant(request.caller.tenant)
+        if request.scope["method"] == "POST":  # Another site's page must not use up the session's permits.
+            _require_own_origin(request, self._service.settings.console_url)
         return grant
 
     async def _authorise(self, request: Request) -> Visit:
         cookie = _cookie(request)
         grant = await self._find_session(request, cookie)
-        if request.scope["method"] == "POST":  # Another site's page must not use up the session's permits.
-            _require_own_origin(request, self._service.settings.console_url)
         expected_bytes = min(request.declared_bytes, LARGE_BODY_BYTES)
         self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS + expected_bytes // BYTES_A_PERMIT)
         tenant, project = request.path.get("tenant", NONE), request.path.get("project", NONE)
+        if len(request.scope["query_string"]) > MAX_QUERY_BYTES and "operation" not in request.path:
+            raise Refused(Reason.REQUEST_INVALID, "the query is too long: use fewer or shorter filters")
         query = _decode(request.scope["query_string"])
         visit = Visit(self._service, grant, csrf_token(cookie), tenant, project, request.scope["path"], query, None)
         await visit.authorise()
@@ -183,7 +190,7 @@ class Console:
     async def _read_operation(self, request: Request, visit: Visit) -> bytes:
         """Read an operation's form. The form can be large, so every check that does not need it comes first."""
         forms.find_operation(visit, request.path["operation"])
-        body = await self._read_form(request, LARGE_BODY_BYTES)
+        body = await request.read_body(FORM, LARGE_BODY_BYTES)
         if not request.declared_bytes:
             self._charge(request, body)
         return body
@@ -195,16 +202,12 @@ class Console:
         await visit.authorise()
         return replace(visit, form=_decode_with_token(body, cookie))
 
-    async def _read_form(self, request: Request, max_bytes: int) -> bytes:
-        """Read a form that one of our own pages submitted."""
-        _require_own_origin(request, self._service.settings.console_url)
-        return await request.read_body("application/x-www-form-urlencoded", max_bytes)
-
     async def _sign_in(self, request: Request) -> Response:
         if request.scope["method"] != "POST":
             return render(Page("sign_in.html", has_private_host=has_private_host(self._service.settings)))
         try:
-            form = _decode(await self._read_form(request, MAX_SIGN_IN_BYTES))
+            _require_own_origin(request, self._service.settings.console_url)
+            form = _decode(await request.read_body(FORM, MAX_SIGN_IN_BYTES))
             secret = form.get("secret", "").strip().rpartition("/sign-in#")[2]
             if secret.startswith(LINK_PREFIX):
                 cookie = await self._sessions.start_with_link(request.peer, secret)
@@ -223,7 +226,7 @@ class Console:
             cookie = _cookie(request)
             grant = await self._find_session(request, cookie)
             try:
-                _decode_with_token(await self._read_form(request, MAX_SIGN_IN_BYTES), cookie)
+                _decode_with_token(await request.read_body(FORM, MAX_SIGN_IN_BYTES), cookie)
             except Refused:  # Only a failure can be repeated, so a session over its limit may still sign out.
                 self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS)
                 raise
@@ -246,7 +249,9 @@ def _require_own_origin(request: Request, console_url: str | None) -> None:
 
 
 def _cookie(request: Request) -> str:
-    return cookie_parser(Headers(scope=request.scope).get("cookie", "")).get(COOKIE, "")
+    """Find only our cookie. Decoding all cookies would let an anonymous request take milliseconds."""
+    found = OWN_COOKIE.search(";" + Headers(scope=request.scope).get("cookie", ""))
+    return found[1] if found else ""
 
 
 def _decode(encoded: bytes) -> dict[str, str]:

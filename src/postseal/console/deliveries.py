@@ -219,4 +219,4 @@ async def _read_data(visit: Visit, delivery: DeliveryDetails) -> Any:
         row = await (await connection.execute(READ_PAYLOAD, (tenant, delivery.stream, delivery.sequence))).fetchone()
         return row and msgspec.json.decode(row[0])["data"]
 
-    return visit.redact(await visit.service.reads.transact(read_payload, tenant=tenant), "data")
+    return visit.redact(await visit.read_payloads(read_payload), "data")

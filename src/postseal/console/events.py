@@ -6,10 +6,9 @@ from typing import Any, Final, LiteralString, NamedTuple
 import msgspec
 from msgspec import Raw, Struct
 
-from postseal.console.visit import LIMIT_TIME, PAGE_ROWS, Page, Visit
+from postseal.console.visit import PAGE_ROWS, Page, Visit
 from postseal.database import clock
 from postseal.database.pool import Connection
-from postseal.database.transaction import SET_PLANS
 from postseal.errors import Reason, Refused
 from postseal.feed.events import MAX_EVENTS, PAGE_BYTES, READ_EVENTS, KindFilter, Position
 from postseal.feed.subscriptions import list_subscriptions
@@ -88,8 +87,7 @@ async def search(visit: Visit, query: EventQuery, limit: int) -> EventPage:
 
 
 async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
-    tenant = visit.operator.tenant
-    scope = {"tenant": tenant, "project": visit.project, "device": query.device}
+    scope = {"tenant": visit.operator.tenant, "project": visit.project, "device": query.device}
     max_scanned = MAX_EVENTS if query.kind else limit
 
     async def scan(connection: Connection, before: int, rows: int) -> list[tuple[Any, ...]]:
@@ -109,7 +107,6 @@ async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
         return high
 
     async def read_events(connection: Connection) -> EventPage:
-        await connection.execute(f"{LIMIT_TIME}, {SET_PLANS}")
         before = query.before
         if before == END and query.until_ms is not None:
             before = await find_time(connection, query.until_ms)
@@ -123,7 +120,7 @@ async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
             return EventPage(matches, matches[-1].cursor)
         return EventPage(matches, None if len(events) == len(places) < max_scanned else events[-1].cursor)
 
-    return await visit.service.reads.transact(read_events, tenant=tenant)
+    return await visit.read_payloads(read_events)
 
 
 class _Payload(Struct, rename="camel"):

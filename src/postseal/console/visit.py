@@ -1,6 +1,7 @@
 """One request of a signed-in operator. Pages get their rights, their time limit and their redaction from here."""
 
-from collections.abc import Mapping
+import time
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Annotated, Any, Final, LiteralString, TypeVar, cast
@@ -9,7 +10,7 @@ from urllib.parse import urlencode, urlsplit
 from msgspec import Meta, Struct, structs
 
 from postseal.console.sessions import Grant
-from postseal.database.transaction import SET_PLANS
+from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.sweep import sweep_now
 from postseal.errors import Reason, Refused
 from postseal.http.responses import status_of
@@ -135,6 +136,19 @@ class Visit:
             return await operator.fetch(row_type, query, request, **values, project=self.project)
 
         return self.redact(await self.operator.transact(read))
+
+    async def read_payloads(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+        """Run `work` as the ingest role, with the limits and the cost of `fetch`. The result is not redacted."""
+
+        async def read(connection: Connection) -> T:
+            began_s = time.monotonic()
+            try:
+                await connection.execute(f"{LIMIT_TIME}, {SET_PLANS}")
+                return await work(connection)
+            finally:
+                self.service.authenticator.charge_time(self.grant.caller, time.monotonic() - began_s)
+
+        return await self.service.reads.transact(read, tenant=self.operator.tenant, kind=work.__qualname__)
 
     def redact(self, value: T, name: str = "") -> T:
         """Remove payloads unless the session may read them. A URL keeps only its host, as it can contain a token."""
