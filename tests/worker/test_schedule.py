@@ -381,17 +381,20 @@ def test_a_slow_destination_becomes_quick_only_after_several_quick_pushes_in_a_r
 
 def test_a_tenant_with_many_destinations_evicts_only_its_own_flows(monkeypatch: pytest.MonkeyPatch):
     """The worker forgot the rates and pauses of other tenants, and that their destinations were quick."""
-    monkeypatch.setattr(schedule, "MAX_FLOWS", 10)
+    monkeypatch.setattr(schedule, "MAX_FLOWS", 20)
     concurrency = Concurrency(total=64, per_destination=8, clock=StillClock())
-    old = concurrency.get_flow("acme", 1)
+    for number in range(8):  # Small tenants must not lower the share of a medium one.
+        concurrency.get_flow(f"small-{number}", 1)
+    old = [concurrency.get_flow("acme", stream) for stream in range(1, 5)]
     concurrency.record_duration("acme", 1, 0.1)
     for stream in range(100):
         concurrency.get_flow("large", stream)
     new = concurrency.get_flow("beta", 1)
     for stream in range(100):
         concurrency.get_flow("large", stream)
-    assert (concurrency.get_flow("acme", 1), concurrency.get_flow("beta", 1)) == (old, new)
+    assert [concurrency.get_flow("acme", stream) for stream in range(1, 5)] == old
+    assert concurrency.get_flow("beta", 1) is new
     assert concurrency.quick["acme"] == {1}
     for number in range(100):
         concurrency.get_flow(f"tenant-{number}", 1)
-    assert len(concurrency._flows) == len(concurrency._flows_by_tenant) == 10
+    assert len(concurrency._flows) == len(concurrency._flow_order) == 20

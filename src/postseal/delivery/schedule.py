@@ -3,7 +3,7 @@
 The scheduler decides which tenant the worker serves next. `Concurrency` decides how many pushes that tenant may start.
 """
 
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import partial
@@ -280,8 +280,8 @@ class Concurrency:
         self._by_pool: Counter[str] = Counter()
         self._by_tenant: Counter[tuple[str, str]] = Counter()
         self._by_destination: Counter[Position] = Counter()
-        self._flows: OrderedDict[Position, Flow] = OrderedDict()
-        self._flows_by_tenant: Counter[str] = Counter()
+        self._flows: dict[Position, Flow] = {}
+        self._flow_order = defaultdict[str, deque[int]](deque)  # Each tenant's streams that have a flow, oldest first.
         self._slowness: dict[Position, int] = {}
 
     @property
@@ -336,20 +336,17 @@ class Concurrency:
             if len(self._flows) >= MAX_FLOWS:
                 self._evict_flow()
             flow = self._flows[tenant, stream] = Flow(self._per_destination, self._clock())
-            self._flows_by_tenant[tenant] += 1
+            self._flow_order[tenant].append(stream)
         return flow
 
     def _evict_flow(self) -> None:
-        """Forget the oldest flow of the tenants that have at least an equal share of the flows."""
-        share = len(self._flows) // len(self._flows_by_tenant)
-        while self._flows_by_tenant[(oldest := next(iter(self._flows)))[0]] < share:
-            self._flows.move_to_end(oldest)
-        tenant, stream = oldest
+        """Forget the oldest flow of the tenant that has the most flows."""
+        tenant, streams = max(self._flow_order.items(), key=lambda item: len(item[1]))
+        stream = streams.popleft()
+        if not streams:
+            del self._flow_order[tenant]
         self._set_slowness(tenant, stream, HANGING)
-        del self._flows[oldest], self._slowness[oldest]
-        self._flows_by_tenant[tenant] -= 1
-        if not self._flows_by_tenant[tenant]:
-            del self._flows_by_tenant[tenant]
+        del self._flows[tenant, stream], self._slowness[tenant, stream]
 
     def _set_slowness(self, tenant: str, stream: int, slowness: int) -> None:
         """If the destination changes pools, its permits move with it."""
