@@ -192,7 +192,7 @@ def test_enqueue_signs_one_delivery_per_idempotency_key(
     assert "no project 'nowhere'" in outbound("delivery", "enqueue", "acme", "nowhere", "orders", "--data", data()).why
 
 
-WAITS = "stage = 'retry', due_at = now() + interval '9 hours', attempt = 7, code = 'status_5xx'"
+WAITS = "stage = 'retry', due_at = now() + interval '1 hour', attempt = 7, code = 'status_5xx'"
 
 
 def due(access: Access) -> list[tuple[str, str, int]]:
