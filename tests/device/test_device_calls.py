@@ -333,7 +333,7 @@ def test_error_responses_are_reported_in_one_line(response: bytes, message: str,
         client.get("/").read(dict[str, int])
     assert caught.value.retry_after_s == after_s
     assert "\n" not in str(caught.value)
-    assert len(requests) == 1 + client.throttled_repeats * ("(status 503)" in str(caught.value))
+    assert len(requests) == 1 + http.THROTTLED_REPEATS * ("(status 503)" in str(caught.value))
 
 
 @pytest.mark.parametrize(

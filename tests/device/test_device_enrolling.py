@@ -15,7 +15,7 @@ from postseal.device import Command, Device, DeviceError, HomeUnusable, NotEnrol
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.device.http import HttpClient, Response, Session
+from postseal.device.http import THROTTLED_REPEATS, HttpClient, Response, Session
 from postseal.device.report import Reporter
 from postseal.errors import Reason
 from postseal.limits import Quota
@@ -548,4 +548,4 @@ def test_a_gateway_that_keeps_refusing_gets_no_further_repeats():
         for _ in range(3):
             with pytest.raises(Unreachable, match="status 503"):
                 client.get("/v1/keys")
-    assert len(requests) == 3 + client.throttled_repeats
+    assert len(requests) == 3 + THROTTLED_REPEATS

@@ -7,12 +7,23 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from hostile import answer, between, listening
+from hostile import answer, between, forward, listening
 from plane import BOOT_ID, Opened, Plane, beat, set_url
 
 from fleet import as_owner
 from postseal.cli import own_device
-from postseal.device import Command, Device, HomeUnusable, NotEnrolled, OutboxFull, Reject, Unreachable, receive, trust
+from postseal.device import (
+    Command,
+    Device,
+    HomeUnusable,
+    NotEnrolled,
+    OutboxFull,
+    Reject,
+    Unreachable,
+    receive,
+    system,
+    trust,
+)
 from postseal.device.http import HttpClient, Response
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
@@ -21,7 +32,6 @@ from postseal.registry.operation import Request
 from postseal.registry.signing_keys import write_key
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from until import until
 
 SETTLE = "/v1/deliveries/settle"
 
@@ -145,51 +155,45 @@ def test_handler_does_not_start_near_lease_expiry(plane: Plane, device: Device, 
 
 
 @pytest.mark.usefixtures("unordered")
-@pytest.mark.parametrize("is_connected", [False, True])
-def test_a_slow_command_is_settled_without_waiting_for_the_rest_of_its_claim(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, *, is_connected: bool
-):
-    """Regression: the lease of a command that had succeeded ran out during the next handler."""
-    plane.deliver("sensor", 2)
-    states: list[list[str]] = []
-
-    def handle(command: Command) -> None:
-        monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 10)
-        if command.sequence == 2:
-            until(lambda: "delivered" in plane.states("sensor"))
-            states.append(plane.states("sensor"))
-
-    if is_connected:
-        with device.connected(handle):
-            until(lambda: states != [])
-    else:
-        device.receive(handle)
-    assert states == [["delivered", "pending"]]
-
-
-@pytest.mark.usefixtures("unordered")
 def test_a_single_receive_succeeds_with_slow_handlers(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
     """Regression: it exited with 1, because the second command was released near the end of its lease."""
     plane.deliver("sensor", 2)
-    handled, post = list[int](), HttpClient.post
+    handled = list[int]()
 
     def take_long(_args: object, command: Command) -> None:
         handled.append(command.sequence)
         monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + Settings().lease_s - 4)
 
-    def skip_wait(calls: HttpClient, path: str, document: dict[str, Any], **options: Any) -> Response:
-        if "wait" in document:
-            monkeypatch.setattr(receive, "uptime_s", uptime_s)
-        if document.get("wait"):
-            plane.make_due()
-            document = document | {"wait": 0}
-        return post(calls, path, document, **options)
+    def skip_wait(_seconds: float) -> None:
+        monkeypatch.setattr(receive, "uptime_s", uptime_s)
+        plane.make_due()
 
     monkeypatch.setattr(own_device, "_print_received", take_long)
     monkeypatch.setattr(own_device.signal, "signal", lambda *_: None)
-    monkeypatch.setattr(HttpClient, "post", skip_wait)
+    monkeypatch.setattr(own_device, "time", SimpleNamespace(sleep=skip_wait))
     own_device._receive(own_device.parser().parse_args(["receive", "--home", str(home)]))
     assert (handled, plane.states("sensor")) == ([1, 2], ["delivered"] * 2)
+
+
+def test_a_command_whose_lease_ended_in_a_suspension_is_claimed_again(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the repeated claim was refused, and `receive` reported that no command was due."""
+    plane.deliver("sensor")
+    lost: list[bytes] = []
+
+    def suspend_in_first_claim(request: bytes) -> bytes | None:
+        if lost or not request.startswith(b"POST /v1/deliveries/claim"):
+            return None
+        lost.append(forward(plane.url, request))
+        plane.make_due()
+        for module in (system, receive):
+            monkeypatch.setattr(module, "uptime_s", lambda: uptime_s() + 120)
+        return b""
+
+    with listening(between(plane.url, suspend_in_first_claim)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(lambda _: None, wait_s=30).handled == 1
 
 
 @pytest.mark.usefixtures("unordered")

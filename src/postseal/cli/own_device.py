@@ -234,12 +234,12 @@ def _receive(args: Namespace) -> None:
             _stay_connected(device, handler)
             return
         signal.signal(signal.SIGTERM, _exit_now)
-        report, deferred, due_s = device.receive(handler, wait_s=args.wait), 0, 0.0
+        report, deferred = device.receive(handler, wait_s=args.wait), 0
         while report.claimed:
             deferred += report.deferred - report.released
             if report.released:
-                due_s = time.monotonic() + RELEASE_WAIT_S
-            report = device.receive(handler, wait_s=due_s - time.monotonic())
+                time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
+            report = device.receive(handler)
     subjects = ("signing keys", "destination", "commands of ", "program in ")
     conditions = Home(args.home).conditions.current()  # A failed handler has already printed its error.
     problems = [each for each in conditions if each.subject.startswith(subjects) and each.code != "handler_failed"]

@@ -34,7 +34,7 @@ class _Client(HttpClient):
     user_agent = "postseal-consumer"
     success_statuses = (HTTPStatus.OK, HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
     max_response_bytes = 64 << 20  # An operator's page can hold many large results.
-    throttled_repeats = 0  # Not every operation is safe to repeat, and a gateway may have forwarded the request.
+    may_repeat = False  # Not every operation is safe to repeat, and a gateway may have forwarded the request.
 
     def _parse(self, status: int, headers: HTTPMessage, raw: bytes) -> Response:
         if status == HTTPStatus.NO_CONTENT:

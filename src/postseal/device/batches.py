@@ -117,7 +117,7 @@ class Batcher:
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
         self._timed_out_bytes = math.inf  # The last batch that timed out, until a similar one arrives quickly.
         self._timed_out_event = 0  # The number of a large event that has not had more time yet.
-        self._backlog_end = 0  # Events up to this number go before a large event whose pause has ended.
+        self._backlog_end: int | None = None  # Events up to this number go before a large event whose pause has ended.
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
 
     def read_stream(self) -> Stream:
@@ -147,10 +147,7 @@ class Batcher:
             self.is_probing = bool(due)
             return self._outbox.load(sorted(due, key=lambda number: (self._losses[number], sizes[number]))[:1])
         slow = [number for number in due if number in self.paused and self._is_slow(sizes[number])]
-        self._backlog_end = (self._backlog_end or self._outbox.newest_number()) if slow else 0
-        due = [number for number in due if number not in slow]
-        if slow and not any(number <= self._backlog_end for number in due):  # Later events might never stop coming.
-            due, self._backlog_end = slow, 0
+        due = self._defer_slow(due, slow)
         if due and due[0] in self.paused:
             return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
         batch, size_bytes = list[int](), 0
@@ -160,6 +157,16 @@ class Batcher:
                 break
             batch.append(number)
         return self._outbox.load(batch)
+
+    def _defer_slow(self, due: list[int], slow: list[int]) -> list[int]:
+        """Let the current backlog pass the `slow` events. Later events must wait, as they might never stop coming."""
+        if slow:
+            backlog_end = self._backlog_end = self._backlog_end or self._outbox.newest_number()
+            others = [number for number in due if number not in slow]
+            if any(number <= backlog_end for number in others):
+                return others
+        self._backlog_end = None
+        return slow or due
 
     def may_time_out(self, events: Sequence[PendingEvent]) -> bool:
         """Whether a batch of about this size has timed out, and none has arrived quickly since then."""

@@ -47,6 +47,7 @@ WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
 MAX_INTERIM_RESPONSES: Final = 100
+THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
 FIRST_PAUSE_S: Final = 0.5
 SHORT_PAUSE_S: Final = 2.0
@@ -275,7 +276,7 @@ class HttpClient:
     user_agent = "postseal-device"
     success_statuses: tuple[int, ...] = (HTTPStatus.OK,)
     max_response_bytes = MAX_RESPONSE_BYTES
-    throttled_repeats = 4  # Every request of a device is safe to repeat. With 0, no request is ever repeated.
+    may_repeat = True  # Every request of a device is safe to repeat.
 
     def __init__(self, session: Session) -> None:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
@@ -372,7 +373,7 @@ class HttpClient:
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
         """Repeat a throttled request, except in an outage. A flow that started again would fail at the same request."""
-        backoff, repeats = Backoff(), 0 if self._is_failing else self.throttled_repeats
+        backoff, repeats = Backoff(), THROTTLED_REPEATS if self.may_repeat and not self._is_failing else 0
         headers = {"User-Agent": self.user_agent, **headers}
 
         def exchange() -> Response:
@@ -380,7 +381,7 @@ class HttpClient:
             try:
                 return self._exchange(method, url, path, body, headers, wait_s)
             except Unreachable:
-                if not (self._was_suspended and self.throttled_repeats) or self._aborted.is_set():
+                if not (self._was_suspended and self.may_repeat) or self._aborted.is_set():
                     raise
             # A suspension uses up the deadline and breaks connections, so that failure does not show an outage.
             return self._exchange(method, url, path, body, headers, wait_s)

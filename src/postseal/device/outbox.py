@@ -460,7 +460,6 @@ class Outbox:
         return self._store.query("SELECT coalesce(max(id), 0) FROM events")[0][0]
 
     @retry_repaired
-    @retry_repaired
     def projects_with_results(self) -> set[str]:
         """Return the unblocked projects in which the result of a command is pending."""
         select = """

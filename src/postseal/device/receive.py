@@ -60,7 +60,6 @@ MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a cla
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
-SETTLE_AFTER_S: Final = 5.0  # After handlers have run for this long, their commands are settled before the next starts.
 MAX_WAIT_S: Final = 30
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
@@ -82,7 +81,7 @@ class ReceiveReport:
     duplicates: int = 0
     deferred: int = 0
     rejected: int = 0
-    released: int = 0  # The deferred commands that did not start because earlier ones used up their time.
+    released: int = 0  # The deferred commands that did not start, usually because an earlier handler was slow.
     projects: set[str] = field(default_factory=set[str], compare=False, repr=False)  # The projects of these commands.
 
     @property
@@ -148,8 +147,7 @@ def confirm_settlements(response: Response, items: Iterable[Mapping[str, object]
     response.read(_SettledList, lambda settled: [(each.project, each.sequence) for each in settled.items] == sent)
 
 
-# A thread's project, settlements and downloaded claim. The project is None if the thread still runs.
-_Ended = tuple[str | None, _Settlements, _Claim | None]
+_Ended = tuple[str, _Settlements, _Claim | None]  # A thread's project, settlements and downloaded claim.
 
 
 @dataclass(slots=True)
@@ -254,7 +252,7 @@ class Receiver:
             with suppress(Empty):
                 project, settlements, downloaded = self._handlers.ended.get(timeout=max(pause_s, least_s))
                 self._unconfirmed += settlements
-                busy -= {project}
+                busy.remove(project)
             if not busy and not downloaded:
                 self._settle([])
                 return
@@ -264,8 +262,6 @@ class Receiver:
                         self._handle_claim(downloaded, handler, report, stop)
                     if self._list_projects() - busy:
                         self._claim_and_handle(handler, 0, report, stop)  # A long poll would delay the settlements.
-                    else:
-                        self._settle([])
                 pause_s, backoff = BUSY_POLL_S, Backoff()
             except Exception as error:  # noqa: BLE001 - it is reported as a condition
                 pause_s = BUSY_POLL_S + backoff.pause_s(error.retry_after_s if isinstance(error, Unreachable) else None)
@@ -368,6 +364,8 @@ class Receiver:
                 # A proxy or the HTTP client repeated the claim. After a gateway's timeout, the first one still waits.
                 if uptime_s() - started_s < wait_s:
                     self._is_claim_lost, self._max_wait_s = True, max(1, wait_s // 2)
+                elif uptime_s() - started_s > self._lease_s:  # The first one's leases may have ended in a suspension.
+                    self._is_claim_lost = True
                 return _Claim([], math.inf)
             self._is_claim_lost = self._is_claim_unconfirmed = response.reason == Reason.UNAVAILABLE
             claim = _read_claim(response, self._claim_token)
@@ -591,11 +589,8 @@ class Receiver:
         report.projects.update(delivery.project for delivery in claim.items)
 
         def handle_all(leases: list[_Lease], settlements: _Settlements) -> None:
-            released, settled_s = 0, uptime_s()
+            released = 0
             for lease in leases:
-                if settlements and not lease.is_late and uptime_s() - settled_s >= SETTLE_AFTER_S:
-                    self._settle_early(settlements)
-                    settled_s = uptime_s()
                 delivery, verdict = lease.delivery, "release"
                 if not stop.is_set() and not lease.is_late and self._has_room():
                     span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
@@ -624,15 +619,6 @@ class Receiver:
         else:
             handle_all(leases, settlements := [])
             self._settle(settlements)
-
-    def _settle_early(self, settlements: _Settlements) -> None:
-        """Take these settlements out of a running claim, because their leases could end during its next handler."""
-        if self._handlers.has_threads:
-            self._handlers.ended.put((None, settlements.copy(), None))
-        else:
-            with suppress(Unreachable):  # The settlement at the end of the claim repeats them.
-                self._settle(settlements)
-        settlements.clear()
 
     def _start_thread(self, project: str, work: Callable[[_Settlements], _Claim | None]) -> None:
         """Run `work` unless the project has a thread. `_follow_threads` takes its settlements and its download."""
