@@ -5,6 +5,7 @@ import itertools
 import time
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from wire import get, post, request
 from fleet import as_owner, enrol, signed
 from outgoing import decision
 from postseal.database.access import Access
-from postseal.database.pool import Database
+from postseal.database.pool import POOL_SIZE, Database
 from postseal.limits import Rate
 from postseal.registry import authentication
 from postseal.settings import Settings
@@ -200,6 +201,26 @@ def test_a_broadcast_is_charged_for_each_copy_of_its_data(publisher: Publisher, 
     sent = publisher.post(f"{prefix}/projects/apollo/broadcasts", body, credential=credential, idempotency_key="k")
     assert sent.document.keys() == {"broadcast", "idempotencyKey", "devices", "new"}
     assert publisher.read(CALLS[role], credential=credential).status == 429
+
+
+@pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])
+def test_waiting_broadcasts_are_refused_once_an_earlier_one_has_used_the_permits(
+    publisher: Publisher, role: str, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: all concurrent broadcasts were accepted, because each is charged after its commit."""
+    credential, data, take = publisher.credential(role), decision(), authentication.Authenticator.take_permits
+    # All calls are admitted, as if they had arrived at the same moment. Only a debt refuses a call.
+    monkeypatch.setattr(authentication.Authenticator, "take_permits", lambda *call: None if call[2] else take(*call))
+    body = {"kind": data["kind"], "data": data, "devices": [f"d{number}" for number in range(500)]}
+
+    def send(number: int) -> int:
+        path = f"{prefix}/projects/apollo/broadcasts"
+        return publisher.post(path, body, credential=credential, idempotency_key=f"k{number}").status
+
+    with ThreadPoolExecutor(20) as threads:
+        statuses = Counter(threads.map(send, range(20)))
+    assert statuses.keys() == {202, 429}
+    assert statuses[202] <= POOL_SIZE
 
 
 def test_an_operator_revoked_while_the_body_arrives_is_refused(publisher: Publisher) -> None:

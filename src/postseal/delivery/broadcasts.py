@@ -5,7 +5,7 @@ into ordinary deliveries, which all have the broadcast's idempotency key.
 """
 
 import hashlib
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Annotated, Any, Final, LiteralString
 from uuid import uuid4
@@ -112,10 +112,17 @@ RETURNING devices
 
 
 async def accept(
-    outbox: Outbox, tenant: str, project: str, devices: Collection[str] | None, request: DeliveryRequest, account: str
+    outbox: Outbox,
+    tenant: str,
+    project: str,
+    devices: Collection[str] | None,
+    request: DeliveryRequest,
+    account: str,
+    on_begin: Callable[[], None] = lambda: None,
 ) -> AcceptedBroadcast:
     """Store a command for `devices`. None means all current devices of the project. `request` has no destination.
 
+    `on_begin` runs after the wait for a connection, and may refuse the call.
     Raises Refused and Unavailable. Repeating a call returns the original broadcast.
     """
     outbox.require_space()
@@ -139,6 +146,7 @@ async def accept(
     }
 
     async def insert(connection: Connection) -> AcceptedBroadcast:
+        on_begin()
         if (unfinished := (await connection.execute(UNFINISHED, values)).rowcount) >= MAX_UNFINISHED:
             await broadcast_queue.finish(connection, tenant)  # A relay with a backlog postpones this.
             unfinished = (await connection.execute(UNFINISHED, values)).rowcount
@@ -280,8 +288,10 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         expires_in_s=request.expires_in_s,
         replace_key=request.replace_key,
     )
-    outbox = operator_outbox(operator)
-    return await accept(outbox, operator.tenant, request.project, request.devices, item, operator.account)
+    outbox, tenant = operator_outbox(operator), operator.tenant
+    return await accept(
+        outbox, tenant, request.project, request.devices, item, operator.account, operator.require_no_debt
+    )
 
 
 class BroadcastQuery(Request):

@@ -281,6 +281,7 @@ class SenderEndpoints:
         caller, project, body = request.caller, request.project, request.body
         devices = None if body.devices == "all" else body.devices
         async with self._batches.permit(caller.tenant):
+            self._service.authenticator.require_no_debt(caller)
             parsed = self._parse(caller, body, _require_key(request))
             await request.authenticate()  # The credential may have been revoked during the wait.
             result = await broadcasts.accept(self._outbox, caller.tenant, project, devices, parsed, caller.account)

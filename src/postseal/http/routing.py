@@ -463,6 +463,7 @@ def _route(
             raise Refused(Reason.REQUEST_INVALID, str(error)) from None
         operator = service.operator(caller.account, caller.tenant, caller.projects)
         operator.on_transaction = partial(service.authenticator.charge_time, caller)
+        operator.require_no_debt = partial(service.authenticator.require_no_debt, caller)
         # Checking the credential at the commit locks its row, so a sender's short, concurrent calls skip the check.
         if role is Role.OPERATOR or not operation.atomic:
             operator.credential_id = caller.credential_id

@@ -246,6 +246,8 @@ class Operator:
         """The service's logins for the other database roles. A command has none."""
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None
         """Receives the duration of each transaction's work, even if it failed."""
+        self.require_no_debt: Callable[[], None] = lambda: None
+        """Raises RateLimited if the caller's other calls have overdrawn its permits while this call waited."""
         self.credential_id = ""
         """The credential that must still be valid when a change commits."""
         self.operation_name = ""
