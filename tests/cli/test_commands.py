@@ -185,13 +185,13 @@ def test_bulk_revocation_applies_filters_and_needs_confirmation(on_database: Cli
     assert on_database(*revoke, "--all", "--project", "apollo", "--yes", "--json").document["revoked"] == 1
 
 
-def test_withdrawing_an_unused_code_expires_it(on_database: Cli, access: Access) -> None:
+def test_a_withdrawn_code_is_expired_by_any_clock(on_database: Cli, access: Access) -> None:
     enrol(access, "d1")
     assert on_database("device", "invite", "acme", "d2", "--project", "apollo").code == 0
     assert on_database("device", "withdraw", "acme", "d2").text == "unused codes of device d2 withdrawn\n"
     assert "device 'd2' has no unused code" in on_database("device", "withdraw", "acme", "d2").why
     with as_owner(access) as owner:
-        assert owner.execute("SELECT expires_at <= clock_timestamp() FROM invitations").fetchall() == [(True,)]
+        assert owner.execute("SELECT expires_at = 'epoch' FROM invitations").fetchall() == [(True,)]
 
 
 def test_keys_are_listed_with_their_age(on_database: Cli, access: Access) -> None:

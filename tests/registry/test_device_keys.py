@@ -93,11 +93,14 @@ async def test_old_key_is_accepted_until_the_overlap_ends(operator: Operator, ac
         await keys.retire_key(operator, KeyName(device.keyid))
 
 
-async def test_a_rotation_without_overlap_ends_the_old_keys_now(operator: Operator, device: Device) -> None:
-    """Keys that are already retiring keep their deadline."""
+async def test_a_rotation_without_overlap_ends_the_old_keys_now(
+    operator: Operator, access: Access, device: Device
+) -> None:
+    """Keys that are already retiring keep their deadline. A clock that goes back does not revive a key."""
     first = await register(operator, "d1", new_public_key(), overlap_s=HOUR_S)
     second = await register(operator, "d1", new_public_key(), overlap_s=0)
     assert second.retiring == [first.keyid]
+    execute(access, "UPDATE keys SET accept_until = accept_until + '2 h'")
     assert await states(operator) == {device.keyid: "retiring", first.keyid: "verify-only", second.keyid: "active"}
 
 

@@ -96,6 +96,14 @@ async def test_a_rotation_leaves_one_active_key(operator: Operator, access: Acce
     assert [action for _, action, _ in trail(access, "acme")] == ["signing-key.create", "signing-key.rotate"]
 
 
+async def test_a_clock_that_goes_back_does_not_revive_a_key_without_overlap(operator: Operator, access: Access) -> None:
+    first = await add(operator)
+    rotation = await operator.transact(signing_keys.rotate, new_public_key(), overlap_s=0)
+    execute(access, "UPDATE signing_keys SET accept_until = accept_until + '2 h'")
+    assert await states(operator) == {first: "verify-only", rotation.keyid: "active"}
+    assert rotation.accept_until_ms
+
+
 async def test_every_change_raises_the_version(operator: Operator, access: Access) -> None:
     """The version is at least the current time, so it also increases after a restore."""
     seen = [await version(operator)]

@@ -97,6 +97,7 @@ async def test_all_codes_are_withdrawn_in_steps(
     assert [(await withdraw_all_invitations(operator, Request())).withdrawn for _ in range(2)] == [6, 0]
     steps = [detail["codes"] for _, action, detail in trail(access, "acme") if action == "device.withdraw"]
     assert steps == [2, 1, 2, 1, 0]
+    assert execute(access, "SELECT DISTINCT expires_at = 'epoch' FROM invitations WHERE keyid IS NULL") == [(True,)]
 
 
 async def test_credential_works_until_it_is_revoked(operator: Operator, access: Access) -> None:

@@ -254,8 +254,9 @@ class DeviceName(Request):
     device: DeviceId
 
 
+# A withdrawn code expires at 'epoch', so that a clock that goes back cannot revive it.
 WITHDRAW: LiteralString = """
-UPDATE invitations SET expires_at = clock_timestamp()
+UPDATE invitations SET expires_at = 'epoch'
 WHERE tenant = %(tenant)s AND device = %(device)s AND keyid IS NULL AND clock_timestamp() < expires_at
   AND (%(allowed_projects)s::text[] IS NULL OR reach <@ %(allowed_projects)s::text[])
 """
@@ -311,7 +312,7 @@ WITH page AS (
     WHERE tenant = %(tenant)s AND (device, code_hash) > (%(name)s, %(code_hash)s)
     ORDER BY device, code_hash LIMIT %(limit)s
 ), withdrawn AS (
-    UPDATE invitations SET expires_at = clock_timestamp()
+    UPDATE invitations SET expires_at = 'epoch'
     WHERE code_hash = ANY (ARRAY(SELECT code_hash FROM page)) AND keyid IS NULL AND clock_timestamp() < expires_at
     RETURNING 1
 )

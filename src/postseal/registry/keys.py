@@ -119,13 +119,18 @@ ON CONFLICT DO NOTHING
 """
 # Revoked keys do not count. A thief can use up the limit, and removing those keys takes months.
 COUNT: LiteralString = "SELECT 1 FROM keys WHERE tenant = %s AND device = %s AND state NOT IN ('revoked', 'removed')"
-START_RETIRING: LiteralString = """
-UPDATE keys SET state = 'retiring', changed_at = clock_timestamp(),
-                accept_until = statement_timestamp() + make_interval(secs => %(overlap_s)s)
-WHERE tenant = %(tenant)s AND device = %(device)s AND state = 'active'
-  AND (%(keyid)s::text IS NULL OR keyid = %(keyid)s)
-RETURNING keyid, accept_until
+# Without an overlap the key becomes verify-only, because a clock that goes back would revive a key with a deadline.
+_START_RETIRING: LiteralString = """
+UPDATE {table}
+SET state = CASE %(overlap_s)s WHEN 0 THEN 'verify-only' ELSE 'retiring' END, changed_at = clock_timestamp(),
+    accept_until = statement_timestamp() + make_interval(secs => nullif(%(overlap_s)s, 0))
+WHERE tenant = %(tenant)s AND state = 'active' {filter}
+RETURNING keyid, coalesce(accept_until, statement_timestamp())
 """
+START_RETIRING: LiteralString = _START_RETIRING.format(
+    table="keys", filter="AND device = %(device)s AND (%(keyid)s::text IS NULL OR keyid = %(keyid)s)"
+)
+START_RETIRING_SIGNING: LiteralString = _START_RETIRING.format(table="signing_keys", filter="")
 
 
 async def insert_if_new(connection: Connection, tenant: str, device: str, public_key: bytes) -> bool:

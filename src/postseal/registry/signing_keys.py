@@ -302,12 +302,6 @@ VALUES (%(tenant)s, %(keyid)s, %(public_key)s, %(state)s)
 ON CONFLICT DO NOTHING
 """
 COUNT: LiteralString = "SELECT 1 FROM signing_keys WHERE tenant = %(tenant)s AND state <> 'removed'"
-START_RETIRING: LiteralString = """
-UPDATE signing_keys SET state = 'retiring', changed_at = clock_timestamp(),
-                        accept_until = statement_timestamp() + make_interval(secs => %(overlap_s)s)
-WHERE tenant = %(tenant)s AND state = 'active'
-RETURNING keyid, accept_until
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,7 +328,8 @@ async def rotate(operator: Operator, public_key: bytes, *, overlap_s: int) -> Ro
     """
     await operator.execute(keys.BUMP_KEYSET)
     _, keyid = await _find_current(operator)
-    cursor = await operator.connection.execute(START_RETIRING, {"tenant": operator.tenant, "overlap_s": overlap_s})
+    parameters = {"tenant": operator.tenant, "overlap_s": overlap_s}
+    cursor = await operator.connection.execute(keys.START_RETIRING_SIGNING, parameters)
     previous, deadline = await cursor.fetchone() or (None, None)
     if keyid is not None:
         await operator.execute(keys.SET_SIGNING_STATE, keyid=keyid, state=KeyState.ACTIVE)
