@@ -30,6 +30,7 @@ from postseal.delivery.commands import CommandsQuery, list_commands
 from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
+from postseal.delivery.pending import EXPIRE_LISTED, end_listed
 from postseal.device import Command, Device, DeviceError, HomeUnusable, OutboxFull, Reject, enrolment, results
 from postseal.device.events import Event
 from postseal.device.home import Home
@@ -38,6 +39,7 @@ from postseal.device.store import Store
 from postseal.errors import AdminError, PostsealError
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
+from postseal.registry.operation import Operator, Request
 from postseal.wire.payload import MAX_VALUE_BYTES
 
 
@@ -61,6 +63,24 @@ def echo(command: Command) -> dict[str, int]:
 
 def states(plane: Plane) -> list[str]:
     return [command.state for command in plane.operate(list_commands, CommandsQuery(project=PROJECT)).items]
+
+
+def settle_expired(plane: Plane) -> None:
+    """Do what a worker does every few seconds."""
+    keys = plane.query("SELECT stream, sequence FROM queue WHERE tenant = %s")
+
+    async def expire(operator: Operator) -> None:
+        await end_listed(operator.connection, EXPIRE_LISTED, plane.tenant, keys)
+
+    plane.operate(lambda operator, _: operator.transact(expire), Request())
+
+
+def set_clock_back(plane: Plane) -> None:
+    """Move the stored times forward instead. A constant was not read from the clock, so it stays."""
+    plane.query(
+        "UPDATE deliveries SET signed_at = signed_at + '2 h', expires_at = expires_at + '2 h' WHERE tenant = %s"
+    )
+    plane.query("UPDATE queue SET expires_at = expires_at + '2 h' WHERE tenant = %s AND expires_at > 'epoch'")
 
 
 def test_documented_example(
@@ -127,8 +147,10 @@ def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, com
 def test_rejection_without_a_result_ends_the_wait(plane: Plane, device: Device, commands: Commands):
     command = send(commands)
     device._workers.receiver.receive({}, wait_s=0, stop=threading.Event())  # This does not sync.
-    plane.query("UPDATE settlements SET settled_at = now() + interval '1 hour' WHERE tenant = %s")
+    plane.query("UPDATE settlements SET settled_at = now() + interval '10 seconds' WHERE tenant = %s")
     assert not commands.status(command).done
+    plane.query("UPDATE settlements SET settled_at = now() + interval '1 hour' WHERE tenant = %s")
+    assert commands.status(command).done  # The clock was set back.
     plane.query("UPDATE settlements SET settled_at = now() - interval '10 seconds' WHERE tenant = %s")
     assert commands.status(command).done
     with pytest.raises(CommandRejected, match="is rejected: rejected"):
@@ -484,10 +506,14 @@ def test_device_cannot_join_under_the_name_of_a_push_destination(plane: Plane):
 
 
 def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):
-    expiring, cancelled, _ = send(commands, expires_in=1, replace_key="a"), send(commands), send(commands)
+    expiring, cancelled, _ = send(commands, expires_in=60, replace_key="a"), send(commands), send(commands)
     with pytest.raises(CommandTimeout, match="may still run") as raised:
         commands.result(cancelled, wait_s=0)
     commands.cancel(raised.value.command)
+    for table in ("deliveries", "queue"):
+        plane.query(f"UPDATE {table} SET expires_at = now() WHERE tenant = %s AND sequence = 1")  # noqa: S608
+    assert not commands.status(expiring).done  # The clock could still go back.
+    settle_expired(plane)
     with pytest.raises(CommandFailed, match="is expired"):
         commands.result(expiring)
     send(commands, replace_key="a")
@@ -513,6 +539,8 @@ def test_command_that_ends_while_its_handler_outlasts_the_lease_may_have_run(
             plane.query("UPDATE queue SET expires_at = now() WHERE tenant = %s AND sequence = 1")
         else:
             commands.cancel(send(commands, replace_key="a"))
+        assert commands.status(command).done == (state == "cancelled")  # The lease can still be settled.
+        settle_expired(plane)
         assert "may be running" in explain()
         with pytest.raises(CommandFailed, match=f"is {state}.*may be running") as raised:
             commands.result(command, wait_s=0)
@@ -533,6 +561,8 @@ def test_only_the_newest_command_with_a_key_is_delivered(
         list(pool.map(partial(send, commands, replace_key="config"), range(4)))
     send(commands, replace_key="config", idempotency_key="config:1")  # A repeat replaces nothing.
     send(commands, replace_key="firmware")
+    set_clock_back(plane)
+    assert states(plane) == ["pending", *["replaced"] * 4, "pending", "pending"]
     assert device.receive(echo, wait_s=30).handled == 2
     assert states(plane) == ["pending", *["replaced"] * 4, "succeeded", "succeeded"]
 
@@ -544,6 +574,7 @@ def test_command_replaced_in_flight_may_finish_but_is_not_retried(
     def handle(command: Command) -> None:
         if command.sequence == 1:
             send(commands, replace_key="config")
+            set_clock_back(plane)
             assert states(plane) == ["delivering", "pending"]
             assert state == "succeeded"
 
@@ -782,6 +813,7 @@ def test_redrive_does_not_undo_a_newer_command_with_the_same_key(plane: Plane, d
         device.receive(lambda _: 1 / 0)
     send(commands, replace_key="config")
     device.receive(echo)
+    set_clock_back(plane)
     plane.operate(redrive_all, RedriveAll())
     device.receive(lambda _: None, wait_s=30)
     assert states(plane) == ["replaced", "succeeded", "succeeded"]

@@ -335,7 +335,7 @@ WAITS: dict[str, tuple[str | None, dict[str, Any], str, str | None]] = {
         "waits_for_turn",
     ),
     "its device has to pull": (None, {"mode": "pull"}, "pending", "waits_for_device"),
-    "it expired": ("expires_at = now() - interval '1 second'", {}, "expired", None),
+    "its expiry is not settled": ("expires_at = now() - interval '1 second'", {}, "pending", "waits_for_turn"),
 }
 
 

@@ -101,6 +101,7 @@ class _ResultEvent(Struct):
 
 
 # Replacing a command makes it expire. It counts as replaced if its successor came before its own expiry.
+# A settlement in the future means that the clock went back, which must not prolong the wait for a result.
 # An event with more than `max_bytes` cannot be a result, so the query does not return it.
 READ: LiteralString = """
 SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {state} AS state,
@@ -113,7 +114,7 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {stat
              AND n.sequence > v.sequence
            ORDER BY n.replace_key, n.sequence LIMIT 1
        ) IS TRUE AS is_replaced,
-       (s.settled_at < statement_timestamp() - interval '10 seconds') IS TRUE AS is_result_overdue,
+       abs(extract(epoch FROM statement_timestamp() - s.settled_at)) > 10 IS TRUE AS is_result_overdue,
        (
            SELECT r.retired_at FROM devices r
            WHERE r.tenant = d.tenant AND r.device BETWEEN d.destination AND d.destination ORDER BY r.device LIMIT 1

@@ -270,7 +270,7 @@ WHERE d.disabled_reason IS DISTINCT FROM 'deleted'
 """
 # The state is checked again under the row lock, because the dead letter may have been dismissed since this snapshot.
 # The payload's expiry is cleared even if this snapshot shows none, because a sweep may have set it since.
-# A delivery that has been replaced expires at once. Otherwise it would undo the effect of its successor.
+# A replaced delivery expires as in `queue.EXPIRE_REPLACED`. Otherwise it would undo the effect of its successor.
 _REDRIVE: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
@@ -296,8 +296,8 @@ WITH found AS MATERIALIZED (
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, expires_at, code,
                        schedule_attempt)
-    SELECT v.tenant, v.stream, v.sequence, r.mode, 'retry', least(clock_timestamp(), v.expires_at, n.signed_at),
-           r.attempt, r.attempt + %(budget)s, least(v.expires_at, n.signed_at), r.code, r.attempt
+    SELECT v.tenant, v.stream, v.sequence, r.mode, 'retry', least(clock_timestamp(), v.expires_at),
+           r.attempt, r.attempt + %(budget)s, coalesce(n.expires_at, v.expires_at), r.code, r.attempt
     FROM removed r
     CROSS JOIN LATERAL (
         SELECT * FROM deliveries v
@@ -305,7 +305,7 @@ WITH found AS MATERIALIZED (
         ORDER BY v.sequence LIMIT 1
     ) AS v
     LEFT JOIN LATERAL (
-        SELECT n.signed_at FROM deliveries n
+        SELECT 'epoch'::timestamptz AS expires_at FROM deliveries n
         WHERE n.tenant = v.tenant AND n.stream = v.stream AND n.replace_key BETWEEN v.replace_key AND v.replace_key
           AND n.sequence > v.sequence
         ORDER BY n.replace_key, n.sequence LIMIT 1

@@ -370,7 +370,8 @@ WITH presented AS MATERIALIZED (
 ), returned AS (
     UPDATE queue q
     SET stage = CASE WHEN m.verdict = 'release' AND q.code IS NULL THEN 'fresh' ELSE 'retry' END,
-        due_at = least(clock_timestamp() + m.delay_ms * interval '1 ms', q.expires_at),
+        due_at = CASE q.expires_at WHEN 'epoch' THEN clock_timestamp()
+                 ELSE least(clock_timestamp() + m.delay_ms * interval '1 ms', q.expires_at) END,
         token = NULL, code = coalesce(m.code, q.code),
         attempt_limit = q.attempt_limit + (m.verdict = 'release')::integer,
         schedule_attempt = q.schedule_attempt + (m.verdict = 'release')::integer
@@ -584,7 +585,8 @@ async def bring_forward(
 
 
 # Each delivery replaces only its predecessor, which has replaced the ones before. A lease keeps its end: the attempt in
-# flight may succeed, but it is not retried.
+# flight may succeed, but it is not retried. The expiry is the constant 'epoch', which has passed on any clock. `due_at`
+# stays a real time, because scan positions, metrics and alerts read it.
 EXPIRE_REPLACED: LiteralString = """
 WITH replaced AS MATERIALIZED (
     SELECT q.tenant, q.stream, q.sequence
@@ -602,7 +604,7 @@ WITH replaced AS MATERIALIZED (
     FOR NO KEY UPDATE OF q
 )
 UPDATE queue q
-SET expires_at = least(q.expires_at, statement_timestamp()),
+SET expires_at = 'epoch',
     due_at = CASE q.stage WHEN 'leased' THEN q.due_at ELSE least(q.due_at, statement_timestamp()) END
 FROM replaced r
 WHERE (q.tenant, q.stream, q.sequence) BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)

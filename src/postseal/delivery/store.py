@@ -187,10 +187,14 @@ async def lock_destinations(
 STATE: LiteralString = """
 CASE WHEN s.state IS NOT NULL THEN s.state
      WHEN q.stage = 'leased' AND q.due_at > clock_timestamp() THEN 'delivering'
-     WHEN q.expires_at <= clock_timestamp() THEN 'expired'
+     WHEN q.stage <> 'leased' AND q.expires_at = 'epoch' THEN 'expired'
      ELSE 'pending' END
 """
-"""A delivery's state, from `queue` q and `settlements` s. Expiry counts even before a claim records it."""
+"""A delivery's state, from `queue` q and `settlements` s.
+
+`expired` is final, so it is never derived from the clock, which can go back. It needs a settlement, or a replacement
+and no lease that could still be settled.
+"""
 
 FIND_EXISTING: LiteralString = """
 SELECT f.matched, f.stream, f.sequence, f.delivery, f.event_id, f.idempotency_key, f.content_hash, f.event_identity,

@@ -415,7 +415,7 @@ CROSS JOIN LATERAL (VALUES
      format('queued for %s, but the destination mode is %s', q.mode, d.mode)),
     ('delivery_impossible', q.expires_at IS DISTINCT FROM v.expires_at AND v.replace_key IS NULL,
      'the expiry differs from the signed one'),
-    ('delivery_impossible', q.stage <> 'leased' AND q.due_at > q.expires_at, 'due after its expiry')
+    ('delivery_impossible', q.stage <> 'leased' AND q.due_at > nullif(q.expires_at, 'epoch'), 'due after its expiry')
 ) AS f (invariant, broken, detail)
 WHERE f.broken
 """
