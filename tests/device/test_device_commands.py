@@ -512,8 +512,9 @@ def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device
     commands.cancel(raised.value.command)
     for table in ("deliveries", "queue"):
         plane.query(f"UPDATE {table} SET expires_at = now() WHERE tenant = %s AND sequence = 1")  # noqa: S608
-    assert not commands.status(expiring).done  # The clock could still go back.
-    settle_expired(plane)
+    assert states(plane)[0] == "pending"  # The clock could still go back.
+    assert commands.status(expiring).done
+    assert states(plane)[0] == "expired"
     with pytest.raises(CommandFailed, match="is expired"):
         commands.result(expiring)
     send(commands, replace_key="a")

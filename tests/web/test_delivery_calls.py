@@ -335,7 +335,6 @@ WAITS: dict[str, tuple[str | None, dict[str, Any], str, str | None]] = {
         "waits_for_turn",
     ),
     "its device has to pull": (None, {"mode": "pull"}, "pending", "waits_for_device"),
-    "its expiry is not settled": ("expires_at = now() - interval '1 second'", {}, "pending", "waits_for_turn"),
 }
 
 
@@ -350,6 +349,15 @@ def test_status_explains_why_a_delivery_is_unsent(
     shown = publisher.shown(identity)
     assert (shown["state"], (shown["why"] or {"code": None})["code"]) == (state, code)
     assert shown["why"] is None or shown["why"]["sentence"].endswith(".")
+
+
+def test_status_settles_an_expired_delivery(publisher: Publisher) -> None:
+    identity = publisher.send().document["delivery"]
+    with as_owner(publisher.site.access) as owner:
+        for table in ("deliveries", "queue"):
+            owner.execute(f"UPDATE {table} SET expires_at = now() WHERE tenant = %s", [publisher.tenant])  # noqa: S608
+    shown = publisher.shown(identity)
+    assert (shown["state"], shown["settledAtMs"] is not None) == ("expired", True)
 
 
 @pytest.mark.parametrize(("reason", "words"), [("operator", "by an operator"), ("gone", "it is gone")])

@@ -17,7 +17,7 @@ from postseal.delivery import deliveries, listing
 from postseal.delivery.deliveries import IdempotencyKey, StateName
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued
 from postseal.delivery.listing import Cursor, DeliveriesQuery, PageLimit
-from postseal.delivery.pending import execute_indexed
+from postseal.delivery.pending import execute_indexed, settle_if_expired
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
@@ -80,6 +80,7 @@ class Command(Result):
 
 
 class _Row(Command):
+    stream: int = 0
     result: bytes | None = None
     is_replaced: bool = False
     is_result_overdue: bool = False
@@ -104,7 +105,7 @@ class _ResultEvent(Struct):
 # A settlement in the future means that the clock went back, which must not prolong the wait for a result.
 # An event with more than `max_bytes` cannot be a result, so the query does not return it.
 READ: LiteralString = """
-SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {state} AS state,
+SELECT v.delivery AS command, d.destination AS device, c.kind, v.stream, v.sequence, {state} AS state,
        coalesce(s.code, q.code) AS code, v.signed_at AS created_at, v.expires_at, c.answered_at,
        CASE WHEN octet_length(c.result) <= %(max_bytes)s THEN c.result END AS result,
        coalesce(s.attempt, q.attempt) > 0 OR c.answered_at IS NOT NULL AS may_have_run,
@@ -140,10 +141,10 @@ ORDER BY d.destination, v.sequence
 
 async def _read(
     connection: Connection, tenant: str, project: str, commands: Sequence[str], *, any_mode: bool = False
-) -> list[Command]:
+) -> list[_Row]:
     parameters = {"tenant": tenant, "project": project, "commands": list(map(UUID, commands)), "any_mode": any_mode}
     parameters |= {"max_bytes": 2 * MAX_VALUE_BYTES}
-    return [_describe(row) for row in await decode_rows(await execute_indexed(connection, READ, parameters), _Row)]
+    return await decode_rows(await execute_indexed(connection, READ, parameters), _Row)
 
 
 def _describe(row: _Row) -> Command:
@@ -170,9 +171,13 @@ def _describe(row: _Row) -> Command:
 
 async def find_command(connection: Connection, tenant: str, project: str, command: str) -> Command:
     """Return a command of a project. Raises `not_found`."""
-    if found := await _read(connection, tenant, project, [command]):
-        return found[0]
-    raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: see `postseal command list`")
+    if not (rows := await _read(connection, tenant, project, [command])):
+        raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: see `postseal command list`")
+    [row] = rows
+    key = row.stream, row.sequence
+    if row.state == "pending" and await settle_if_expired(connection, tenant, key, row.expires_at_ms):
+        [row] = await _read(connection, tenant, project, [command])
+    return _describe(row)
 
 
 class OneCommand(Request):
@@ -310,7 +315,8 @@ async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList
         connection, tenant, project, filters, pull_only=not query.broadcast, broadcast=query.broadcast
     )
     commands = [item.delivery for item in page.items]
-    return CommandList(await _read(connection, tenant, project, commands, any_mode=True), page.next)
+    rows = await _read(connection, tenant, project, commands, any_mode=True)
+    return CommandList(list(map(_describe, rows)), page.next)
 
 
 async def cancel_as(connection: Connection, account: str, tenant: str, project: str, command: str) -> Command:

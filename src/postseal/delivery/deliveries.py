@@ -331,6 +331,9 @@ async def find_delivery(connection: Connection, tenant: str, delivery: UUID) -> 
     intents = await decode_rows(await connection.execute(SHOW_INTENT, key), UnsignedIntent)
     if deliveries := await decode_rows(await execute_indexed(connection, SHOW, key), DeliveryDetails):
         [found] = deliveries
+        row = found.stream, found.sequence
+        if found.state == "pending" and await pending.settle_if_expired(connection, tenant, row, found.expires_at_ms):
+            return await find_delivery(connection, tenant, delivery)
         position = {"tenant": tenant, "stream": found.stream, "sequence": found.sequence, "limit": MAX_ATTEMPTS_SHOWN}
         found.attempts = (await decode_rows(await connection.execute(LAST_ATTEMPTS, position), FailedAttempt))[::-1]
         found.why = _explain(found)

@@ -4,6 +4,7 @@ A bulk operation handles each destination in batches of at most 1,000 deliveries
 for long, and an interrupted operation can be repeated. See `queue` for the lock order and the BETWEEN joins.
 """
 
+import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -396,6 +397,18 @@ def listed_keys(tenant: str, keys: Sequence[Any]) -> dict[str, Any]:
 async def end_listed(connection: Connection, statement: LiteralString, tenant: str, keys: Sequence[Any]) -> Step:
     """Run a statement on LISTED_KEYS."""
     return await _step(connection, statement, **listed_keys(tenant, keys))
+
+
+async def settle_if_expired(
+    connection: Connection, tenant: str, key: tuple[Any, Any], expires_at_ms: int | None
+) -> bool:
+    """Settle a delivery that has expired by both our clock and the database's, and return whether it was settled.
+
+    `key` is the stream and sequence. A status request calls this, so that its sender need not wait for a worker.
+    """
+    if expires_at_ms is None or expires_at_ms > time.time() * 1000:
+        return False
+    return (await end_listed(connection, EXPIRE_LISTED, tenant, [key])).changed > 0
 
 
 FIND_EXPIRED: LiteralString = """

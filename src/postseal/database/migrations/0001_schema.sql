@@ -797,7 +797,6 @@ CREATE TABLE queue (
     attempt          integer NOT NULL DEFAULT 0,
     attempt_limit    integer NOT NULL,
     token            uuid,
-    -- 'epoch' if the delivery was replaced. `due_at` is then later.
     expires_at       timestamptz,
     code             text,
     -- The number of attempts before the retry schedule began. A redrive restarts the schedule.
