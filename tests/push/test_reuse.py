@@ -50,6 +50,20 @@ async def test_connection_is_reused_only_after_a_short_body(size: int, expected:
     assert receiver.connections == expected
 
 
+@pytest.mark.parametrize(
+    "script",
+    [
+        b"HTTP/1.1 200 OK\nContent-Length: 0\n\n",
+        b"HTTP/1.1 100 Continue\r\n\r\n" + response(200, "X: folded", " value"),
+        response(200, "Transfer-Encoding: chunked", body=b"0\r\n\r\n"),
+    ],
+)
+async def test_irregular_response_counts_but_its_connection_is_not_reused(script: bytes):
+    async with receiving(script) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url)) == DELIVERED
+        assert not sender._pool.open
+
+
 async def test_huge_body_is_not_read_to_its_end():
     async with receiving(response(200, body=bytes(262_144), length=1 << 30)) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url)) == DELIVERED

@@ -182,6 +182,8 @@ class Connection(asyncio.Protocol):
             return
         if self._is_connect:
             self._reader = None  # The tunnel follows, not a body.
+        elif reader.is_lenient:  # The end of the response is ambiguous, so the connection is not reused.
+            self.close()
         elif not reader.is_complete:
             self._pool.drain(self)
         # If the receiver responds without reading, requests would pile up in the write buffer.
@@ -198,22 +200,40 @@ class _ResponseReader:
     def __init__(self) -> None:
         self.head: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self.size = self._header_size = self._parts = 0
-        self.is_complete = self.keep_alive = False
+        self.is_complete = self.keep_alive = self.is_lenient = False
+        self._received = bytearray()
         self._headers: dict[str, str] = {}
         self._parser = httptools.HttpResponseParser(self)
 
     def feed(self, data: bytes) -> None:
+        # Only the head of an irregular response is needed. Folded lines would take quadratic time beyond it.
+        head_part = data[: max(0, MAX_HEAD_BYTES + 1 - self.size)]
+        self._received += head_part
         self.size += len(data)
         try:
-            self._parser.feed_data(data)
+            self._parser.feed_data(head_part if self.is_lenient else data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-            if self._header_size <= MAX_HEAD_BYTES and self._parts <= MAX_PARTS:
+            if self._header_size > MAX_HEAD_BYTES or self._parts > MAX_PARTS:
+                raise ResponseTooLarge from None
+            if self.is_lenient or self.head.done():
                 raise OSError("The response is not valid HTTP.") from None
-            raise ResponseTooLarge from None
+            self._restart_leniently()
+            return
         if self.size > MAX_HEAD_BYTES + (MAX_BODY_BYTES if self.head.done() else 0):
             raise ResponseTooLarge
         if self.is_complete:
             self.end()
+
+    def _restart_leniently(self) -> None:
+        """Parse again, and accept bare line feeds, folded headers, and a length beside chunks, as other clients do."""
+        received, self._received = bytes(self._received), bytearray()
+        self.size = self._header_size = self._parts = 0
+        self.is_lenient, self._headers = True, {}
+        self._parser = httptools.HttpResponseParser(self)
+        self._parser.set_dangerous_leniencies(
+            lenient_headers=True, lenient_optional_cr_before_lf=True, lenient_chunked_length=True
+        )
+        self.feed(received)
 
     def end(self, error: Exception | None = None) -> None:
         vars(self).pop("_parser", None)  # Breaks a reference cycle: the service rarely runs the garbage collector.
