@@ -7,9 +7,12 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from postseal import names
+
 if TYPE_CHECKING:
     from nats.aio.client import Client
 
+DEFAULT_PORT = 4222
 CONNECT_TIMEOUT_S = 5
 PING_EVERY_S = 10  # Two missed responses close the connection.
 CLOSE_TIMEOUT_S = 1.0
@@ -28,9 +31,10 @@ def check_url(url: str) -> None:
 
 
 async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client":
-    """Open a connection that never reconnects, so it buffers nothing during an outage. Raises the library's errors.
+    """Open a connection that never reconnects, so it buffers nothing during an outage.
 
     The connection ignores incoming messages above `max_message_bytes`, and all headers except the status.
+    Raises OSError or the library's errors.
     """
     from nats.aio.client import Client  # noqa: PLC0415
 
@@ -50,11 +54,15 @@ async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client"
     async def on_error(_error: Exception) -> None:
         """Replace the library's logging. The caller reports the operation that fails."""
 
-    client = GuardedClient()
+    parts, client = urlsplit(url), GuardedClient()
+    login, port = "".join(parts.netloc.rpartition("@")[:2]), parts.port or DEFAULT_PORT
+    hosts = [f"[{address}]" if ":" in address else address for address in await names.resolve(parts.hostname or "")]
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             await client.connect(
-                url,
+                [f"{parts.scheme}://{login}{host}:{port}" for host in hosts],
+                dont_randomize=True,
+                tls_hostname=parts.hostname,
                 name="postseal",
                 error_cb=on_error,
                 connect_timeout=CONNECT_TIMEOUT_S,

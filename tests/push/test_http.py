@@ -32,7 +32,7 @@ from receivers import (
 from standardwebhooks import Webhook
 from structlog.testing import capture_logs
 
-from postseal.delivery.push import http
+from postseal.delivery.push import connections, http
 from postseal.delivery.push.connections import _ResponseReader
 from postseal.delivery.push.http import MAX_RETRY_AFTER_S, PushRequest, classify_error
 from postseal.delivery.push.secrets import Verifier, for_receiver
@@ -258,7 +258,7 @@ async def test_addresses_that_fail_at_once_take_a_pass_of_the_loop_each(
         loop.call_soon(steps.append, "pass")
         raise OSError(errno.ENETUNREACH if len(steps) == 1 else errno.EHOSTUNREACH, "")  # as with IPv6 and IPv4
 
-    monkeypatch.setattr(loop, "sock_connect", fail)
+    monkeypatch.setattr(connections, "_connect", fail)
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
     assert (await push("http://a.example/")).ours
     assert steps[:3] == ["connect", "pass", "connect"]
@@ -276,7 +276,7 @@ async def test_silent_addresses_take_one_socket_and_are_tried_last(
 ):
     """Parallel connections to many silent addresses used up the file descriptors of the process."""
     loop, clock = asyncio.get_running_loop(), LoopClock(monkeypatch)
-    connect = loop.sock_connect
+    connect = connections._connect
     silent: list[socket.socket] = []
     open_counts: list[int] = []
 
@@ -288,7 +288,7 @@ async def test_silent_addresses_take_one_socket_and_are_tried_last(
         clock.advance(2)
         return await loop.create_future()
 
-    monkeypatch.setattr(loop, "sock_connect", drop)
+    monkeypatch.setattr(connections, "_connect", drop)
     dns["a.example"] = [*(f"fd00::{n}" for n in range(1, 9)), "127.0.0.3", "127.0.0.2", "127.0.0.1"]
     allowed = [ip_network("fd00::/8"), *LOOPBACK]
     async with receiving(response(200, "Connection: close")) as receiver, local_sender(allowed=allowed) as sender:
@@ -303,7 +303,7 @@ async def test_a_distant_receiver_with_two_addresses_needs_one_connect(
 ):
     """A short timeout abandoned healthy connects again and again, until the attempt timed out."""
     loop = asyncio.get_running_loop()
-    connect, tried, start_s = loop.sock_connect, list[str](), loop.time()
+    connect, tried, start_s = connections._connect, list[str](), loop.time()
 
     async def delay(sock: socket.socket, address: tuple[str, int]) -> None:
         tried.append(address[0])
@@ -311,7 +311,7 @@ async def test_a_distant_receiver_with_two_addresses_needs_one_connect(
             await asyncio.sleep(0)
         await connect(sock, ("127.0.0.1", address[1]))
 
-    monkeypatch.setattr(loop, "sock_connect", delay)
+    monkeypatch.setattr(connections, "_connect", delay)
     monkeypatch.setattr(loop, "time", lambda: start_s + 0.9 * len(tried))  # The round trip.
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
     async with receiving(response(200, "Connection: close")) as receiver, local_sender() as sender:

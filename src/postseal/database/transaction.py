@@ -21,6 +21,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
+from postseal import names
 from postseal.database import arrays
 from postseal.database.exchange import Call, Connection, Result, Statement, exchange
 from postseal.errors import TenantFenced, Unavailable
@@ -595,12 +596,14 @@ def _hosts(conninfo: str) -> list[Endpoint]:
 
 
 async def _resolve(endpoint: Endpoint) -> list[Endpoint]:
-    """Return an endpoint for each IP address of a host."""
+    """Return an endpoint for each IP address of a host. Raises psycopg.OperationalError.
+
+    Old addresses do not replace a slow lookup: they may lead to a former primary, whose commits would be lost.
+    """
     host, port, address = endpoint
     if address or not host or host.startswith(("/", "@")):
         return [endpoint]
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port or None, type=socket.SOCK_STREAM)
-    except OSError:
-        return [endpoint]  # psycopg says that the name is unknown
-    return [(host, port, address) for address in dict.fromkeys(str(each[4][0]) for each in found)]
+        return [(host, port, address) for address in await names.resolve(host)]
+    except OSError as error:
+        raise psycopg.OperationalError(f"failed to resolve host {host!r}: {error}") from None

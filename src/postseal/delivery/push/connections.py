@@ -7,6 +7,7 @@ connection on unsolicited data. Such data could otherwise be read as the acknowl
 import asyncio
 import base64
 import errno
+import os
 import re
 import socket
 import ssl
@@ -16,15 +17,16 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 from urllib.parse import unquote, urlsplit
 
 import httptools
 
+from postseal import names
 from postseal.delivery.push.addresses import alternate_families
 from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
 from postseal.errors import StartupError
-from postseal.limits import Cache, read_in_slice
+from postseal.limits import Cache, paused, read_in_slice
 
 NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
 MAX_HEAD_BYTES = 32_768
@@ -43,6 +45,8 @@ ADDRESS_TIMEOUT_GROWTH = 1.25
 SILENT_FOR_S = 30.0
 """A silent address comes last for this long. Later retries try it again, because the others may fail in other ways."""
 PROXY_CHECK_TIMEOUT_S = 2.0
+PROXY_MAX_STALE_S = 600.0
+"""How long the proxy's last addresses replace a slow or failed lookup."""
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
@@ -73,8 +77,8 @@ class ProxyFailed(OSError):
     """The egress proxy is unreachable, fails or refuses the request. The message says what to do."""
 
 
-class ProxyCannotResolve(ProxyFailed):
-    """The proxy's DNS lookup failed."""
+class ProxyLookupFailed(ProxyFailed):
+    """The proxy cannot resolve the receiver's name, or this machine cannot resolve the proxy's."""
 
 
 class ReceiverSilent(OSError):
@@ -312,15 +316,24 @@ class Pool:
         with self._opening(origin) as connection:
             async with asyncio.timeout(self._timeout_s) as limit:
                 sock = await self._open_socket(addresses, origin.port)
-                await self._attach(connection, origin, caller.within(limit), sock=sock)
+                await self._attach(connection, origin, caller.within(limit), sock)
         return connection
 
     async def connect_by_proxy(self, origin: Origin, proxy: Origin, caller: Caller) -> Connection:
         """Connect to the proxy, whose own address is not vetted, and open a tunnel for TLS. Raises OSError."""
+        try:
+            with paused(*caller.timeouts):
+                addresses = await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S)
+        except OSError:
+            advice = (
+                "This machine cannot resolve the proxy's name. Check its name servers and the setting egress_proxy."
+            )
+            raise ProxyLookupFailed(advice) from None
         with self._opening(origin) as connection:
             try:
                 async with asyncio.timeout(self._timeout_s) as limit:
-                    await self._attach(connection, proxy, caller.within(limit), host=proxy.host, port=proxy.port)
+                    sock = await self._open_socket(addresses, proxy.port)
+                    await self._attach(connection, proxy, caller.within(limit), sock)
             except HandshakesBusy:
                 raise
             except OSError:
@@ -414,9 +427,9 @@ class Pool:
         cause = errors - NO_ROUTE or {errno.ENETUNREACH}
         raise OSError(cause.pop() if len(cause) == 1 else None, "No address accepts the connection.")
 
-    async def _attach(self, connection: Connection, peer: Origin, caller: Caller, **options: Any) -> None:
+    async def _attach(self, connection: Connection, peer: Origin, caller: Caller, sock: socket.socket) -> None:
         layer = Layer(self._tls, peer.host.rstrip("."), peer.port, connection) if peer.tls else None
-        await asyncio.get_running_loop().create_connection(lambda: layer or connection, **options)
+        await asyncio.get_running_loop().create_connection(lambda: layer or connection, sock=sock)
         if layer:
             await layer.shake_hands(self._threads, caller)
 
@@ -441,11 +454,25 @@ async def _connect_socket(peer: tuple[str, int]) -> socket.socket:
     sock = socket.socket(socket.AF_INET6 if ":" in peer[0] else socket.AF_INET)
     try:
         sock.setblocking(False)  # noqa: FBT003 - it takes no keyword
-        await asyncio.get_running_loop().sock_connect(sock, peer)
+        await _connect(sock, peer)
     except BaseException:
         sock.close()
         raise
     return sock
+
+
+async def _connect(sock: socket.socket, peer: tuple[str, int]) -> None:
+    """Replace uvloop's `sock_connect`, which queues a lookup for the shared threads even for an IP address."""
+    if (code := sock.connect_ex(peer)) == errno.EINPROGRESS:
+        loop, writable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_writer(sock, writable.set)
+        try:
+            await writable.wait()
+        finally:
+            loop.remove_writer(sock)
+        code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    if code:
+        raise OSError(code, os.strerror(code))
 
 
 def check_proxy_response(response: Response, origin: Origin, target: str) -> None:
@@ -468,7 +495,7 @@ def check_proxy_response(response: Response, origin: Origin, target: str) -> Non
         return
     # Some versions of Squid report a failed lookup as having no destination to forward to.
     if _DNS_ERROR.match(error) or (origin.address is None and error.startswith("ERR_CANNOT_FORWARD")):
-        raise ProxyCannotResolve(f"The proxy cannot resolve {target}. Check the URL and the proxy's name servers.")
+        raise ProxyLookupFailed(f"The proxy cannot resolve {target}. Check the URL and the proxy's name servers.")
     if _OWN_ERROR.match(error) or (status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers):
         raise ProxyFailed(f"The proxy is failing or overloaded (status {status}). Check the proxy's log.")
     names_receiver = _CONNECT_ERROR.match(error) or _TRANSFER_ERROR.match(error)

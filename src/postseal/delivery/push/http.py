@@ -53,7 +53,7 @@ _CODE_BY_CLASS = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATU
 _SETTINGS_BY_CODE = {
     Code.ADDRESS_REFUSED: "allowed_cidrs, denied_cidrs, allow_http, nats_url",
     Code.CONNECT_FAILED: "egress_proxy, egress_proxy_resolves",
-    Code.DNS_FAILED: "egress_proxy_resolves",
+    Code.DNS_FAILED: "egress_proxy, egress_proxy_resolves",
 }
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.delivery.push")
@@ -333,7 +333,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case AddressRefused():
             return _blocked(Code.ADDRESS_REFUSED, str(error), ours=not sent)
         case ProxyFailed():
-            is_dns = isinstance(error, connections.ProxyCannotResolve)
+            is_dns = isinstance(error, connections.ProxyLookupFailed)
             return _blocked(Code.DNS_FAILED if is_dns else Code.CONNECT_FAILED, str(error))
         case connections.ReceiverSilent():
             return AttemptResult(Code.CONNECT_FAILED, advice=str(error))
