@@ -267,7 +267,10 @@ class EventWriter:
         data: dict[str, Any] = read_member(raw, "data") or {}
         if data.get("kind") != "command-result" or data.pop("value", None) is None or self.is_damaged(event.number):
             return False
-        text = "the handler's return value is too large: return less, or raise the service's max_payload_bytes"
+        text = (
+            "the handler's return value is too large: return less, or raise the limit that refused it:"
+            " the service's max_payload_bytes, or a proxy's limit for request bodies"
+        )
         payload = decode_payload(raw) | {"data": data | {"code": "value_invalid", "text": text}}
         # The original may have arrived before the limit was lowered. Reusing its sequence would then block the stream.
         self.renumber(event.number, event.project, canonical_json(payload))

@@ -41,7 +41,10 @@ STAMP_EPOCH_S: Final = 946_684_800  # The year 2000. ZIP and FAT cannot store a 
 BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
 MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
-OWNER_ADVICE: Final = "Run this as the owner of the device's home, who must own all files in it: `chown -R`."
+OWNER_ADVICE: Final = (
+    "Run this as the owner of the device's home. The owner must have access to the home and all files in it"
+    " (`chmod -R u+rwX`), and must own them (`chown -R`)."
+)
 INODE_ADVICE: Final = "Delete files on this disk: see `df -i`."
 DISK_ADVICE: Final = {
     errno.ENOSPC: "Free some space, or stop the application and move the device's home to a larger disk.",
