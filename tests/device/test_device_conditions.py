@@ -116,16 +116,18 @@ def test_a_condition_that_a_power_cut_erased_is_ignored(home: Path, device: Devi
 @pytest.mark.usefixtures("unordered")
 def test_failing_handler_is_a_condition_until_it_succeeds(plane: Plane, device: Device):
     """Otherwise its deliveries would be dead-lettered silently."""
-    plane.deliver("sensor", 2)
-    outcomes = [KeyError("name"), None]
+    plane.deliver("sensor", 3)
+    failing = {1, 2}
 
-    def handle(_event: Command) -> None:
-        if error := outcomes.pop(0):
-            raise error
-        assert problems(device) == {"commands of apollo": "handler_failed"}
+    def handle(command: Command) -> None:
+        if command.sequence in failing:
+            raise KeyError("name")
 
-    device.receive(handle)
-    assert problems(device) == {}
+    for _ in range(3):  # The success of one command says nothing about the others.
+        device.receive(handle)
+        assert list(problems(device).values()) == ["handler_failed"] * len(failing)
+        failing.discard(max(failing, default=0))
+        plane.make_due()
 
 
 def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -240,7 +240,7 @@ def _receive(args: Namespace) -> None:
             if report.released:
                 time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
             report = device.receive(handler)
-    subjects = ("signing keys", "destination", "commands of ", "program in ")
+    subjects = ("signing keys", "destination", "commands of ", "failed command ", "program in ")
     conditions = Home(args.home).conditions.current()  # A failed handler has already printed its error.
     problems = [each for each in conditions if each.subject.startswith(subjects) and each.code != "handler_failed"]
     for problem in problems:

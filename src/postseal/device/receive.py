@@ -15,6 +15,7 @@ Without threads, these projects run last, and everything that has finished is se
 import logging
 import math
 import random
+import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -65,6 +66,7 @@ BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it counts as lost after this time.
+MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 
@@ -110,6 +112,10 @@ class _Claim(msgspec.Struct, frozen=True, rename="camel"):
     def last_start_s(self) -> float:
         """The last time within the lease at which a handler may start."""
         return self.sent_s + max(self.lease_s - LEASE_MARGIN_S, self.lease_s / 2)
+
+
+def _own_subject(attempt: Attempt) -> str:
+    return f"failed command {attempt.delivery} in {attempt.project}"
 
 
 def _read_claim(response: Response, token: str) -> _Claim:
@@ -349,7 +355,7 @@ class Receiver:
         self._watcher.expire_crashes(unchecked, RETRY_OVERDUE_S)
         for condition in self._conditions.current():
             prefix, _, project = condition.subject.rpartition(" ")
-            if prefix == "commands of" and project not in unchecked:
+            if prefix.startswith(("commands of", "failed command ")) and project not in unchecked:
                 self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
 
     def _claim(self, wait_s: int) -> _Claim:
@@ -690,7 +696,9 @@ class Receiver:
             report.deferred += 1
             return "retry"
         verdict = self._record(result)
-        self._conditions.clear(f"commands of {delivery.project}")
+        self._conditions.clear(_own_subject(delivery))
+        if not self._has_other_failure(delivery):
+            self._conditions.clear(f"commands of {delivery.project}")
         report.rejected += result.is_rejected
         report.handled += not result.is_rejected
         return verdict
@@ -714,8 +722,27 @@ class Receiver:
         return "invalid"
 
     def _report_failure(self, delivery: Attempt, code: str, problem: str, advice: str) -> None:
-        """Each project has its own condition, so that a success in another project does not hide the failure."""
-        self._conditions.report(f"commands of {delivery.project}", code, f"{problem}: {delivery}", advice)
+        """Each project has its own condition, so that a success in another project does not hide the failure.
+
+        For the same reason, each further command of an unordered destination has its own condition.
+        """
+        subject, own = f"commands of {delivery.project}", _own_subject(delivery)
+        if self._conditions.get(own):
+            subject = own
+        elif isinstance(delivery, _Delivery) and self._has_other_failure(delivery):
+            further = sum(each.subject.startswith("failed command ") for each in self._conditions.current())
+            subject = own if further < MAX_FURTHER_FAILURES else subject
+        self._conditions.report(subject, code, f"{problem}: {delivery}", advice)
+
+    def _has_other_failure(self, delivery: _Delivery) -> bool:
+        """Whether the project's condition is about another command that may still fail."""
+        if delivery.ordered:  # The commands before it have ended.
+            return False
+        self._conditions.expire(subject := f"commands of {delivery.project}", RETRY_OVERDUE_S)
+        named = (condition := self._conditions.get(subject)) and re.search(
+            r": attempt \d+ of (\S+) in ", condition.text
+        )
+        return bool(named and named[1] != str(delivery.delivery))
 
     def _find_result(self, command: Command, digest: bytes) -> Mapping[str, Any] | None:
         """Return the result if the command was handled before, even under another event identity."""
