@@ -157,6 +157,14 @@ def test_an_idle_device_reports_its_revoked_key(plane: Plane, device: Device):
     assert [condition.code for condition in device.status().conditions] == ["key_revoked"]
 
 
+def test_an_idle_device_reports_its_refused_credential(device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0.0)
+    device.sync()
+    device._store.write("UPDATE device SET credential = ?", generate_credential().reveal())
+    device.sync()
+    assert [condition.code for condition in device.status().conditions] == ["credential_refused"]
+
+
 def test_cloned_device_stops_until_told_to_continue(plane: Plane, home: Path, tmp_path: Path, opened: Opened):
     """The second device to send stops and reports why."""
     with Device(home) as device:

@@ -546,8 +546,8 @@ def _status(
     conditions = [each for each in home.conditions.current() if _is_current(each, home, streams, has_room=has_room)]
     sending = next((each for each in conditions if each.subject == "sending"), None)
     conditions += [*hangs, *home.find_stuck(pending_age_s)]
-    has_key_problem = any(each.code in KEY_PROBLEMS and each.subject != "reporting" for each in conditions)
-    if has_key_problem or sending:  # An outage or a refused key needs only one line.
+    codes = {each.code for each in conditions if each.subject != "reporting"}
+    if sending or codes & {*KEY_PROBLEMS, "credential_refused"}:  # An outage or a refusal needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
     if sending:
         conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]

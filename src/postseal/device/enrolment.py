@@ -9,6 +9,8 @@ from collections.abc import Generator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from functools import partial
+from http import HTTPStatus
+from operator import call
 from uuid import uuid4
 
 import msgspec
@@ -16,12 +18,13 @@ import msgspec
 from postseal.device.database import create
 from postseal.device.events import readdress
 from postseal.device.home import Home, read_file, translate_disk_errors
-from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
+from postseal.device.http import Backoff, ForeignResponse, HttpClient, Response, Session, is_allowed_url, try_each
 from postseal.device.identity import (
     EARLIER_KEYS,
     KEY_PROBLEMS,
     Identity,
     KeyStore,
+    Kinds,
     Renewer,
     SigningKey,
     StoredSession,
@@ -34,7 +37,7 @@ from postseal.device.receive import confirm_settlements
 from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.results import Results, write_waiting
 from postseal.device.store import Store, retry_repaired
-from postseal.device.sync import Kinds, Syncer, explain_blocked, read_stream
+from postseal.device.sync import Syncer, explain_blocked, read_stream
 from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
@@ -340,14 +343,7 @@ def _redeem(
     session = Session(url)
     with closing(HttpClient(session)) as http:
         document = {"code": code, "device": device, **key.registration(tenant, device, code)}
-        backoff, deadline_s = Backoff(), time.monotonic() + RATE_LIMIT_WAIT_S
-        # A fleet behind one address exceeds the service's limit when its devices are installed at the same time.
-        while (response := http.post("/v1/enrolments", document)).reason == Reason.PEER_RATE_LIMITED:
-            pause_s = backoff.pause_s(response.retry_after_s)
-            if time.monotonic() + pause_s > deadline_s:
-                break
-            _log.warning("too many enrolments come from this address: trying again in %.0f s", pause_s)
-            time.sleep(pause_s)
+        response = _post_enrolment(http, document)
         if response.reason in (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID):
             raise _explain_refusal(tenant, device, code, is_own_name=is_own_name)
         if response.reason == Reason.METHOD_NOT_ALLOWED:
@@ -377,6 +373,26 @@ def _redeem(
         contact_ms=session.contact_ms,
     )
     return identity, next_sequences
+
+
+def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
+    """Wait for the rate limit, which a fleet behind one address exceeds when its devices are installed together."""
+    backoff, deadline_s = Backoff(), time.monotonic() + RATE_LIMIT_WAIT_S
+    while True:
+        try:
+            response = http.post("/v1/enrolments", document)
+            pause_s = backoff.pause_s(response.retry_after_s)
+            if response.reason != Reason.PEER_RATE_LIMITED or time.monotonic() + pause_s > deadline_s:
+                return response
+        except ForeignResponse as error:
+            if error.status == HTTPStatus.FORBIDDEN:
+                advice = f"A proxy may hide the service's refusal of the code: check the code and names. {error.advice}"
+                raise ForeignResponse(error.status, advice) from None
+            pause_s = backoff.pause_s(None)
+            if error.status != HTTPStatus.TOO_MANY_REQUESTS or time.monotonic() + pause_s > deadline_s:
+                raise
+        _log.warning("too many enrolments come from this address: trying again in %.0f s", pause_s)
+        time.sleep(pause_s)
 
 
 def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) -> NotEnrolled:
@@ -410,19 +426,22 @@ def _is_same_tenant(store: Store, keys: KeyStore, new: Identity) -> bool:
         return False
     if not new.trusted.keys().isdisjoint(old.trusted):
         return True
-    if old.url == new.url:
-        if not (old.trusted and new.trusted):  # A backup from before the enrolment knows nothing of the device.
-            return True
-        # The private keys may be lost. No other URL may see the credential.
+    if old.url == new.url and not (old.trusted and new.trusted):
+        return True  # A backup from before the enrolment knows nothing of the device.
+
+    def knows_credential() -> bool:  # The private keys may be lost.
         with closing(HttpClient(Session(old.url, old.credential))) as http, suppress(NotEnrolled):
-            http.get("/v1/device/kinds").read(Kinds)
-            return True
-    with closing(HttpClient(Session(new.url, new.credential))) as http:
-        for keyid in (old.keyid, *earlier_keyids(store)):  # A restored service may know only an earlier key.
-            with suppress(KeyUnusable):
-                if _is_key_known(http, keys.find(keyid)):
-                    return True
-    return False
+            return bool(http.get("/v1/device/kinds").read(Kinds))
+        return False
+
+    def knows_key(keyid: str) -> bool:
+        with closing(HttpClient(Session(new.url, new.credential))) as http, suppress(KeyUnusable):
+            return _is_key_known(http, keys.find(keyid))
+        return False
+
+    checks = [knows_credential] if old.url == new.url else []  # No other URL may see the credential.
+    # A restored service may know only an earlier key.
+    return try_each(call, [*checks, *(partial(knows_key, keyid) for keyid in (old.keyid, *earlier_keyids(store)))])
 
 
 def _is_key_known(http: HttpClient, key: SigningKey) -> bool:

@@ -1,7 +1,8 @@
 """The HTTP client of devices and consumers: one persistent connection, deadlines for whole requests, no redirects.
 
 Gateways, proxies and login pages also send responses. Only a response in the service's own format counts. The status,
-`Retry-After` and `Date` of any other response are not trusted.
+`Retry-After` and `Date` of any other response are not trusted. A gateway may have replaced the body of a refusal, so
+the status can justify another request. Only the service's response to that request changes anything.
 """
 
 import base64
@@ -19,7 +20,7 @@ import time
 import zlib
 from calendar import timegm
 from collections import deque
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from email.utils import parsedate_to_datetime
@@ -110,6 +111,7 @@ class Session:
     url: str = ""
     credential: str | None = field(default=None, repr=False)
     contact_ms: int | None = None
+    throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
 
@@ -149,6 +151,9 @@ class Session:
 
     def recover_credential(self, http: "HttpClient") -> None:
         """Ask for a new credential after all known ones were refused."""
+
+    def check_credential(self, http: "HttpClient", doubted: str) -> None:
+        """Look for a credential that works, after a 401 that may be a gateway's own."""
 
 
 class _Problem(msgspec.Struct, frozen=True):
@@ -216,12 +221,51 @@ class Response:
         return decoded
 
 
-class _Throttled(RequestLost):
+class ForeignResponse(RequestLost):
+    """The response is not in the service's format. Only its status is known."""
+
+    code = "not_the_service"
+
+    def __init__(self, status: int, advice: str) -> None:
+        super().__init__(f"the response is not from the service (status {status})", advice=advice)
+        self.status = status
+
+
+class _Throttled(ForeignResponse):
     """A gateway responded with 429 or 503, as its rate limit does."""
 
 
-class HiddenConflict(RequestLost):
-    """A response with status 409 is not a problem document. A proxy may have replaced the service's body."""
+class HiddenRefusal(ForeignResponse):
+    """The status is 401, 403, 404 or 409. A gateway may have replaced the body of the service's refusal."""
+
+
+class HiddenConflict(HiddenRefusal):
+    """The status is 409."""
+
+
+_LIMITS_HINT: Final = " Check its limits for requests and connections per address."
+_STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
+    401: (HiddenRefusal, " It demands its own login, or hides that the credential is revoked or no longer valid."),
+    403: (HiddenRefusal, " Check that its allow list has this machine's address. It may also hide a refusal."),
+    404: (HiddenRefusal, ""),
+    409: (HiddenConflict, ""),
+    429: (_Throttled, _LIMITS_HINT),
+    503: (_Throttled, _LIMITS_HINT),
+}
+
+
+def try_each(attempt: Callable[[T], bool], candidates: Iterable[T]) -> bool:
+    """Return whether `attempt` succeeds for a candidate. If none does, raise the first HiddenRefusal, if any."""
+    hidden: list[HiddenRefusal] = []
+    for candidate in candidates:
+        try:
+            if attempt(candidate):
+                return True
+        except HiddenRefusal as error:
+            hidden.append(error)
+    if hidden:
+        raise hidden[0]
+    return False
 
 
 def _foreign_response(status: int) -> RequestLost:
@@ -230,10 +274,10 @@ def _foreign_response(status: int) -> RequestLost:
         problem = "a proxy refuses a request of this size (status 413)"
         return RequestLost(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
     advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
-    if status == HTTPStatus.FORBIDDEN:
-        advice += " Check that its allow list has this machine's address."
-    failure = {409: HiddenConflict, 429: _Throttled, 503: _Throttled}.get(status, RequestLost)
-    return failure(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
+    failure, hint = _STATUS_HINTS.get(status, (ForeignResponse, ""))
+    if status >= HTTPStatus.BAD_REQUEST:
+        advice += f"{hint} A proxy must pass the service's error responses through unchanged."
+    return failure(status, advice)
 
 
 class _FinalResponse(http.client.HTTPResponse):
@@ -345,7 +389,7 @@ class HttpClient:
         if traceparent := tracing.current_traceparent():
             headers["traceparent"] = traceparent
         refused: list[str] = []
-        for _ in range(3):  # The current credential, the previous one, and a recovered one.
+        for attempt in range(3):  # The current credential, the previous one, and a recovered one.
             url, credential = self.session.endpoint()
             if credential in refused:
                 self.session.recover_credential(self)
@@ -354,7 +398,14 @@ class HttpClient:
                 break
             if credential is not None:
                 headers["Authorization"] = f"Bearer {credential}"
-            response = self._transmit(method, url, path, body, headers, wait_s)
+            try:
+                response = self._transmit(method, url, path, body, headers, wait_s)
+            except HiddenRefusal as error:
+                if error.status == HTTPStatus.UNAUTHORIZED and credential and attempt == 0:
+                    self.session.check_credential(self, credential)
+                    if self.session.endpoint()[1] != credential:
+                        continue
+                raise
             if response.problem:
                 response.on_verified()
             if credential is None or response.reason != Reason.UNAUTHENTICATED:
@@ -363,6 +414,17 @@ class HttpClient:
             self.session.switch_credential(credential)
         advice = f"Check that no proxy changes the Authorization header. Otherwise: {NEW_CODE}"
         raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
+
+    def probe(self, path: str, credential: str | None) -> Response | None:
+        """GET `path` with this credential instead of the session's. Return None for status 401, whoever sent it."""
+        headers = {"Authorization": f"Bearer {credential}"} if credential else {}
+        try:
+            response = self._transmit("GET", self.session.endpoint()[0], path, None, headers, 0)
+        except HiddenRefusal as error:
+            if error.status == HTTPStatus.UNAUTHORIZED:
+                return None
+            raise
+        return None if response.reason == Reason.UNAUTHENTICATED else response
 
     def post_anonymously(self, path: str, document: Mapping[str, Any]) -> Response:
         """POST a JSON document without a credential or a request signature."""
@@ -380,7 +442,9 @@ class HttpClient:
             self._was_suspended = False
             try:
                 return self._exchange(method, url, path, body, headers, wait_s)
-            except Unreachable:
+            except Unreachable as error:
+                if isinstance(error, _Throttled) and not wait_s:
+                    self.session.throttled_s = system.uptime_s()
                 if not (self._was_suspended and self.may_repeat) or self._aborted.is_set():
                     raise
             # A suspension uses up the deadline and breaks connections, so that failure does not show an outage.

@@ -6,19 +6,38 @@ A new key or credential is stored before the service learns of it. If the respon
 import base64
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, fields
+from http import HTTPStatus
 from importlib import import_module
 from typing import Any, Final, Self
 
 import msgspec
 
 from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error
-from postseal.device.http import NEW_CODE, HttpClient, Response, Session, upkeep_pause_s
+from postseal.device.http import (
+    NEW_CODE,
+    HiddenRefusal,
+    HttpClient,
+    Response,
+    Session,
+    try_each,
+    upkeep_pause_s,
+)
 from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason, Repaired
+from postseal.errors import (
+    DeviceError,
+    HomeUnusable,
+    KeyUnusable,
+    NotEnrolled,
+    OutboxFull,
+    Reason,
+    Repaired,
+    RequestLost,
+    Unreachable,
+)
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae, to_base64url
@@ -26,6 +45,7 @@ from postseal.wire.identity import PlainCredential, generate_credential, parse_c
 
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
+RECOVERY_PATH: Final = "/v1/device/recovery"
 EARLIER_KEYS: Final = 5
 RENEWAL_RETRY_S: Final = 60.0
 MIN_RENEWAL_INTERVAL_MS: Final = 12 * 3_600_000  # In 90 days, this stays below the limit of 200 valid credentials.
@@ -191,6 +211,12 @@ def renewal_time_ms(expires_ms: int, *times_ms: int | None) -> int:
     return now_ms + max((expires_ms - now_ms) * 2 // 3, MIN_RENEWAL_INTERVAL_MS)
 
 
+class Kinds(msgspec.Struct, frozen=True):
+    """The kinds of events that the service knows."""
+
+    kinds: set[str]
+
+
 class StoredSession(Session):
     """The session of one device. It reads the identity for every request, because another process may change it.
 
@@ -202,6 +228,7 @@ class StoredSession(Session):
         self._store, self._keys, self._owner = store, keys, owner
         self._offset_ms: float | None = None  # From the monotonic clock to the service's.
         self._refused: str | None = None  # The credential of a `switch_credential` that the disk did not store.
+        self._check_at_s = 0.0  # The earliest time of the next `check_credential`.
 
     def is_for(self, identity: Identity) -> bool:
         """Whether `identity` is the device of this session."""
@@ -270,24 +297,58 @@ class StoredSession(Session):
         except (OutboxFull, HomeUnusable):
             self._refused = refused
 
+    def check_credential(self, http: HttpClient, doubted: str) -> None:
+        """Switch to the previous credential if the service accepts only that one, or else try a recovery.
+
+        This happens at most once in RENEWAL_RETRY_S. A failure is not raised, because the 401 has the better advice.
+        """
+
+        def is_accepted(credential: str) -> bool:
+            response = http.probe("/v1/device/kinds", credential)
+            return bool(response and response.read(Kinds))
+
+        def is_recovery_reachable() -> bool:
+            with suppress(RequestLost):  # The service responds with 405, and never asks for a credential here.
+                return http.probe(RECOVERY_PATH, None) is not None
+            return True
+
+        if time.monotonic() < self._check_at_s or self.endpoint()[1] != doubted:
+            return
+        self._check_at_s = time.monotonic() + RENEWAL_RETRY_S
+        rows = self._store.query("SELECT credential_before FROM device WHERE credential_before <> ?", doubted)
+        with suppress(Unreachable, NotEnrolled):
+            can_switch = any(is_accepted(previous) for [previous] in rows)
+            # A gateway may refuse every request, or may have stopped doing so a moment ago.
+            if not (can_switch or is_recovery_reachable()) or is_accepted(doubted):
+                return
+            if can_switch:
+                self.switch_credential(doubted)
+            else:
+                self.recover_credential(http)
+
     def recover_credential(self, http: HttpClient) -> None:
         """Replace an expired credential, if the service accepts the key. Raises Unreachable and NotEnrolled.
 
         The caller may hold the `renewing` lock, so none is taken. Concurrent calls ask for the same credential.
         """
         identity = self._read_own()
+
+        def recover(keyid: str) -> bool:
+            with suppress(KeyUnusable):
+                return self._recover(http, identity, self._keys.find(keyid))
+            return False
+
         # A rotation's response may have been lost, and a restored service may know only an earlier key.
-        for keyid in filter(None, (identity.keyid, identity.rotating, *earlier_keyids(self._store))):
-            try:
-                with suppress(KeyUnusable):
-                    if self._recover(http, identity, self._keys.find(keyid)):
-                        return
-            except Repaired:
-                raise
-            except (OutboxFull, HomeUnusable) as error:
-                problem = "the service does not accept this device's credential, and the device cannot get a new one"
-                advice = f"{error.advice} If the service then still refuses it: {NEW_CODE}"
-                raise NotEnrolled(f"{problem}: {error.problem}", advice, code="credential_refused") from None
+        keyids = [keyid for keyid in (identity.keyid, identity.rotating, *earlier_keyids(self._store)) if keyid]
+        try:
+            if try_each(recover, keyids):
+                return
+        except Repaired:
+            raise
+        except (OutboxFull, HomeUnusable) as error:
+            problem = "the service does not accept this device's credential, and the device cannot get a new one"
+            advice = f"{error.advice} If the service then still refuses it: {NEW_CODE}"
+            raise NotEnrolled(f"{problem}: {error.problem}", advice, code="credential_refused") from None
         if (identity.contact_ms or 0) >= identity.credential_expires_ms:
             problem = "this device's credential has expired, and it cannot get a new one with its key"
             advice = f"This is expected if the home comes from an old backup. {NEW_CODE}"
@@ -299,7 +360,7 @@ class StoredSession(Session):
             code = recovery_code(token.credential_id, token.secret_hash)
             document = {"tenant": identity.tenant, "device": identity.device, **_describe_credential(token)}
             document |= key.registration(identity.tenant, identity.device, code)
-            response = http.post_anonymously("/v1/device/recovery", document)
+            response = http.post_anonymously(RECOVERY_PATH, document)
             if response.problem is None or response.problem.retryable:
                 _adopt_credential(self._store, token, response, identity.contact_ms)
                 return True
@@ -351,7 +412,7 @@ class Renewer:
 
     def __init__(self, home: Home, store: Store, keys: KeyStore, http: HttpClient) -> None:
         self._home, self._store, self._keys, self._http = home, store, keys, http
-        self._retry_at_s = 0.0
+        self._retry_at_s = self._check_at_s = 0.0
 
     def renew_if_due(self, stop: threading.Event) -> None:
         """Renew the credential and finish an interrupted rotation. A failure is reported as a condition, not raised."""
@@ -391,6 +452,28 @@ class Renewer:
             self._home.conditions.clear("renewal of the key")
             return key.keyid
 
+    def send_signed(self, post: Callable[[], Response], stop: threading.Event | None) -> Response:
+        """Make a signed request, and repeat it if its key was refused and could be registered or replaced.
+
+        A gateway's 403 may hide `key_unknown`, and registering a known key changes nothing. That request is not
+        repeated, because the service may have run it. Raises NotEnrolled if the key stays refused.
+        """
+        try:
+            response = post()
+        except HiddenRefusal as error:
+            if error.status == HTTPStatus.FORBIDDEN and time.monotonic() >= self._check_at_s:
+                self._check_at_s = time.monotonic() + RENEWAL_RETRY_S
+                with suppress(Unreachable):
+                    self.replace_refused_key(Reason.KEY_UNKNOWN, stop)
+            raise
+        if self.replace_refused_key(response.reason, stop):
+            if stop and stop.is_set():
+                raise Unreachable("the request was aborted")
+            response = post()
+        if response.reason in KEY_PROBLEMS:
+            raise NotEnrolled(KEY_PROBLEMS[response.reason], NEW_CODE, code=response.reason)
+        return response
+
     def replace_refused_key(self, reason: str | None, stop: threading.Event | None = None) -> bool:
         """Register or replace a key that was refused for `reason`. Return whether the caller should retry.
 
@@ -411,13 +494,15 @@ class Renewer:
             return not is_locked or self._register_after_restore(self._keys.find(identity.keyid), identity)
         return False
 
-    def _register_after_restore(self, key: SigningKey, identity: Identity) -> bool:
-        """Return whether the service accepts `key` from one of the earlier keys."""
-        for keyid in earlier_keyids(self._store):
+    def _register_after_restore(self, key: SigningKey, identity: Identity, *other_keyids: str) -> bool:
+        """Return whether the service accepts `key` from one of the earlier keys, or from one of these others."""
+
+        def register(keyid: str) -> bool:
             with suppress(KeyUnusable):  # An earlier key may be gone.
-                if not self._register(key, self._keys.find(keyid), identity):
-                    return True
-        return False
+                return not self._register(key, self._keys.find(keyid), identity)
+            return False
+
+        return try_each(register, [*other_keyids, *earlier_keyids(self._store)])
 
     def _renew_credential(self, identity: Identity) -> None:
         if not identity.is_renewal_due:
@@ -433,7 +518,12 @@ class Renewer:
             self._switch_key(self._keys.find(identity.rotating), self._keys.find(identity.keyid), identity)
 
     def _switch_key(self, key: SigningKey, signer: SigningKey, identity: Identity) -> None:
-        reason = self._register(key, signer, identity)
+        try:
+            reason = self._register(key, signer, identity)
+        except HiddenRefusal:  # The rotation stays recorded, because the service may have accepted the key.
+            if not self._register_after_restore(key, identity, key.keyid):
+                raise
+            reason = ""
         if reason == Reason.KEY_UNKNOWN and self._register_after_restore(key, identity):
             reason = ""
         # If a response was lost long ago, the old key is retired by now and the new key can sign for itself.

@@ -33,8 +33,8 @@ from postseal.device.commands import Command, Handlers, fingerprint, result_even
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.handling import Attempt, Watcher
 from postseal.device.home import FileLock, Home, IdentityChanged
-from postseal.device.http import NEW_CODE, RETRIES, Backoff, HiddenConflict, HttpClient, Response, start_timer
-from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
+from postseal.device.http import RETRIES, Backoff, HiddenConflict, HttpClient, Response, start_timer
+from postseal.device.identity import Renewer, read_identity
 from postseal.device.outbox import Outbox
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
@@ -66,6 +66,8 @@ BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it counts as lost after this time.
+SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
+SHORT_POLL_PAUSE_S: Final = 5.0  # The time between these claims.
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
@@ -183,6 +185,7 @@ class Receiver:
         self._conditions, self._keys = home.conditions, TrustedKeys(store, http, home.conditions)
         self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
+        self._short_polls_until_s = 0.0  # A gateway may allow only one connection, which uploads need too.
         self._claim_number, self._claim_token = 0, ""  # A repeat of the latest claim sends both again.
         self._later_numbers = 0  # Renewals and listings of the latest claim take numbers that may never arrive.
         self._is_claim_lost = False  # The latest claim may have leases that this device has not seen.
@@ -213,7 +216,7 @@ class Receiver:
 
         With `upload`, the crashed projects go last, and `upload` runs before each claim that includes them.
         """
-        report = ReceiveReport()
+        report, is_short_poll = ReceiveReport(), in_threads and uptime_s() < self._short_polls_until_s
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (
             self._conditions.watch("receiving", stop),
@@ -227,10 +230,12 @@ class Receiver:
                         self._handlers.postponed = self._watcher.crashed_projects
                         self._claim_and_handle(handler, 0, report, stop)
                         self._handlers.postponed = set()
-                    wait_s = 0 if report.claimed else min(wait_s, self._max_wait_s)
+                    wait_s = 0 if report.claimed or is_short_poll else min(wait_s, self._max_wait_s)
                     self._claim_and_handle(handler, wait_s, report, stop)
                 finally:
                     self._follow_threads(handler, report, stop)
+        if is_short_poll and not report.claimed:
+            stop.wait(SHORT_POLL_PAUSE_S)
         return report
 
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
@@ -384,6 +389,8 @@ class Receiver:
         # Drop the settlements of expired leases, which may never get through. The service offers those commands again.
         self._unconfirmed = [each for each in self._unconfirmed if each[0] > started_s]
         self._max_wait_s, self._lease_s = min(self._max_wait_s + 1, MAX_WAIT_S), claim.lease_s
+        if wait_s and self._http.session.throttled_s > started_s:  # In an outage, the claim would have failed too.
+            self._short_polls_until_s = uptime_s() + SHORT_POLLS_S
         if claim.disabled:
             problem = f"deliveries to this device are disabled in {name_projects(claim.disabled)}"
             advice = (
@@ -559,12 +566,7 @@ class Receiver:
     def _post(self, path: str, document: dict[str, Any], wait_s: float = 0, http: HttpClient | None = None) -> Response:
         wait_s /= 3  # This only extends the timeout. A lost long poll ends within 40 s, well before its leases do.
         post = partial((http or self._http).post, path, document, wait_s=wait_s)
-        response = post()
-        if self._renewer.replace_refused_key(response.reason, self._handlers.stop):
-            response = post()
-        if response.reason in KEY_PROBLEMS:
-            raise NotEnrolled(KEY_PROBLEMS[response.reason], NEW_CODE, code=response.reason)
-        return response
+        return self._renewer.send_signed(post, self._handlers.stop)
 
     def _secure_leases(self, claim: _Claim) -> list[_Lease]:
         """Return the claim's leases, renewed if the download or a suspension has used them up.

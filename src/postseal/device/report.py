@@ -6,18 +6,18 @@ import re
 import threading
 import time
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from postseal.device.home import FileLock, Home
-from postseal.device.http import NEW_CODE, HttpClient, upkeep_pause_s
-from postseal.device.identity import KEY_PROBLEMS, Renewer
+from postseal.device.http import HttpClient, upkeep_pause_s
+from postseal.device.identity import Renewer
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.store import Store
-from postseal.errors import DeviceError, Unreachable
+from postseal.errors import DeviceError, NotEnrolled, Unreachable
 from postseal.wire import report
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.report import DeviceReport, OutboxReport, RejectedEvent, ReportReceipt
@@ -49,14 +49,12 @@ class Reporter:
                 self._problems, self._sent_s = problems, time.monotonic()
                 document = msgspec.to_builtins(self._describe(streams))
                 try:
-                    response = self._http.post(report.REPORT_PATH, document)
-                    if self._renewer.replace_refused_key(response.reason, stop) and not stop.is_set():
-                        response = self._http.post(report.REPORT_PATH, document)
-                    if problem := KEY_PROBLEMS.get(response.reason):
-                        if not stop.is_set():
-                            self._home.conditions.report("reporting", response.reason, problem, NEW_CODE)
-                        return None
+                    response = self._renewer.send_signed(partial(self._http.post, report.REPORT_PATH, document), stop)
                     receipt = response.read(ReportReceipt)
+                except NotEnrolled as error:  # An idle device makes no other request that would show this.
+                    if not stop.is_set():
+                        self._home.conditions.report("reporting", error.code, error.problem, error.advice)
+                    return None
                 except Unreachable as error:
                     self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
                     if not stop.is_set() and not self._home.conditions.get("sending"):  # It would outlast an outage.

@@ -24,6 +24,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
+from http import HTTPStatus
 from operator import attrgetter
 from queue import Empty, SimpleQueue
 from typing import Final
@@ -34,8 +35,18 @@ from postseal.device.batches import Batcher, Pause, Verdict, post_batch
 from postseal.device.database import Inode
 from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, Home, condition_log, stamp
-from postseal.device.http import NEW_CODE, RETRIES, Backoff, HttpClient, Response, Unsigned, start_timer, upkeep_pause_s
-from postseal.device.identity import KEY_PROBLEMS, KeyStore, Renewer, read_identity
+from postseal.device.http import (
+    NEW_CODE,
+    RETRIES,
+    Backoff,
+    HiddenRefusal,
+    HttpClient,
+    Response,
+    Unsigned,
+    start_timer,
+    upkeep_pause_s,
+)
+from postseal.device.identity import KEY_PROBLEMS, KeyStore, Kinds, Renewer, read_identity
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import (
@@ -148,12 +159,6 @@ class RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
     contiguous_through: Unsigned
     highest: Unsigned
     missing: list[_Range]
-
-
-class Kinds(msgspec.Struct, frozen=True):
-    """The kinds of events that the service knows."""
-
-    kinds: set[str]
 
 
 class _Step(Enum):
@@ -779,8 +784,16 @@ class Syncer:
 
 
 def _fetch_stream(http: HttpClient, store: Store, project: str) -> RemoteStream | None:
+    """Return the service's stream, or None if the device has no access to the project."""
     device = read_identity(store).device
-    response = http.get(f"/v1/projects/{project}/streams/{device}")
+    try:
+        response = http.get(f"/v1/projects/{project}/streams/{device}")
+    except HiddenRefusal as error:
+        # The service has said at the enrolment which projects the device has left, so the status is enough for those.
+        select = "SELECT 1 FROM streams WHERE project = ? AND NOT open"
+        if error.status == HTTPStatus.NOT_FOUND and store.query(select, project):
+            return None
+        raise
     return None if response.reason == Reason.NOT_FOUND else read_stream(response, project, device)
 
 

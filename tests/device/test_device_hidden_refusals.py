@@ -1,0 +1,167 @@
+"""A gateway replaces the body of every error response, so only the status of a refusal reaches the device."""
+
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from hostile import answer, between, forward, listening
+from plane import PROJECT, Opened, Plane, send, set_url
+
+from postseal.device import Device, Unreachable, http, identity, receive
+from postseal.device.enrolment import enrol
+from postseal.device.home import Home
+from postseal.wire.identity import generate_credential
+from until import until
+
+EXPIRE = "UPDATE credentials SET expires_at = now() WHERE tenant = %s"
+CREDENTIALS = "SELECT credential, credential_before, credential_next, credential_renews_ms FROM device"
+
+
+@contextmanager
+def gateway(
+    plane: Plane, device: Device | None, own_status: Callable[[bytes], int | None] = lambda _: None
+) -> Generator[str]:
+    """`own_status` selects the requests that the gateway refuses itself."""
+
+    def respond(request: bytes) -> bytes:
+        if status := own_status(request):
+            return answer(f"{status} X", b"<html>")
+        response = forward(plane.url, request)
+        return response if response[9:12] == b"200" else answer(f"{response[9:12].decode()} X", b"<html>")
+
+    with listening(between(plane.url, respond)) as port:
+        url = f"http://127.0.0.1:{port}"
+        if device:
+            set_url(device, url)
+        yield url
+
+
+def use_unknown_credential(device: Device, *, keeps_previous: bool = False) -> None:
+    """The service refuses this credential at once. Its cache would delay the refusal of a real one."""
+    update = "UPDATE device SET credential_before = iif(?, credential, NULL), credential = ?"
+    device._store.write(update, keeps_previous, generate_credential().reveal())
+
+
+def lose_rotations(plane: Plane, device: Device) -> None:
+    """Act as if the service was restored to a time before two rotations."""
+    first = device.status().identity.keyid
+    device.rotate_key()
+    device.rotate_key()
+    plane.query("DELETE FROM keys WHERE tenant = %s AND device = 'sensor' AND keyid <> %s", first)
+    plane.query("UPDATE keys SET state = 'active', accept_until = NULL WHERE tenant = %s AND keyid = %s", first)
+
+
+@pytest.mark.parametrize("has_lost_keys", [False, True])
+def test_an_expired_credential_is_recovered(plane: Plane, device: Device, has_lost_keys: bool):
+    if has_lost_keys:
+        lose_rotations(plane, device)
+    plane.query(EXPIRE)
+    use_unknown_credential(device)
+    send(device, 1)
+    with gateway(plane, device):
+        assert device.sync(retry_for_s=0).acknowledged == 1
+    assert device.status().conditions == []
+
+
+def test_the_previous_credential_is_used_if_the_service_accepts_only_that(plane: Plane, device: Device):
+    use_unknown_credential(device, keeps_previous=True)
+    send(device, 1)
+    with gateway(plane, device):
+        assert device.sync(retry_for_s=0).acknowledged == 1
+
+
+@pytest.mark.parametrize("refusals", [1, 2, 3, 1_000])
+def test_a_gateway_that_refuses_everything_for_a_while_changes_nothing(plane: Plane, device: Device, refusals: int):
+    device._store.write("UPDATE device SET credential_renews_ms = 0")
+    device.sync()
+    before, statuses = device._store.query(CREDENTIALS), iter([401] * refusals)
+    with gateway(plane, device, lambda _: next(statuses, None)), pytest.raises(Unreachable) as caught:
+        device.receive(print)
+    assert device._store.query(CREDENTIALS) == before
+    assert "for a code" not in str(caught.value)
+
+
+def test_a_revoked_credential_is_suspected_and_its_recovery_is_rare(plane: Plane, device: Device):
+    plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s")
+    use_unknown_credential(device)
+    requests: list[bytes] = []
+    with gateway(plane, device, requests.append):
+        for _ in range(3):
+            with pytest.raises(Unreachable, match=r"gateway.*revoked.*pass the service's error"):
+                device.sync(retry_for_s=0)
+    assert sum(request.startswith(b"POST /v1/device/recovery") for request in requests) == 1
+
+
+def test_a_recovery_whose_response_was_replaced_is_repeated(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
+    plane.query(EXPIRE)
+    use_unknown_credential(device)
+
+    def replace_success(request: bytes) -> int | None:
+        return 403 if request.startswith(b"POST /v1/device/recovery") and forward(plane.url, request) else None
+
+    with gateway(plane, device, replace_success), pytest.raises(Unreachable):
+        device.receive(print)
+    assert len(plane.query("SELECT 1 FROM credentials WHERE tenant = %s")) == 2
+    with gateway(plane, device):
+        device.receive(print)
+
+
+@pytest.mark.parametrize("call", ["sync", "receive", "rotate"])
+def test_a_key_that_the_service_has_lost_is_registered_again(plane: Plane, device: Device, call: str):
+    lose_rotations(plane, device)
+    with gateway(plane, device):
+        if call == "sync":
+            send(device, 1)
+            assert device.sync(retry_for_s=0).acknowledged == 1
+        elif call == "rotate":
+            device.rotate_key()
+        else:
+            with suppress(Unreachable):
+                device.receive(print)
+        plane.deliver("sensor")
+        assert device.receive(print).handled == 1
+
+
+def test_a_project_that_the_device_has_left_fails_no_sync(service: Plane, tmp_path: Path, opened: Opened):
+    plane = service.with_tenant(PROJECT, "zeus")
+    plane.enrol(tmp_path / "home", "sensor", PROJECT, "zeus")
+    send(device := opened(tmp_path / "home"), 1, project="zeus")
+    device.sync()
+    plane.enrol(tmp_path / "home", "sensor", PROJECT, adds_key=True)
+    with gateway(plane, device := opened(tmp_path / "home")):
+        assert device.sync(retry_for_s=0).blocked == {}
+    with gateway(plane, device := opened(tmp_path / "home"), lambda _: 404), pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    assert [stream.blocked for stream in device.status().streams] == [None]
+
+
+def test_an_enrolment_waits_for_a_rate_limit_and_suspects_its_code(plane: Plane, tmp_path: Path):
+    statuses = iter([429] * (http.THROTTLED_REPEATS + 2))
+    with gateway(plane, None, lambda _: next(statuses, None)) as url:
+        plane.enrol(tmp_path / "home", "sensor", url=url)
+        code = plane.invite("other")
+        with pytest.raises(Unreachable, match="refusal of the code"):
+            enrol(Home(tmp_path / "wrong"), url=url, tenant=plane.tenant, device="wrong", code=code)
+
+
+def test_a_long_poll_does_not_keep_the_only_connection(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """The gateway refuses uploads from the start of a long poll until a claim does not wait."""
+    monkeypatch.setattr(receive, "MAX_WAIT_S", 1)
+    monkeypatch.setattr(http, "SHORT_PAUSE_S", 0.05)
+    device._workers.receiver._max_wait_s = 1
+    is_polling = threading.Event()
+
+    def limit(request: bytes) -> int | None:
+        if b"/claim" in request:
+            (is_polling.clear if b'"wait":0' in request else is_polling.set)()
+        return 503 if b"/envelopes" in request and is_polling.is_set() else None
+
+    with gateway(plane, device, limit), device.connected(print):
+        assert is_polling.wait(60)
+        send(device, 1)
+        until(lambda: plane.numbers("sensor") == [1])
