@@ -505,6 +505,17 @@ def test_device_cannot_join_under_the_name_of_a_push_destination(plane: Plane):
     plane.invite("webhook")
 
 
+@pytest.mark.usefixtures("device")
+def test_cancelling_an_expired_command_settles_it(plane: Plane, commands: Commands):
+    """Regression: the refusal reported `expired` and rolled the settlement back."""
+    command = send(commands, expires_in=60)
+    for table in ("deliveries", "queue"):
+        plane.query(f"UPDATE {table} SET expires_at = now() WHERE tenant = %s")  # noqa: S608
+    commands.cancel(command)
+    set_clock_back(plane)
+    assert states(plane) == ["expired"]
+
+
 def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):
     expiring, cancelled, _ = send(commands, expires_in=60, replace_key="a"), send(commands), send(commands)
     with pytest.raises(CommandTimeout, match="may still run") as raised:

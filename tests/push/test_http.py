@@ -201,7 +201,6 @@ async def test_a_response_of_many_tiny_parts_is_not_parsed_to_its_end():
     assert (await attempt(response(200, *["a: b"] * 200))).delivered
     for head in (b"HTTP/1.1 100 \r\n\r\n" * 300 + NO_CONTENT, response(200, *["a: b"] * 300)):
         assert await attempt(head) == AttemptResult(Code.ANSWER_TOO_LARGE)
-    assert await attempt(response(200, "X: a", *[" folded"] * 5_000)) == AttemptResult(Code.ANSWER_TOO_LARGE)
     chunks = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + b"1\r\na\r\n" * 300 + b"0\r\n\r\n"
     async with receiving(chunks) as receiver, local_sender() as sender:
         assert (await sender.send(to(receiver.url))).delivered

@@ -83,6 +83,7 @@ class Visit:
         tenant = self.grant.tenant or (None if self.tenant == NONE else self.tenant)
         operator = self.service.operator(self.grant.account, tenant, self.grant.projects)
         operator.on_transaction = partial(self.service.authenticator.charge_time, self.grant.caller)
+        operator.require_no_debt = partial(self.service.authenticator.require_no_debt, self.grant.caller)
         operator.credential_id = self.grant.credential_id
         return operator
 

@@ -169,14 +169,18 @@ def _describe(row: _Row) -> Command:
     return command
 
 
+async def _require(connection: Connection, tenant: str, project: str, command: str) -> _Row:
+    if rows := await _read(connection, tenant, project, [command]):
+        return rows[0]
+    raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: see `postseal command list`")
+
+
 async def find_command(connection: Connection, tenant: str, project: str, command: str) -> Command:
-    """Return a command of a project. Raises `not_found`."""
-    if not (rows := await _read(connection, tenant, project, [command])):
-        raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: see `postseal command list`")
-    [row] = rows
+    """Return a command of a project, and settle it if it has expired. Raises `not_found`."""
+    row = await _require(connection, tenant, project, command)
     key = row.stream, row.sequence
     if row.state == "pending" and await settle_if_expired(connection, tenant, key, row.expires_at_ms):
-        [row] = await _read(connection, tenant, project, [command])
+        row = await _require(connection, tenant, project, command)
     return _describe(row)
 
 
@@ -321,7 +325,7 @@ async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList
 
 async def cancel_as(connection: Connection, account: str, tenant: str, project: str, command: str) -> Command:
     """Cancel a pending command, with an audit event. Raises `not_found`, and `conflict` if it is too late."""
-    if (await find_command(connection, tenant, project, command)).answered_at_ms is not None:
+    if (await _require(connection, tenant, project, command)).answered_at_ms is not None:
         raise AdminError(Reason.CONFLICT, "the device has answered the command already: see `postseal command show`")
     await deliveries.cancel_as(connection, account, tenant, project, UUID(command))
     return await find_command(connection, tenant, project, command)

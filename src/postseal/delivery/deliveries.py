@@ -331,9 +331,6 @@ async def find_delivery(connection: Connection, tenant: str, delivery: UUID) -> 
     intents = await decode_rows(await connection.execute(SHOW_INTENT, key), UnsignedIntent)
     if deliveries := await decode_rows(await execute_indexed(connection, SHOW, key), DeliveryDetails):
         [found] = deliveries
-        row = found.stream, found.sequence
-        if found.state == "pending" and await pending.settle_if_expired(connection, tenant, row, found.expires_at_ms):
-            return await find_delivery(connection, tenant, delivery)
         position = {"tenant": tenant, "stream": found.stream, "sequence": found.sequence, "limit": MAX_ATTEMPTS_SHOWN}
         found.attempts = (await decode_rows(await connection.execute(LAST_ATTEMPTS, position), FailedAttempt))[::-1]
         found.why = _explain(found)
@@ -415,9 +412,19 @@ async def _require(
     return found
 
 
+async def _show(
+    connection: Connection, tenant: str, projects: Collection[str] | None, delivery: UUID
+) -> DeliveryDetails:
+    found = await _require(connection, tenant, projects, delivery)
+    key = found.stream, found.sequence
+    if found.state == "pending" and await pending.settle_if_expired(connection, tenant, key, found.expires_at_ms):
+        return await _require(connection, tenant, projects, delivery)
+    return found
+
+
 async def show_in(connection: Connection, tenant: str, project: str, delivery: UUID) -> Delivery:
     """Return a delivery or intent of a project as senders see it. Raises `not_found`."""
-    return narrow(await _require(connection, tenant, [project], delivery), Delivery)
+    return narrow(await _show(connection, tenant, [project], delivery), Delivery)
 
 
 class TenantDelivery(Request):
@@ -444,7 +451,7 @@ def _view(delivery: Document) -> View:
 )
 async def show_delivery(operator: Operator, request: TenantDelivery) -> DeliveryDetails:
     """Show a delivery's status. Includes its failed attempts and why it has not been sent yet."""
-    return await _require(operator.connection, operator.tenant, operator.projects, UUID(request.delivery))
+    return await _show(operator.connection, operator.tenant, operator.projects, UUID(request.delivery))
 
 
 class OneDelivery(Request):

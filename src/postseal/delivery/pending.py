@@ -405,6 +405,7 @@ async def settle_if_expired(
     """Settle a delivery that has expired by both our clock and the database's, and return whether it was settled.
 
     `key` is the stream and sequence. A status request calls this, so that its sender need not wait for a worker.
+    Do not call this before a refusal, which would report the final state but roll it back.
     """
     if expires_at_ms is None or expires_at_ms > time.time() * 1000:
         return False

@@ -121,7 +121,8 @@ WITH expired AS MATERIALIZED (
     SELECT tenant, stream, sequence, attempt, 'lease_expired' FROM expired
 ), released AS (
     UPDATE queue q
-    SET stage = 'retry', due_at = least(clock_timestamp(), q.expires_at), token = NULL, code = 'lease_expired',
+    SET stage = 'retry', due_at = least(clock_timestamp(), nullif(q.expires_at, 'epoch')),
+        token = NULL, code = 'lease_expired',
         attempt_limit = q.attempt_limit + m.free, schedule_attempt = q.schedule_attempt + m.free
     FROM expired m WHERE (q.tenant, q.stream, q.sequence) = (m.tenant, m.stream, m.sequence)
 )

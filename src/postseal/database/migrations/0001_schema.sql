@@ -792,7 +792,7 @@ CREATE TABLE queue (
     -- leaves a dead index entry that claims should not scan.
     stage            text COLLATE "C" NOT NULL DEFAULT 'fresh' CHECK (stage IN ('fresh', 'retry', 'leased')),
     -- The end of the lease, or the time of the next attempt. The next attempt is never later than `expires_at`, so a
-    -- claim finds an expired delivery and settles it.
+    -- claim finds an expired delivery and settles it. A replaced delivery expires at 'epoch' and is due at once.
     due_at           timestamptz NOT NULL,
     attempt          integer NOT NULL DEFAULT 0,
     attempt_limit    integer NOT NULL,
