@@ -111,6 +111,22 @@ def test_a_recovery_whose_response_was_replaced_is_repeated(
         device.receive(print)
 
 
+def test_a_firewall_rule_does_not_make_the_device_sign_with_its_earlier_keys(plane: Plane, device: Device):
+    """Their refusals would look like a thief in the audit log."""
+    device.rotate_key()
+    device.rotate_key()
+    plane.query("UPDATE keys SET accept_until = now() WHERE tenant = %s AND state = 'retiring'")
+    paths = list[bytes]()
+
+    def refuse_claims(request: bytes) -> int | None:
+        paths.append(request.split()[1])
+        return 403 if paths[-1].endswith(b"/claim") else None
+
+    with gateway(plane, device, refuse_claims), pytest.raises(Unreachable):
+        device.receive(print)
+    assert paths.count(b"/v1/device/keys") == 1
+
+
 @pytest.mark.parametrize("call", ["sync", "receive", "rotate"])
 def test_a_key_that_the_service_has_lost_is_registered_again(plane: Plane, device: Device, call: str):
     lose_rotations(plane, device)

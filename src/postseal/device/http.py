@@ -415,11 +415,11 @@ class HttpClient:
         advice = f"Check that no proxy changes the Authorization header. Otherwise: {NEW_CODE}"
         raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
 
-    def probe(self, path: str, credential: str | None) -> Response | None:
+    def probe(self, url: str, path: str, credential: str | None) -> Response | None:
         """GET `path` with this credential instead of the session's. Return None for status 401, whoever sent it."""
         headers = {"Authorization": f"Bearer {credential}"} if credential else {}
         try:
-            response = self._transmit("GET", self.session.endpoint()[0], path, None, headers, 0)
+            response = self._transmit("GET", url, path, None, headers, 0)
         except HiddenRefusal as error:
             if error.status == HTTPStatus.UNAUTHORIZED:
                 return None

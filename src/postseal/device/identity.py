@@ -18,6 +18,7 @@ import msgspec
 from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error
 from postseal.device.http import (
     NEW_CODE,
+    ForeignResponse,
     HiddenRefusal,
     HttpClient,
     Response,
@@ -35,7 +36,6 @@ from postseal.errors import (
     OutboxFull,
     Reason,
     Repaired,
-    RequestLost,
     Unreachable,
 )
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
@@ -302,17 +302,18 @@ class StoredSession(Session):
 
         This happens at most once in RENEWAL_RETRY_S. A failure is not raised, because the 401 has the better advice.
         """
+        url, current = self.endpoint()
 
         def is_accepted(credential: str) -> bool:
-            response = http.probe("/v1/device/kinds", credential)
+            response = http.probe(url, "/v1/device/kinds", credential)
             return bool(response and response.read(Kinds))
 
         def is_recovery_reachable() -> bool:
-            with suppress(RequestLost):  # The service responds with 405, and never asks for a credential here.
-                return http.probe(RECOVERY_PATH, None) is not None
+            with suppress(ForeignResponse):  # The service responds with 405, and never asks for a credential here.
+                return http.probe(url, RECOVERY_PATH, None) is not None
             return True
 
-        if time.monotonic() < self._check_at_s or self.endpoint()[1] != doubted:
+        if time.monotonic() < self._check_at_s or current != doubted:
             return
         self._check_at_s = time.monotonic() + RENEWAL_RETRY_S
         rows = self._store.query("SELECT credential_before FROM device WHERE credential_before <> ?", doubted)
@@ -455,16 +456,17 @@ class Renewer:
     def send_signed(self, post: Callable[[], Response], stop: threading.Event | None) -> Response:
         """Make a signed request, and repeat it if its key was refused and could be registered or replaced.
 
-        A gateway's 403 may hide `key_unknown`, and registering a known key changes nothing. That request is not
-        repeated, because the service may have run it. Raises NotEnrolled if the key stays refused.
+        A gateway's 403 may hide `key_unknown`. The key is then registered again for the next call, and the 403 is
+        raised. Raises NotEnrolled if the key stays refused.
         """
         try:
             response = post()
         except HiddenRefusal as error:
             if error.status == HTTPStatus.FORBIDDEN and time.monotonic() >= self._check_at_s:
                 self._check_at_s = time.monotonic() + RENEWAL_RETRY_S
-                with suppress(Unreachable):
-                    self.replace_refused_key(Reason.KEY_UNKNOWN, stop)
+                with suppress(Unreachable, KeyUnusable):
+                    if not self._is_key_accepted():
+                        self.replace_refused_key(Reason.KEY_UNKNOWN, stop)
             raise
         if self.replace_refused_key(response.reason, stop):
             if stop and stop.is_set():
@@ -473,6 +475,14 @@ class Renewer:
         if response.reason in KEY_PROBLEMS:
             raise NotEnrolled(KEY_PROBLEMS[response.reason], NEW_CODE, code=response.reason)
         return response
+
+    def _is_key_accepted(self) -> bool:
+        """Register the current key with its own signature, which changes nothing."""
+        identity = read_identity(self._store)
+        key = self._keys.find(identity.keyid)
+        with suppress(HiddenRefusal):
+            return not self._register(key, key, identity)
+        return False
 
     def replace_refused_key(self, reason: str | None, stop: threading.Event | None = None) -> bool:
         """Register or replace a key that was refused for `reason`. Return whether the caller should retry.

@@ -15,7 +15,6 @@ Without threads, these projects run last, and everything that has finished is se
 import logging
 import math
 import random
-import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -741,10 +740,8 @@ class Receiver:
         if delivery.ordered:  # The commands before it have ended.
             return False
         self._conditions.expire(subject := f"commands of {delivery.project}", RETRY_OVERDUE_S)
-        named = (condition := self._conditions.get(subject)) and re.search(
-            r": attempt \d+ of (\S+) in ", condition.text
-        )
-        return bool(named and named[1] != str(delivery.delivery))
+        condition = self._conditions.get(subject)
+        return condition is not None and Attempt.find_in(condition.text) not in (None, delivery.delivery)
 
     def _find_result(self, command: Command, digest: bytes) -> Mapping[str, Any] | None:
         """Return the result if the command was handled before, even under another event identity."""
