@@ -539,6 +539,19 @@ def test_flows_of_several_requests_pass_a_gateway_that_allows_no_burst(
     assert (plane.numbers("first"), plane.states("sensor")) == ([1], ["delivered"])
 
 
+@pytest.mark.parametrize("status", ["401 X", "413 X", "502 X"])
+def test_the_request_after_another_failure_passes_a_gateway_that_allows_no_burst(status: str):
+    """Regression: the probe or recovery that follows a failure was always throttled, so the device stayed stuck."""
+    responses = iter([answer(status, b"<html>"), answer("503 X", b"<html>"), answer("200 OK", b"1")])
+    with (
+        listening(between("", lambda _: next(responses))) as port,
+        closing(HttpClient(Session(f"http://127.0.0.1:{port}"))) as client,
+    ):
+        with pytest.raises(Unreachable, match=f"status {status[:3]}"):
+            client.get("/")
+        assert client.get("/").read(int) == 1
+
+
 def test_a_gateway_that_keeps_refusing_gets_no_further_repeats():
     requests = list[bytes]()
     with (

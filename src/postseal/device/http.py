@@ -329,7 +329,7 @@ class HttpClient:
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.session = session
         self._lock = threading.Lock()
-        self._is_closed = self._is_long_poll = self._is_failing = self._was_suspended = False
+        self._is_closed = self._is_long_poll = self._is_throttled = self._was_suspended = False
         self._aborted = threading.Event()  # Each request has its own.
         self._started_s = 0.0  # The start of the latest request.
         self._url = ""
@@ -434,8 +434,11 @@ class HttpClient:
     def _transmit(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
-        """Repeat a throttled request, except in an outage. A flow that started again would fail at the same request."""
-        backoff, repeats = Backoff(), THROTTLED_REPEATS if self.may_repeat and not self._is_failing else 0
+        """Repeat a throttled request, because a flow that started again would fail at the same request.
+
+        If the previous request stayed throttled, the cause is probably an outage, and this request is sent only once.
+        """
+        backoff, repeats = Backoff(), THROTTLED_REPEATS if self.may_repeat and not self._is_throttled else 0
         headers = {"User-Agent": self.user_agent, **headers}
 
         def exchange() -> Response:
@@ -499,7 +502,7 @@ class HttpClient:
             parsed = self._parse(response.status, response.headers, _decompress(response, bytes(raw)))
             _check_nonce(response.headers, echo, nonce)
         except BaseException as error:
-            self.failed_s, self._is_failing = time.monotonic(), True
+            self.failed_s, self._is_throttled = time.monotonic(), isinstance(error, _Throttled)
             self._addresses.rotate(-1)
             self._disconnect()  # Also after a signal: the next request would read this request's response.
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
@@ -511,7 +514,7 @@ class HttpClient:
                 advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
                 raise RequestLost(problem, advice=advice, code="link_too_slow") from None
             raise _network_error(target.hostname, error, is_connected=connection is not None) from None
-        self._is_failing = False
+        self._is_throttled = False
         limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s), sent_s=sent_s)
