@@ -331,7 +331,7 @@ def test_condition_is_logged_once_per_process_and_keeps_its_start_time(
     ours.clear("sending")
     theirs.clear("sending")
     assert ours.current() == []
-    assert caplog.messages == ["no route", "timed out. Wait.", "sending works again"]
+    assert caplog.messages == ["no route", "timed out. Wait.", *["sending works again"] * 2]
 
 
 def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -53,6 +53,7 @@ DISK_ADVICE: Final = {
     errno.EACCES: OWNER_ADVICE,
     errno.EPERM: OWNER_ADVICE,
     errno.EIO: "Check this disk: see `dmesg`.",
+    errno.ENOENT: "Check that the disk with the device's home is mounted. If the home is lost, enrol again.",
     errno.EMFILE: "Close files in this process, or raise its limit: `ulimit -n`.",
 }
 
@@ -449,10 +450,12 @@ class Conditions:
 
     def clear(self, subject: str) -> None:
         """Remove the subject's condition and log the recovery."""
+        was_reported = self._logged.pop(subject, None) is not None  # A read-only disk has stored no file.
         with suppress(OSError):
             self._file(subject).unlink()
+            was_reported = True
+        if was_reported:
             condition_log.info("%s works again", subject)
-        self._logged.pop(subject, None)
 
     def expire(self, subject: str, age_s: float) -> None:
         """Remove the subject's condition if it has not changed for `age_s` seconds."""
