@@ -493,6 +493,18 @@ def test_slow_receivers_are_bounded_and_leave_the_last_push_to_another_tenant():
     assert choose(one, [*many, quiet, DueWebhook("last", 999, "healthy")], slow) == []
 
 
+@pytest.mark.parametrize("body_bytes", [100, PAGE_BYTES])
+def test_other_tenants_leave_room_for_a_webhook_in_each_state(body_bytes: int):
+    states: list[Any] = ["healthy", "failing", "slow", "hanging"]
+    waiting, streams = dict.fromkeys(range(10_000), body_bytes), itertools.count()
+    for order in itertools.permutations(states):
+        running: list[DueWebhook] = []
+        for state, tenant in itertools.product(order, ["one", "two"]):
+            while started := choose([DueWebhook(tenant, next(streams), state) for _ in range(4)], running, waiting, 64):
+                running += started
+        assert all(choose([DueWebhook("other", -1, state)], running, waiting, 64) for state in states)
+
+
 def test_small_requests_are_bounded_by_connections():
     small = dict.fromkeys(range(1000), 100)
     one = [DueWebhook("one", n, "healthy") for n in range(1000)]
