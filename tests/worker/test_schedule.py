@@ -1,11 +1,13 @@
 """Fair scheduling and concurrency limits."""
 
+import itertools
 import random
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from queueing import StillClock, make_destination
 
 from outgoing import Destination
@@ -367,6 +369,70 @@ def test_random_use_exceeds_no_limit_and_leaks_no_permit(seed: int):
         concurrency.release(tenant, {stream: count})
     assert not any([*concurrency._by_pool.values(), *concurrency._by_tenant.values()])
     assert concurrency.acquire("acme", [6, 7], 32) == {6: 8, 7: 8}
+
+
+HISTORIES = {
+    "untried": [],
+    "quick": [(0.1, False)],
+    "slow": [(14.0, False)],
+    "hanging": [(15.0, True)],
+}
+"""The duration of each earlier push, and whether it failed."""
+
+
+def record_history(concurrency: Concurrency, tenant: str, stream: int, history: str) -> None:
+    for seconds, has_failed in HISTORIES[history]:
+        concurrency.record_duration(tenant, stream, seconds, has_failed=has_failed)
+
+
+@pytest.mark.parametrize("adversaries", [1, 2, 3])
+def test_a_tenant_can_push_to_each_class_of_destination_whatever_a_few_others_do(adversaries: int, seed: int):
+    """A tenant overfilled the hanging pool, and another tenant's recovered destination got no push."""
+    chance = random.Random(seed)
+    classes = list(itertools.product(HISTORIES, [False, True]))
+    for _ in range(8):
+        concurrency = Concurrency(total=256, per_destination=8, clock=StillClock())
+        for stream, (history, _) in enumerate(classes):
+            record_history(concurrency, "acme", stream, history)
+        held: list[tuple[str, dict[int, int]]] = []
+        for first in range(0, 1500, 100):
+            tenant, streams = f"tenant-{chance.randrange(adversaries)}", range(first, first + 100)
+            history, is_failing = chance.choice(classes)
+            for stream in streams:
+                record_history(concurrency, tenant, stream, history)
+            held.append((tenant, concurrency.acquire(tenant, streams, 100, streams if is_failing else ())))
+            tenant, permits = chance.choice(held)
+            change = chance.choice(["release", "overdue", "overdue", *HISTORIES])
+            for stream in list(permits):
+                if change == "release":
+                    concurrency.release(tenant, {stream: permits.pop(stream)})
+                elif change == "overdue":
+                    concurrency.record_overdue(tenant, stream)
+                else:
+                    record_history(concurrency, tenant, stream, change)
+            assert 512 - concurrency.in_flight >= 512 >> adversaries
+            for stream, (history, is_failing) in chance.sample(list(enumerate(classes)), len(classes)):
+                assert concurrency.has_room(replace(due(stream), is_failing=is_failing)), history
+                assert concurrency.acquire("acme", [stream], 1, [stream] * is_failing) == {stream: 1}
+            concurrency.release("acme", dict.fromkeys(range(len(classes)), 1))
+
+
+def test_a_tenant_that_overfills_a_pool_leaves_another_tenant_a_part_of_the_reserve():
+    concurrency = Concurrency(total=1024, per_destination=16, clock=StillClock())
+    for stream in range(990):
+        concurrency.record_duration("globex", stream, 0.1)
+        concurrency.acquire("globex", [stream], 1)
+        concurrency.record_overdue("globex", stream)
+    assert concurrency.in_flight == 990
+    assert len(concurrency.acquire("acme", range(1000), 1000, range(1000))) == 43
+
+
+@pytest.mark.parametrize("is_failing", [False, True])
+def test_many_tenants_that_overfill_a_pool_leave_permits_to_quick_destinations(is_failing: bool):
+    concurrency = Concurrency(total=1024, per_destination=16, clock=StillClock())
+    for n in range(100):
+        assert concurrency.acquire(f"tenant-{n}", range(100), 100, range(100) if is_failing else ())
+    assert concurrency.in_flight <= 2048 - 256
 
 
 def test_a_slow_destination_becomes_quick_only_after_several_quick_pushes_in_a_row():

@@ -36,6 +36,8 @@ QUICK_IN_A_ROW = 5
 """The quick pushes that make a slow destination quick again. A receiver may hang on only some requests."""
 HANGING = 2 * QUICK_IN_A_ROW
 """The slowness after a slow failure. A destination counts as hanging until its slowness is down to QUICK_IN_A_ROW."""
+OTHERS_WEIGHT = 16
+"""Limits the permits that a tenant adds to an overfilled pool, so that many tenants leave permits for other pools."""
 MIN_FREE_SHARE = 0.25
 """A busy destination waits until this share of its limit is free. Otherwise each claim would return one delivery."""
 
@@ -261,24 +263,22 @@ def _pop_ready(streams: OrderedDict[int, Due], candidates: Iterable[int], has_ro
 class Concurrency:
     """Limits one worker's pushes in flight. Each push needs a permit, which the worker acquires before it claims.
 
+    A tenant gets at most as many of all permits as it leaves free, so n tenants leave at least 1 / 2**n of them.
+    Whatever those tenants do, another tenant with nothing in flight can use the rest to push to any destination.
+
     Quick and slow destinations have separate pools of `total` permits, so slow receivers do not delay quick ones.
     Hanging and untried destinations get half of the slow pool, so they do not delay slow receivers that succeed.
-    A tenant gets at most as many permits of a pool as it leaves free, so other tenants always find some.
-    An idle destination may take one permit beyond the share, because only a push can show that it is quick.
-    Failing destinations get only half of that reserve, so they cannot keep a healthy destination from its first push.
+    A tenant's share of a pool is as many permits as it leaves free. These pools have a reserve of half their size,
+    from which an idle destination may take one permit, because only a push can show that it has recovered.
     """
 
     def __init__(self, *, total: int, per_destination: int, clock: Callable[[], float]) -> None:
         self.quick = defaultdict[str, set[int]](set)
         self._sizes = {"all": 2 * total, "quick": total, "slow": total, "hanging": total // 2}
-        self._reserves = {  # by whether the destination is failing
-            False: {"all": 0, "quick": total // 2, "slow": total // 2, "hanging": total},
-            True: {"all": 0, "quick": total // 4, "slow": total // 4, "hanging": total // 4},
-        }
         self._per_destination = per_destination
         self._clock = clock
         self._by_pool: Counter[str] = Counter()
-        self._by_tenant: Counter[tuple[str, str]] = Counter()
+        self._by_tenant = {pool: Counter[str]() for pool in self._sizes}  # Only tenants that have permits.
         self._by_destination: Counter[Position] = Counter()
         self._flows: dict[Position, Flow] = {}
         self._flow_order = defaultdict[str, deque[int]](deque)  # Each tenant's streams that have a flow, oldest first.
@@ -366,7 +366,9 @@ class Concurrency:
     def _count(self, tenant: str, stream: int, change: int) -> None:
         for pool in self._pools(tenant, stream):
             self._by_pool[pool] += change
-            self._by_tenant[tenant, pool] += change
+            self._by_tenant[pool][tenant] += change
+            if not self._by_tenant[pool][tenant]:
+                del self._by_tenant[pool][tenant]
         self._by_destination[tenant, stream] += change
         if not self._by_destination[tenant, stream]:
             del self._by_destination[tenant, stream]
@@ -377,11 +379,21 @@ class Concurrency:
 
     def _available(self, tenant: str, stream: int, is_failing: bool) -> int:
         """Return how many more permits make the tenant's own permits equal to the free ones, in the tightest pool."""
-        gaps = {
-            pool: self._sizes[pool] - self._by_pool[pool] - self._by_tenant[tenant, pool]
-            for pool in self._pools(tenant, stream)
-        }
+        pools = self._pools(tenant, stream)
+        gaps = {pool: self._sizes[pool] - self._by_pool[pool] - self._by_tenant[pool][tenant] for pool in pools}
         share = (min(gaps.values()) + 1) // 2
-        if share <= 0 and not self._by_destination[tenant, stream]:
-            return int(all(gap + self._reserves[is_failing][pool] > 0 for pool, gap in gaps.items()))
-        return share
+        if share > 0 or gaps["all"] <= 0 or self._by_destination[tenant, stream]:
+            return share
+        # The hanging pool's reserve limits only failing destinations, so that they leave permits for untried ones.
+        return int(all(self._has_reserve(tenant, pool) for pool in pools if is_failing or pool != "hanging"))
+
+    def _has_reserve(self, tenant: str, pool: str) -> bool:
+        """Whether the tenant has fewer permits than it leaves free in the pool and its reserve.
+
+        Other tenants may have overfilled the pool, so their permits count only up to a bound that grows with the
+        tenant's own. For the tenant's first permit, each of them counts as one.
+        """
+        tenants = self._by_tenant[pool]
+        own = tenants[tenant]
+        others = min(self._by_pool[pool] - own, (len(tenants) - bool(own)) * (1 + OTHERS_WEIGHT * own))
+        return own < self._sizes[pool] * 3 // 2 - own - others
