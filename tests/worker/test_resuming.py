@@ -1,6 +1,8 @@
 """The effects of a URL change and of `send-now` on a running worker."""
 
+import asyncio
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 from queueing import NOWHERE, FakeSender, StillClock, answering, batch_worker, make_destination, run_batch, sql
@@ -8,13 +10,14 @@ from queueing import NOWHERE, FakeSender, StillClock, answering, batch_worker, m
 from fleet import local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery import pending
+from postseal.delivery import pending, queue
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.delivery.pending import PendingDeliveries, send_all_now
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.worker import Counts
 from postseal.registry.operation import Operator
-from postseal.rules.delivery import AttemptResult, Code
+from postseal.rules.delivery import AttemptResult, Code, Verdict
+from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -47,6 +50,38 @@ async def test_the_old_url_does_not_delay_the_new_one(
         await change_destination(operator, MOVE)
     clock.now_s += 0.5
     assert await run_batch(one) == Counts(claimed=1, delivered=1)
+
+
+@pytest.mark.parametrize("step", ["settle", "disable"])
+async def test_a_result_of_the_old_url_that_races_with_the_change_does_not_count(
+    access: Access, database: Database, operator: Operator, step: str
+):
+    """The statement saw the old URL, waited for the change, and then paused or disabled the new URL."""
+    limits = [queue.ClaimLimit(make_destination(access, queued=1).stream, 1, 0)]
+    claimed = await database.transact(lambda c: queue.claim(c, "acme", limits, mode="push", lease_s=60), tenant="acme")
+    [lease] = claimed.leases
+    fence = lease.stream, lease.sequence, lease.attempt, lease.token
+    throttled = queue.Settlement(*fence, Verdict.RELEASE, Code.RATE_LIMITED, 3600, 3600, 429, lease.url)
+    sql(access, FAIL_FOR_DAYS)
+    sql(
+        access,
+        "INSERT INTO attempts SELECT tenant, stream, sequence, 0, now() - '1 h'::interval, 'status_410' FROM queue",
+    )
+    steps = {
+        "settle": lambda c: queue.settle(c, "acme", [throttled]),
+        "disable": lambda c: queue.disable_gone(c, lease),
+    }
+
+    async def change(operator: Operator) -> asyncio.Task[Any]:
+        await change_destination(operator, MOVE)
+        racing = asyncio.create_task(database.transact(steps[step], tenant="acme"))
+        await until_async(lambda: waits_for_lock(access))
+        return racing
+
+    await (await operator.transact(change))
+    health = "SELECT disabled_at, paused_until, last_failure_at FROM destinations NATURAL JOIN destination_health"
+    assert sql(access, health) == [(None, None, None)]
+    assert sql(access, "SELECT FROM queue WHERE stage <> 'leased' AND due_at > now()") == []
 
 
 async def test_days_of_410_from_the_old_url_do_not_count(access: Access, database: Database, operator: Operator):

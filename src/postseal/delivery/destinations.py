@@ -399,6 +399,8 @@ async def _send_batch(operator: Operator, row: _Row, after: int) -> pending.Step
 
 async def _change(operator: Operator, request: DestinationChange) -> tuple[Destination, _Row, pending.Step | None]:
     """Change the destination together with the first batch of its deliveries. Also returns the previous row."""
+    if request.url:  # Only this lock strength also waits for the settlements of failed pushes, and blocks new ones.
+        await operator.execute(FIND + "FOR UPDATE", request)
     row, step = await _find(operator, request, lock=True, push_only=bool(request.url)), None
     await operator.execute(CHANGE, request, stream=row.stream)
     if request.url:

@@ -337,7 +337,8 @@ class Settled(Struct, frozen=True, gc=False):
 
 
 # `owned` locks all rows in order first, because the deletes and updates of one statement run in no defined order.
-# If the destination's URL has changed since the push, a failure is fenced and its lease is released.
+# If the destination's URL has changed since the push, a failure is fenced and its lease is released. The key-share
+# lock makes a failure wait for a concurrent change and read its URL. Only a URL change conflicts with this lock.
 # A pause concerns the destination, so it counts even if the lease is lost, for example by a cancellation.
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 SETTLE: LiteralString = """
@@ -353,7 +354,7 @@ WITH presented AS MATERIALIZED (
     LEFT JOIN LATERAL (
         SELECT d.url <> a.failed_url AS has_new_url FROM destinations d
         WHERE a.failed_url IS NOT NULL AND d.tenant = a.tenant AND d.stream BETWEEN a.stream AND a.stream
-        ORDER BY d.stream LIMIT 1
+        ORDER BY d.stream LIMIT 1 FOR KEY SHARE
     ) AS d ON true
 ), owned AS MATERIALIZED (
     SELECT a.*, q.attempt_limit
@@ -472,12 +473,13 @@ async def release_claim(connection: Connection, tenant: str, streams: Sequence[i
         await settle(connection, tenant, released)
 
 
+# The URL is compared because a statement that waits for a URL change still sees the old URL's health.
 DISABLE_GONE: LiteralString = """
 WITH disabled AS (
     UPDATE destinations d SET disabled_at = clock_timestamp(), disabled_reason = 'gone'
     FROM destination_health h
     WHERE (d.tenant, d.stream) = (%(tenant)s, %(stream)s) AND (h.tenant, h.stream) = (d.tenant, d.stream)
-      AND d.disabled_at IS NULL AND {ongoing_since} <= clock_timestamp() - interval '3 days'
+      AND d.disabled_at IS NULL AND d.url = %(url)s AND {ongoing_since} <= clock_timestamp() - interval '3 days'
       AND EXISTS (
           SELECT FROM attempts a WHERE (a.tenant, a.stream, a.sequence) = (d.tenant, d.stream, %(sequence)s)
             AND a.code = 'status_410' AND a.ended_at <= clock_timestamp() - interval '1 hour'
@@ -493,7 +495,7 @@ FROM disabled
 
 async def disable_gone(connection: Connection, lease: Lease) -> bool:
     """Disable a destination that has failed for three days, if this delivery also got a 410 an hour ago or earlier."""
-    key = {"tenant": lease.tenant, "stream": lease.stream, "sequence": lease.sequence}
+    key = {"tenant": lease.tenant, "stream": lease.stream, "sequence": lease.sequence, "url": lease.url}
     return (await connection.execute(DISABLE_GONE, key)).rowcount == 1
 
 
