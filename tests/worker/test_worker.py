@@ -25,7 +25,7 @@ from own_server import own_server
 from postseal.database import pool
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.delivery import queue, schedule, worker
+from postseal.delivery import pending, queue, schedule, worker
 from postseal.delivery.schedule import RoundRobin
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult, Code
@@ -251,6 +251,14 @@ async def test_expiry_frees_room_without_a_claim(access: Access, database: Datab
     async with make_worker(database, at_once()):
         await until_async(lambda: stages(access, offline, disabled) == {"expired": 1200, "fresh": 2, "leased": 2})
     assert sql(access, "SELECT settled FROM destination_health") == [(600,), (600,)]
+
+
+async def test_a_mass_expiry_does_not_delay_another_tenant(access: Access, database: Database):
+    for tenant, count in (("acme", pending.MAX_STEP_ROWS + 1), ("other", 1)):
+        fill(access, make_destination(access, tenant=tenant), count)
+    sql(access, "UPDATE queue SET expires_at = now() - (tenant = 'acme')::int * interval '1 hour'")
+    found = await database.transact(pending.find_expired, tenant=None)
+    assert {tenant: len(keys) for tenant, keys in found} == {"acme": pending.MAX_STEP_ROWS // 2, "other": 1}
 
 
 async def test_one_transaction_expires_the_deliveries_of_many_destinations(

@@ -412,20 +412,26 @@ async def settle_if_expired(
     return (await end_listed(connection, EXPIRE_LISTED, tenant, [key])).changed > 0
 
 
+# Tenants share a batch equally. Each tenant then needs a transaction, so a share has at least 100 rows.
 FIND_EXPIRED: LiteralString = """
-SELECT tenant, array_agg(ARRAY[stream, sequence])
-FROM (
-    SELECT tenant, stream, sequence FROM queue
-    WHERE expires_at <= statement_timestamp() AND (stage <> 'leased' OR due_at <= statement_timestamp())
-      AND (SELECT true FROM fences WHERE fences.tenant = queue.tenant) IS NULL
-    ORDER BY expires_at LIMIT %(rows)s
-) AS expired
-GROUP BY tenant
-"""
+WITH due AS MATERIALIZED (
+    SELECT t.tenant FROM tenants t CROSS JOIN LATERAL ({expired} LIMIT 1) AS has_expired
+    WHERE (SELECT true FROM fences WHERE fences.tenant = t.tenant) IS NULL
+)
+SELECT t.tenant, ARRAY({expired} LIMIT greatest(%(rows)s / (SELECT count(*) FROM due), 100)) FROM due t
+""".replace(
+    "{expired}",
+    """
+    SELECT ARRAY[q.stream, q.sequence] FROM queue q
+    WHERE q.tenant = t.tenant AND q.expires_at <= statement_timestamp()
+      AND (q.stage <> 'leased' OR q.due_at <= statement_timestamp())
+    ORDER BY q.expires_at
+    """,
+)
 
 
 async def find_expired(connection: Connection) -> list[tuple[str, list[list[int]]]]:
-    """Return by tenant the stream and sequence of the oldest expired deliveries that are not in flight."""
+    """Return the stream and sequence of each tenant's oldest expired deliveries that are not in flight."""
     expired = await (await execute_indexed(connection, FIND_EXPIRED, {"rows": MAX_STEP_ROWS})).fetchall()
     if expired:
         await clock.require_agreement(connection)

@@ -56,6 +56,7 @@ async def block_sweep(connection: Connection, tenant: str) -> None:
 
 # The lock on the settlement keeps out a concurrent redrive, which would need the payload for longer.
 # An old `settled_at` may come from a clock that was behind, so the period starts at most `skew_s` ago.
+# Tenants need no shares here: another tenant's backlog changes an expiry only if it lasts longer than `skew_s`.
 SET_EXPIRIES: LiteralString = """
 WITH ended AS MATERIALIZED (
     SELECT s.tenant, s.stream, s.sequence, s.settled_at

@@ -810,7 +810,7 @@ CREATE TABLE queue (
 CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE mode = 'push';
 CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE mode = 'pull';
 ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
-CREATE INDEX queue_expiry ON queue (expires_at) WHERE expires_at IS NOT NULL;
+CREATE INDEX queue_expiry ON queue (tenant, expires_at) WHERE expires_at IS NOT NULL;
 GRANT SELECT, INSERT, UPDATE (due_at, attempt_limit, schedule_attempt, expedited), DELETE ON queue TO {prefix}_admin;
 GRANT SELECT, INSERT, UPDATE (stage, due_at, attempt, attempt_limit, token, expires_at, code, schedule_attempt,
     expedited), DELETE ON queue TO {prefix}_delivery;
