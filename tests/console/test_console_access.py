@@ -26,7 +26,7 @@ from postseal.registry.operation import Request
 from turns import record_turns
 from until import WAIT_LIMIT_S, until, waits_for_lock
 
-RETIRE = "operations/devices.retire_device?device=pump"
+RETIRE = "operations/retirement.retire_device?device=pump"
 
 
 def test_every_page_needs_a_session(site: ConsoleSite, sample: Tenant):
@@ -334,7 +334,11 @@ def test_pages_count_against_the_limit_of_calls(
 
 @pytest.mark.parametrize(
     ("operation", "size_bytes", "status"),
-    [("nowhere", 1000, 404), ("devices.retire_device", 1000, 403), ("destinations.list_destinations", 1_000_000, 429)],
+    [
+        ("nowhere", 1000, 404),
+        ("retirement.retire_device", 1000, 403),
+        ("destinations.list_destinations", 1_000_000, 429),
+    ],
 )
 def test_a_form_is_refused_by_its_head(
     site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch, operation: str, size_bytes: int, status: int

@@ -13,7 +13,8 @@ from postseal.database.transaction import Connection
 from postseal.delivery import destinations
 from postseal.delivery.destination_secrets import INSERT_ENCRYPTED, TargetRow, read_targets
 from postseal.delivery.destinations import Destination, DestinationList, DestinationsQuery
-from postseal.registry.devices import DeviceName, retire_device
+from postseal.delivery.retirement import retire_device
+from postseal.registry.devices import DeviceName
 from postseal.registry.operation import milliseconds
 from postseal.rules.delivery import Code, Verdict
 

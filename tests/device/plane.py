@@ -19,12 +19,13 @@ from outgoing import delivery_request, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Enqueued, Outbox
+from postseal.delivery.retirement import retire_device
 from postseal.device import Device
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.http.server import bind, listening
 from postseal.registry import keys
-from postseal.registry.devices import DeviceName, NewInvitation, invite_device, retire_device
+from postseal.registry.devices import DeviceName, NewInvitation, invite_device
 from postseal.registry.keys import KeyName
 from postseal.registry.operation import Operator, Request
 from postseal.registry.signing_keys import PemFolder

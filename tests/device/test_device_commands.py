@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
+from unittest.mock import Mock
 from uuid import uuid4
 
 import msgspec
@@ -27,7 +28,7 @@ from fleet import issue
 from outgoing import new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, CommandTimeout, Feed, Refused
 from postseal.delivery.commands import CommandsQuery, list_commands
-from postseal.delivery.dead_letters import RedriveAll, redrive_all
+from postseal.delivery.dead_letters import RedriveAll, RedriveOne, redrive, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
 from postseal.delivery.pending import EXPIRE_LISTED, end_listed
@@ -142,6 +143,32 @@ def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, com
             commands.result(command, wait_s=0)
     plane.operate(delete_destination, delete_destination.request_type(PROJECT, "sensor"))
     assert commands.status(delivered).done
+
+
+def test_retirement_settles_the_commands_that_it_reports_as_done(plane: Plane, device: Device, commands: Commands):
+    """They stayed queued, so a concurrent claim, an expiry or a redrive could change their outcome."""
+    dead = send(commands)
+    device.receive({})
+    send(commands, 2)
+    plane.retire("sensor")
+    assert plane.operate(redrive_all, RedriveAll()).redriven == 0
+    assert plane.query("SELECT FROM queue WHERE tenant = %s") == []
+    assert states(plane) == ["rejected", "cancelled"]
+    with pytest.raises(AdminError, match="its device is retired"):
+        plane.operate(redrive, RedriveOne(PROJECT, dead))
+
+
+@pytest.mark.usefixtures("device")
+def test_an_interrupted_retirement_can_be_repeated(plane: Plane, commands: Commands, monkeypatch: pytest.MonkeyPatch):
+    cancelled, *queued = (send(commands, number) for number in range(3))
+    commands.cancel(cancelled)
+    with monkeypatch.context() as patch, suppress(ConnectionAbortedError):
+        patch.setattr("postseal.delivery.pending.cancel", Mock(side_effect=ConnectionAbortedError))
+        plane.retire("sensor")
+    assert not commands.status(queued[0]).done  # A claim from before the retirement could still lease it.
+    monkeypatch.setattr("postseal.delivery.pending.MAX_STEP_ROWS", 1)
+    plane.retire("sensor")
+    assert [commands.status(each).code for each in (cancelled, *queued)] == [None, "device_retired", "device_retired"]
 
 
 def test_rejection_without_a_result_ends_the_wait(plane: Plane, device: Device, commands: Commands):

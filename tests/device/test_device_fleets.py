@@ -16,6 +16,7 @@ from fleet import as_owner
 from outgoing import new_destination
 from postseal.cli import own_device
 from postseal.database.access import Access
+from postseal.delivery.retirement import retire_device
 from postseal.device import Device
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
@@ -31,7 +32,7 @@ from postseal.registry.credentials import (
     revoke_credentials,
     set_recovery,
 )
-from postseal.registry.devices import DeviceName, retire_device, withdraw_all_invitations
+from postseal.registry.devices import DeviceName, withdraw_all_invitations
 from postseal.registry.fleet_codes import (
     FleetCodeName,
     FleetCodeQuery,

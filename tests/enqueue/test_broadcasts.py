@@ -388,17 +388,6 @@ async def test_a_redrive_does_not_undo_a_dismissal_that_it_waited_for(
         assert await (await admin.transact(dismiss, tenant=TENANT)) == 0
 
 
-async def test_the_open_command_of_a_retired_device_counts_as_cancelled(outbox: Outbox, devices: list[Destination]):
-    sent = await send(outbox, "command-1")
-    await drain(outbox)
-    devices[0].end(1, "delivered")
-    for device in devices[:2]:
-        device.disable("retired")
-    describe = partial(broadcasts.describe, tenant=TENANT, project=PROJECT, broadcast=sent.broadcast)
-    shown = await outbox.database.transact(describe, tenant=TENANT)
-    assert +Counter(shown.states) == {"delivered": 1, "cancelled": 1, "pending": 1}
-
-
 @pytest.mark.usefixtures("devices")
 async def test_a_signed_broadcast_does_not_count_while_others_wait(outbox: Outbox, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_DESTINATIONS", 1)

@@ -9,9 +9,10 @@ from effects import blockers, execute, new_public_key, trail
 
 from fleet import Device, enrol, payload_of
 from postseal.database.access import Access
+from postseal.delivery.retirement import retire_device
 from postseal.errors import AdminError, Outcome, Reason, Receipt
 from postseal.registry import keys
-from postseal.registry.devices import DeviceName, retire_device
+from postseal.registry.devices import DeviceName
 from postseal.registry.keys import KeyName, KeysQuery, NewKey
 from postseal.registry.operation import Operator
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold

@@ -9,9 +9,10 @@ from effects import execute, trail
 
 from fleet import Device, as_owner, enrol, locked_stream
 from postseal.database.access import Access
+from postseal.delivery.retirement import retire_device
 from postseal.errors import AdminError, Outcome, Reason
 from postseal.registry import keys
-from postseal.registry.devices import DeviceName, retire_device
+from postseal.registry.devices import DeviceName
 from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.operation import Operator
 from postseal.registry.streams import NewFloor, Range, StreamName, raise_floor, show_stream

@@ -12,6 +12,7 @@ from fleet import as_owner, enrol, issue, local_operator
 from postseal.console.sessions import NewLink, create_link
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.delivery.retirement import retire_device
 from postseal.errors import AdminError, Reason, Refused
 from postseal.fleet.health import DeviceQuery, list_devices
 from postseal.registry import keys
@@ -25,7 +26,7 @@ from postseal.registry.credentials import (
     list_credentials,
     revoke_credential,
 )
-from postseal.registry.devices import DeviceName, NewInvitation, invite_device, retire_device, withdraw_all_invitations
+from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_all_invitations
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.operation import Operator, Request

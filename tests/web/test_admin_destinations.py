@@ -345,7 +345,7 @@ def test_pagination_is_complete_for_any_page_size(publisher: Publisher) -> None:
             assert found == whole["items"], (path, limit)
 
 
-def test_retiring_a_device_pauses_its_deliveries_permanently(publisher: Publisher, operator: str) -> None:
+def test_retiring_a_device_cancels_its_deliveries(publisher: Publisher, operator: str) -> None:
     device = enrol(publisher.site.access, "d1", tenant=publisher.tenant)
     publisher.also("d1", mode="pull")
     first = delivery("d1")
@@ -358,10 +358,8 @@ def test_retiring_a_device_pauses_its_deliveries_permanently(publisher: Publishe
     claim = publisher.post("/v1/deliveries/claim", body, credential=device.token.reveal(), **signature)
     assert (claim.status, claim.document["items"]) == (200, [])
     item = listed(publisher, operator)["d1"]
-    assert (item["disabledReason"], item["pending"], item["nextDueAtMs"]) == ("retired", 1, None)
-    why = publisher.shown(identity)["why"]
-    assert why["code"] == "destination_disabled"
-    assert "its device was retired" in why["sentence"]
+    assert (item["disabledReason"], item["pending"], item["nextDueAtMs"]) == ("retired", 0, None)
+    assert publisher.shown(identity)["state"] == "cancelled"
     assert refusal(publisher.order(f"{DESTINATIONS}/d1/enable", credential=operator)) == (409, "conflict")
     assert refusal(publisher.post(DESTINATIONS, {"destination": "d1", "mode": "pull"}, credential=operator)) == (
         409,
@@ -370,6 +368,7 @@ def test_retiring_a_device_pauses_its_deliveries_permanently(publisher: Publishe
     assert [(project, action) for _, project, action, _ in audit_log(publisher)] == [
         (None, "device.retire"),
         ("apollo", "destination.disable"),
+        ("apollo", "delivery.cancel"),
     ]
 
 

@@ -50,7 +50,7 @@ class Page:
 
 @cache
 def operations() -> dict[str, AnyOperation]:
-    """Return the operations by names such as `devices.retire_device`. A session cannot create its own successor."""
+    """Return the operations by names such as `devices.invite_device`. A session cannot create its own successor."""
     return {
         f"{each.function.__module__.rpartition('.')[2]}.{each.function.__name__}": each
         for each in [*load_operations(), sweep_now]

@@ -185,7 +185,7 @@ class Broadcast(Result):
     """The progress of a broadcast, with up to 1,000 refused devices.
 
     `states` counts the devices by the state of their delivery. A device without a delivery counts as `waiting` until
-    its command is signed, or as `refused`. A retired device's open command counts as `cancelled`.
+    its command is signed, or as `refused`.
     """
 
     broadcast: str
@@ -202,12 +202,7 @@ SELECT number, idempotency_key, created_at, devices, unknown FROM broadcasts
 WHERE tenant = %s AND project = %s AND broadcast = %s
 """
 COUNT_STATES: LiteralString = """
-SELECT CASE WHEN r.code IS NOT NULL THEN 'refused'
-            WHEN {state} IN ('pending', 'delivering') AND (
-                SELECT d.disabled_reason FROM destinations d
-                WHERE d.tenant = r.tenant AND d.stream BETWEEN r.stream AND r.stream ORDER BY d.stream LIMIT 1
-            ) = 'retired' THEN 'cancelled'
-            ELSE {state} END, count(*)
+SELECT CASE WHEN r.code IS NOT NULL THEN 'refused' ELSE {state} END, count(*)
 FROM broadcast_results r
 LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
                      BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)

@@ -84,7 +84,7 @@ class _Row(Command):
     result: bytes | None = None
     is_replaced: bool = False
     is_result_overdue: bool = False
-    is_retired: bool = False
+    is_ended_by_retirement: bool = False
 
 
 class _StoredResult(Struct):
@@ -117,9 +117,11 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.stream, v.seque
        ) IS TRUE AS is_replaced,
        abs(extract(epoch FROM statement_timestamp() - s.settled_at)) > 10 IS TRUE AS is_result_overdue,
        (
-           SELECT r.retired_at FROM devices r
+           SELECT r.retired_at IS NOT NULL AND s.state = 'delivered'
+                  OR r.retired_at <= s.settled_at AND s.state = 'cancelled'
+           FROM devices r
            WHERE r.tenant = d.tenant AND r.device BETWEEN d.destination AND d.destination ORDER BY r.device LIMIT 1
-       ) IS NOT NULL AS is_retired
+       ) IS TRUE AS is_ended_by_retirement
 FROM unnest(%(commands)s::uuid[]) AS w (command)
 CROSS JOIN LATERAL (
     SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN w.command AND w.command
@@ -158,9 +160,8 @@ def _describe(row: _Row) -> Command:
     command.done = row.answered_at_ms is not None or not expects_result
     if is_rejected and command.done:
         command.state = "rejected"
-    if row.is_retired and not (command.done or is_rejected):  # The service refuses a retired device's results.
+    if row.is_ended_by_retirement and row.answered_at_ms is None:  # The service refuses a retired device's results.
         command.done, command.code = True, "device_retired"
-        command.state = "delivered" if row.state == "delivered" else "cancelled"
     if row.result is not None:
         with suppress(ValueError):  # A device can use the key for an event of another kind.
             result = msgspec.json.decode(row.result, type=_ResultEvent).data

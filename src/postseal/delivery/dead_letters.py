@@ -266,7 +266,7 @@ CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = f.tenant AND d.stream BETWEEN f.stream AND f.stream
     ORDER BY d.stream LIMIT 1 FOR SHARE
 ) AS d
-WHERE d.disabled_reason IS DISTINCT FROM 'deleted'
+WHERE coalesce(d.disabled_reason, '') NOT IN ('retired', 'deleted')
 """
 # The state is checked again under the row lock, because the dead letter may have been dismissed since this snapshot.
 # The payload's expiry is cleared even if this snapshot shows none, because a sweep may have set it since.
@@ -404,8 +404,8 @@ async def _redrive(
 async def redrive_one(connection: Connection, tenant: str, project: str, delivery: UUID, *, budget: int) -> bool:
     """Queue a dead letter for `budget` more attempts. Call this before taking any lock.
 
-    Returns False if the project has no such dead letter or its payload was deleted. The delivery keeps its attempt
-    history and its expiry.
+    Returns False if the project has no such dead letter, its payload was deleted or its device is retired. The delivery
+    keeps its attempt history and its expiry.
     """
     parameters = {"tenant": tenant, "project": project, "delivery": delivery, "budget": budget}
     return await _redrive(connection, tenant, LOCK_ONE, REDRIVE_ONE, parameters) == 1
@@ -591,6 +591,8 @@ async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminErr
         advice = "see `postseal dead-letter list`"
     elif found.destination_disabled_reason == "deleted":
         advice = "its destination was deleted"
+    elif found.state == "dead" and found.destination_disabled_reason == "retired":
+        return AdminError(Reason.CONFLICT, "the dead letter cannot be sent because its device is retired: dismiss it")
     elif found.state == "dead":
         return AdminError(
             Reason.CONFLICT, "the payload has expired and was deleted: enqueue a new delivery, and dismiss this one"

@@ -3,6 +3,7 @@
 OPERATION_MODULES = {
     "postseal.registry.tenants": ("tenant", "project", "login"),
     "postseal.registry.devices": ("device",),
+    "postseal.delivery.retirement": ("device",),
     "postseal.fleet.health": ("device", "project"),
     "postseal.fleet.alerts": ("alert",),
     "postseal.fleet.rejected_events": ("rejected-event",),

@@ -15,7 +15,6 @@ from msgspec import Meta, Struct
 from postseal.database.pool import Connection
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import AdminError, Reason
-from postseal.registry import feed
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     ROWS_PER_STEP,
@@ -31,7 +30,6 @@ from postseal.registry.operation import (
     doc,
     operation,
 )
-from postseal.registry.streams import COLUMNS, stream_of
 
 RESERVED_DEVICE = "controlplane"
 """The producer of the service's own envelopes (protocol section 1), and the account of its own audit events."""
@@ -346,49 +344,3 @@ async def withdraw_all_invitations(operator: Operator, _: Request) -> Withdrawn:
     if not count:
         await operator.transact(Operator.audit, "device.withdraw", device=None, codes=0)
     return Withdrawn(count)
-
-
-LOCK_DESTINATIONS: LiteralString = """
-SELECT project, stream FROM destinations
-WHERE tenant = %s AND project = ANY (%s) AND destination = %s AND mode = 'pull'
-  AND disabled_reason IS DISTINCT FROM 'deleted'
-ORDER BY stream FOR NO KEY UPDATE
-"""
-DISABLE_DESTINATION: LiteralString = """
-UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = 'retired'
-WHERE tenant = %(tenant)s AND stream = %(stream)s
-"""
-RETIRE: LiteralString = """
-WITH retired AS (UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s)
-UPDATE devices SET retired_at = clock_timestamp() WHERE tenant = %(tenant)s AND device = %(device)s
-"""
-
-
-@operation(
-    "POST",
-    "/v1/admin/devices/{device}/retire",
-    errors=[Reason.CONFLICT],
-    checks_projects=True,
-    command="device retire TENANT DEVICE...",
-    show="device {device} of tenant {tenant} retired",
-)
-async def retire_device(operator: Operator, request: DeviceName) -> None:
-    """Retire a device permanently.
-
-    Its new envelopes are refused, its pull destinations are disabled and its id cannot be reused. Its credential stays
-    valid, so duplicates are still acknowledged. Events that wait behind a gap enter the feed.
-    """
-    device = request.device
-    if (await lock_with_streams(operator, device)).retired:
-        raise AdminError(Reason.CONFLICT, f"device {device!r} is retired already: nothing is left to do")
-    rows = await operator.connection.execute(COLUMNS + "WHERE tenant = %s AND producer = %s", (operator.tenant, device))
-    streams = [stream_of(row) async for row in rows]
-    await operator.execute(RETIRE, request)
-    await operator.audit("device.retire", device=device)
-    projects = [stream.project for stream in streams]
-    cursor = await operator.connection.execute(LOCK_DESTINATIONS, (operator.tenant, projects, device))
-    for project, stream in sorted(await cursor.fetchall()):
-        await operator.execute(DISABLE_DESTINATION, stream=stream)
-        await operator.audit("destination.disable", project, destination=device, reason="retired")
-    waiting = [each for stream in streams for each in stream.feed_ranges(stream.cursor.highest)]
-    await feed.append(operator.connection, waiting)

@@ -1,0 +1,90 @@
+"""Retiring a device, which ends its streams and cancels its commands (protocol section 8)."""
+
+from typing import LiteralString
+
+from msgspec import Struct
+
+from postseal.delivery import pending
+from postseal.errors import AdminError, Reason
+from postseal.registry import feed
+from postseal.registry.devices import DeviceName, lock_with_streams
+from postseal.registry.operation import Operator, operation
+from postseal.registry.streams import COLUMNS, stream_of
+
+LOCK_DESTINATIONS: LiteralString = """
+SELECT project, stream, highest FROM destinations
+WHERE tenant = %(tenant)s AND project = ANY (%(projects)s) AND destination = %(device)s AND mode = 'pull'
+  AND disabled_reason IS DISTINCT FROM 'deleted'
+ORDER BY stream FOR NO KEY UPDATE
+"""
+DISABLE_DESTINATION: LiteralString = """
+UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = 'retired'
+WHERE tenant = %(tenant)s AND stream = %(stream)s
+"""
+RETIRE: LiteralString = """
+WITH retired AS (UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s)
+UPDATE devices SET retired_at = clock_timestamp() WHERE tenant = %(tenant)s AND device = %(device)s
+"""
+
+
+class _Destination(Struct):
+    project: str
+    stream: int
+    highest: int
+
+
+@operation(
+    "POST",
+    "/v1/admin/devices/{device}/retire",
+    errors=[Reason.CONFLICT],
+    checks_projects=True,
+    atomic=False,
+    command="device retire TENANT DEVICE...",
+    show="device {device} of tenant {tenant} retired",
+)
+async def retire_device(operator: Operator, request: DeviceName) -> None:
+    """Retire a device permanently.
+
+    Its new envelopes are refused, its pull destinations are disabled, its queued commands are cancelled and its id
+    cannot be reused. Its credential stays valid, so duplicates are still acknowledged. Events that wait behind a gap
+    enter the feed. An interrupted call can be repeated.
+    """
+    has_changed, destinations = await operator.transact(_retire, request)
+    # Nothing enters a retired device's queue. A long queue must not delay the retirement, so it has its own batches.
+    for destination in destinations:
+        after = 0
+        while after := await operator.transact(_cancel_batch, request, destination, after):
+            has_changed = True
+    if not has_changed:
+        raise AdminError(Reason.CONFLICT, f"device {request.device!r} is retired already: nothing is left to do")
+
+
+async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_Destination]]:
+    """Retire the device unless it is retired. Returns whether it was active, and its destinations."""
+    device = request.device
+    is_active = not (await lock_with_streams(operator, device)).retired
+    rows = await operator.connection.execute(COLUMNS + "WHERE tenant = %s AND producer = %s", (operator.tenant, device))
+    streams = [stream_of(row) async for row in rows]
+    projects = [stream.project for stream in streams]
+    destinations = await operator.fetch(_Destination, LOCK_DESTINATIONS, request, projects=projects)
+    if is_active:
+        await operator.execute(RETIRE, request)
+        await operator.audit("device.retire", device=device)
+        for destination in destinations:
+            await operator.execute(DISABLE_DESTINATION, stream=destination.stream)
+            await operator.audit("destination.disable", destination.project, destination=device, reason="retired")
+        waiting = [each for stream in streams for each in stream.feed_ranges(stream.cursor.highest)]
+        await feed.append(operator.connection, waiting)
+    return is_active, destinations
+
+
+async def _cancel_batch(operator: Operator, request: DeviceName, destination: _Destination, after: int) -> int | None:
+    """Cancel the next commands. Returns the last cancelled sequence, or None if no command was left."""
+    step = await pending.cancel(
+        operator.connection, operator.tenant, destination.stream, after=after, through=destination.highest
+    )
+    if step.changed:
+        await operator.audit(
+            "delivery.cancel", destination.project, destination=request.device, deliveries=step.changed
+        )
+    return step.last
