@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import TextIO
 
 import structlog
+from structlog.typing import EventDict
 
 from postseal.errors import PostsealError
 
@@ -49,6 +50,14 @@ class _ThrottleLibraries(logging.Filter):
             return False
         self._last_s[kind] = now_s
         return True
+
+
+def _name_library_event(_logger: object, _method: str, fields: EventDict) -> EventDict:
+    """Move a library's text out of `event`, which has a fixed set of values."""
+    event = "library_message"
+    if (logger := fields["_record"].name).startswith("postseal"):
+        return fields
+    return {**fields, "event": event, "logger": logger, "message": fields["event"]}
 
 
 class _DroppingHandler(logging.StreamHandler[TextIO]):
@@ -90,7 +99,8 @@ def configure(level: str) -> None:
     else:
         renderers += [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     handler = _DroppingHandler(sys.stderr)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=_PRE_CHAIN, processors=renderers))
+    foreign = (*_PRE_CHAIN, _name_library_event)
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=foreign, processors=renderers))
     # psycopg's logger sets its own level, so the handler must filter too.
     handler.setLevel(threshold)
     handler.addFilter(_ThrottleLibraries())

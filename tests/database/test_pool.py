@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import json
 import logging
 import math
 import os
@@ -456,7 +457,7 @@ async def test_an_aborted_connection_logs_no_warning(
             await cancel(cancelled)
         logging.getLogger("psycopg.pool").warning("something else")
         [line] = capsys.readouterr().err.splitlines()
-        assert "something else" in line
+        assert json.loads(line).items() >= {"event": "library_message", "message": "something else"}.items()
     finally:
         structlog.reset_defaults()
         logging.root.setLevel(level)

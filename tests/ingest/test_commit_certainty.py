@@ -266,7 +266,8 @@ async def test_slow_statement_times_out_on_the_server_before_the_client_deadline
     bodies = batch(device)
     with trigger(access, "payloads", "PERFORM pg_sleep(60);"):
         with shorter("statement_timeout", STATEMENT_TIMEOUT), capture_logs() as log:
-            require_unavailable(await send(service, device, bodies))
+            for _ in range(2):  # The repeated error is not logged.
+                require_unavailable(await send(service, device, bodies))
         require_nothing_written(access, device)
     assert [event["sqlstate"] for event in log if event["event"] == "group_failed"] == ["57014"]
     assert await require_retry(access, service, device, bodies) == {Outcome.ACCEPTED}

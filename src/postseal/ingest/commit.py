@@ -18,7 +18,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
 from postseal.database.clock import boot_time
-from postseal.database.pool import Failures, is_persistent
+from postseal.database.pool import LOG_EVERY_S, Failures, is_persistent
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     NO_STANDBY,
@@ -249,6 +249,7 @@ class CommitConnection:
             entries=KEY_USE_CACHE_ENTRIES, ttl_s=KEY_USE_INTERVAL_S, clock=boot_time
         )
         self._failures = Failures()
+        self._logged_s: dict[str, float] = {}
         self._skip_locked_until_s = 0.0
         self._skips_locked = False
         self._stalled_feeds = StalledFeeds()
@@ -356,7 +357,11 @@ class CommitConnection:
         # Duplicates are found under the stream's lock, so a unique violation means that the database is damaged.
         if entries and (is_persistent(error) or isinstance(error, psycopg.errors.UniqueViolation)):
             self._failures.add(error)
-        cause = cause_of(error)
+        cause, now_s = cause_of(error), time.monotonic()
+        kind = f"{cause['error']} {cause.get('sqlstate')}"
+        if now_s - self._logged_s.get(kind, -LOG_EVERY_S) < LOG_EVERY_S:
+            return
+        self._logged_s[kind] = now_s
         if isinstance(error, psycopg.OperationalError):
             cause["why"] = Session.last_failure
         _log.warning("group_failed", entries=entries, **cause)
