@@ -1,7 +1,10 @@
 """Connections to a NATS server. The client library is optional, so it is imported on first use."""
 
 import asyncio
+import os
 import re
+import socket
+import ssl
 from contextlib import suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -14,6 +17,7 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 4222
 CONNECT_TIMEOUT_S = 5
+NEXT_ADDRESS_S = 0.25  # How long one address has before the next one is tried as well.
 PING_EVERY_S = 10  # Two missed responses close the connection.
 CLOSE_TIMEOUT_S = 1.0
 STATUS_LINE = re.compile(rb"NATS/1\.0 (\d{3})")
@@ -51,17 +55,21 @@ async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client"
                 subject, reply = (name if name.isascii() else b"" for name in (subject, reply))
                 await super()._process_msg(sid, subject, reply, data, headers)
 
-    async def on_error(_error: Exception) -> None:
-        """Replace the library's logging. The caller reports the operation that fails."""
-
-    parts, client = urlsplit(url), GuardedClient()
+    parts = urlsplit(url)
     login, port = "".join(parts.netloc.rpartition("@")[:2]), parts.port or DEFAULT_PORT
-    hosts = [f"[{address}]" if ":" in address else address for address in await names.resolve(parts.hostname or "")]
-    try:
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+    winner, failures = asyncio.Future[Client](), list[Exception]()
+
+    async def on_error(error: Exception) -> None:
+        """Replace the library's logging. The library reports each cause here, but may then raise NoServersError."""
+        if not winner.done():
+            failures.append(error)
+
+    async def attempt(address: str, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        client, host = GuardedClient(), f"[{address}]" if ":" in address else address
+        try:
             await client.connect(
-                [f"{parts.scheme}://{login}{host}:{port}" for host in hosts],
-                dont_randomize=True,
+                [f"{parts.scheme}://{login}{host}:{port}"],
                 tls_hostname=parts.hostname,
                 name="postseal",
                 error_cb=on_error,
@@ -71,10 +79,53 @@ async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client"
                 max_reconnect_attempts=1,  # These two also apply to the first connection.
                 reconnect_time_wait=0,
             )
+            winner.set_result(client)  # This raises if another address was faster or the caller has left.
+        except (Exception, asyncio.CancelledError):  # noqa: BLE001 - `on_error` has the cause
+            await close(client)
+
+    addresses = await names.resolve(parts.hostname or "")
+    attempts = [asyncio.create_task(attempt(each, index * NEXT_ADDRESS_S)) for index, each in enumerate(addresses)]
+    ended = asyncio.create_task(asyncio.wait(attempts))
+    try:
+        await asyncio.wait([winner, ended], timeout=CONNECT_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
     except BaseException:
-        await close(client)
+        if winner.done():
+            await close(winner.result())
         raise
-    return client
+    finally:
+        for each in (winner, ended, *attempts):
+            each.cancel()
+    if not winner.cancelled():
+        return winner.result()
+    # A refused password or certificate says more than an address that is down.
+    raise min(failures, key=_is_unreachable, default=TimeoutError())
+
+
+def _is_unreachable(error: Exception) -> bool:
+    return isinstance(error, OSError) and not isinstance(error, ssl.SSLError)
+
+
+def describe(error: Exception) -> str:
+    """State the cause of a failure and the fix. The library's message is not quoted: it may contain the URL."""
+    from nats import errors  # noqa: PLC0415
+    from nats.js.errors import APIError  # noqa: PLC0415
+
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"the broker's certificate is refused ({error.verify_message}): check it, and SSL_CERT_FILE"
+    if isinstance(error, errors.Error) and "authorization" in str(error).lower():
+        return "the broker refuses the login: check the user and password in nats_url"
+    for kind, cause in (
+        (socket.gaierror, "the broker's name cannot be resolved: check nats_url and DNS"),
+        (ssl.SSLError, "the TLS handshake failed: check the broker's TLS settings"),
+        (errors.SecureConnWantedError, "the broker offers no TLS, but nats_url requires it: enable TLS in the broker"),
+        (TimeoutError, "the broker does not respond: check the network, the broker and the user's permissions"),
+        (APIError | errors.NoRespondersError, "JetStream is unavailable: check that it runs and has room"),
+        (errors.ConnectionClosedError | errors.StaleConnectionError, "the connection was lost: check the broker"),
+    ):
+        if isinstance(error, kind):
+            return cause
+    detail = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else type(error).__name__
+    return f"the connection failed ({detail}): check nats_url and the broker"
 
 
 async def close(client: "Client") -> None:

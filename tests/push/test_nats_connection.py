@@ -2,11 +2,15 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from receivers import to
+from structlog.testing import capture_logs
 
 from postseal import broker
 from postseal.delivery.push.nats import configured_sender
+from postseal.http import nats
 from postseal.settings import Settings
 from until import until_async
 
@@ -28,3 +32,28 @@ async def test_an_attempt_that_ends_does_not_cancel_the_connection(monkeypatch: 
         leaving.cancel()
         may_end.set()
         assert await staying is clients[0]
+
+
+@pytest.mark.anyio
+async def test_each_new_cause_of_an_outage_is_logged_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log had only the class of the first error, which was `Error` for a wrong password."""
+
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"INFO {}\r\n")
+        await reader.readuntil(b"PING\r\n")
+        writer.write(b"-ERR 'Authorization Violation'\r\n")
+        writer.close()
+
+    monkeypatch.setattr(nats, "RETRY_S", 0)
+    listener = await asyncio.start_server(refuse, "127.0.0.1")
+    url = f"nats://user:hush@127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+    with capture_logs() as logged:
+        async with listener, configured_sender(Settings(nats_url=url), 1) as sender:
+            for _ in range(2):
+                assert "password" in str((await sender.send(to("nats:orders"))).advice)
+            async with nats.NatsConsumer(Mock(), Mock(), url, Mock()).running():
+                await until_async(lambda: len(logged) > 1)
+                listener.close()
+                await until_async(lambda: "Connection refused" in logged[-1]["why"])
+    assert ["password" in entry["why"] for entry in logged[:3]] == [True, True, False]
+    assert "hush" not in str(logged)

@@ -70,7 +70,8 @@ class NatsConsumer:
         self._app, self._authenticator, self._url, self._key = app, authenticator, url, key
         self._used_bytes = Counter[str | None]()  # by tenant; None stands for invalid credentials
         self._handlers: set[asyncio.Task[None]] = set()
-        self._is_connected: bool | None = None
+        self._is_connected = False
+        self._logged: dict[str, object] = {}  # the latest cause of the current outage
         self._running = Shares(RUNNING_BATCHES, wait_s=POOL_WAIT_S)
         self._caught_up = asyncio.Event()
 
@@ -91,9 +92,10 @@ class NatsConsumer:
             try:
                 await self._consume(await broker.connect(self._url))
             except Exception as error:  # noqa: BLE001 - no failure of the broker may stop HTTP
-                if self._is_connected is not False:
-                    _log.warning("nats_unavailable", error=type(error).__name__, code=getattr(error, "err_code", None))
-                self._is_connected = False
+                cause: dict[str, object] = {"why": broker.describe(error), "code": getattr(error, "err_code", None)}
+                if self._is_connected or cause != self._logged:
+                    _log.warning("nats_unavailable", **cause)
+                self._is_connected, self._logged = False, cause
             await asyncio.sleep(RETRY_S)
 
     async def _consume(self, client: "Client") -> None:
@@ -120,6 +122,8 @@ class NatsConsumer:
 
     async def _start_handlers(self, client: "Client", arrived: asyncio.Queue["Msg"]) -> None:
         """Take the messages of one pull, and any that an earlier pull delivered late."""
+        from nats.js.errors import APIError  # noqa: PLC0415 - the library is optional
+
         remaining = PULL_MESSAGES
         while remaining > 0 or not arrived.empty():
             message = await arrived.get()
@@ -134,7 +138,7 @@ class NatsConsumer:
                 handler.add_done_callback(self._on_handled)
                 remaining -= 1
             elif (message.headers or {}).get("Status") != PULL_EXPIRED:
-                raise ConnectionRefusedError("the broker refused the pull")
+                raise APIError(description="the broker refused the pull")
 
     async def _handle(self, client: "Client", message: "Msg") -> None:
         if len(message.data) > MAX_MESSAGE_BYTES:

@@ -13,6 +13,8 @@ import time
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Self
 
+import structlog
+
 from postseal import broker
 from postseal.delivery.push.http import HttpSender, PushRequest, http_sender
 from postseal.errors import StartupError
@@ -28,6 +30,8 @@ HEADER_BYTES = 4096  # Headers count towards the broker's limit, and exceeding i
 MAX_ACK_BYTES = 4096  # A subscriber can reply in place of the stream, and the reply is parsed as JSON.
 MESSAGE_TOO_LARGE = 10054  # JetStream's error code
 
+_log = structlog.get_logger("postseal.nats")
+
 _TOO_LARGE = AttemptResult(
     Code.STATUS_4XX, status=HTTPStatus.REQUEST_ENTITY_TOO_LARGE, advice="Raise the broker's limit for message sizes."
 )
@@ -39,6 +43,7 @@ class NatsSender:
     def __init__(self, url: str, http: HttpSender, timeout_s: float) -> None:
         self._url, self._http, self._timeout_s = url, http, timeout_s
         self._client: Client | None = None
+        self._failure: str | None = None
         self._connecting = SharedTask(self._reconnect)
 
     async def __aenter__(self) -> Self:
@@ -61,14 +66,21 @@ class NatsSender:
             async with asyncio.timeout(self._timeout_s):
                 return await self._publish(await self._connect(), request, target[1])
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
-            advice = f"NATS cannot be used ({type(error).__name__}). Check nats_url, the broker and its permissions."
+            advice = f"NATS cannot be used, because {broker.describe(error)}."
             return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=advice)
 
     async def _connect(self) -> "Client":
         return self._client if self._client and self._client.is_connected else await self._connecting.run()
 
     async def _reconnect(self) -> "Client":
-        self._client = await broker.connect(self._url, max_message_bytes=MAX_ACK_BYTES)
+        try:
+            self._client = await broker.connect(self._url, max_message_bytes=MAX_ACK_BYTES)
+        except Exception as error:
+            before, self._failure = self._failure, broker.describe(error)
+            if self._failure != before:
+                _log.warning("nats_unavailable", why=self._failure)
+            raise
+        self._failure = None
         return self._client
 
     async def _publish(self, client: "Client", request: PushRequest, name: str) -> AttemptResult:
