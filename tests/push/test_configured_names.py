@@ -13,6 +13,7 @@ import uvloop
 from receivers import DELIVERED, local_sender, push, receiving, response, to
 
 from postseal import broker, names
+from postseal.database import transaction
 from postseal.database.pool import connect
 from postseal.rules.delivery import Code
 from until import LoopClock, until_async
@@ -129,6 +130,16 @@ async def test_the_database_follows_its_name_and_never_uses_old_addresses(server
     assert server.asked == ["db.test"] * 3
 
 
+async def test_a_hanging_lookup_of_the_database_is_reported_early(server: NameServer, monkeypatch: pytest.MonkeyPatch):
+    """Until the lookup had failed, `/readyz` blamed the database's load."""
+    monkeypatch.setattr(transaction, "SLOW_CONNECT_S", 0, raising=False)
+    monkeypatch.setattr(transaction.Session, "last_failure", None)
+    server.may_answer.clear()
+    connecting = asyncio.create_task(connect("host=db.test", prepare=False))
+    await until_async(lambda: "DNS" in (transaction.Session.last_failure or ""))
+    connecting.cancel()
+
+
 async def test_the_broker_is_tried_at_each_address_with_its_password(server: NameServer):
     logins: list[bytes] = []
 
@@ -138,9 +149,11 @@ async def test_the_broker_is_tried_at_each_address_with_its_password(server: Nam
         writer.write(b"PONG\r\n")
         writer.close()
 
-    server.answer = ["::1", "127.0.0.1"]
+    server.answer = ["::1", "127.0.0.2", "127.0.0.1"]  # The first refuses, and the second is silent.
     async with await asyncio.start_server(greet, "127.0.0.1") as listener:
-        client = await broker.connect(f"nats://user:hush@broker.test:{listener.sockets[0].getsockname()[1]}")
+        port = listener.sockets[0].getsockname()[1]
+        with socket.create_server(("127.0.0.2", port)):
+            client = await broker.connect(f"nats://user:hush@broker.test:{port}")
         await broker.close(client)
     assert (server.asked, client.options["tls_hostname"]) == (["broker.test"], "broker.test")
     assert b'"hush"' in logins[0]

@@ -168,7 +168,7 @@ def test_connecting_times_out_if_the_database_stalls_after_the_login(
     """The pool's task waited without a limit, which added 15 seconds to a shutdown."""
     monkeypatch.setattr(transaction, "SET_UP", "SELECT pg_sleep(30)")
     monkeypatch.setattr(transaction, "SET_UP_TIMEOUT_S", 0.05)
-    with pytest.raises(psycopg.OperationalError):
+    with pytest.raises(psycopg.OperationalError, match="accepted the login"):
         asyncio.run(transaction.Session.connect(access.owner, autocommit=True))
 
 

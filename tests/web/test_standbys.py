@@ -19,6 +19,7 @@ from structlog.testing import capture_logs
 from wire import get
 
 from own_server import OwnServer, own_server
+from postseal import names
 from postseal.database import transaction
 from postseal.database.access import Access, Reaper, connect_at_startup
 from postseal.database.migrate import find_failover_risk
@@ -26,7 +27,7 @@ from postseal.database.pool import Database, Part, connect
 from postseal.delivery import failover
 from postseal.errors import StartupError
 from postseal.settings import Settings
-from until import until
+from until import LoopClock, until, until_async
 
 Pair = tuple[OwnServer, OwnServer]
 
@@ -133,7 +134,7 @@ async def test_connections_follow_a_promotion_while_the_old_primary_is_frozen(
 
 
 @asynccontextmanager
-async def stale_pooler(server: OwnServer) -> AsyncGenerator[str]:
+async def stale_pooler(server: OwnServer, address: str = "127.0.0.1", port: int = 0) -> AsyncGenerator[str]:
     """Yield the port of a proxy that reports the server's role from before a switchover, as PgBouncer does."""
     on, off = b"S\0\0\0\x16in_hot_standby\0on\0", b"S\0\0\0\x17in_hot_standby\0off\0"
 
@@ -146,7 +147,7 @@ async def stale_pooler(server: OwnServer) -> AsyncGenerator[str]:
         from_server, to_server = await asyncio.open_unix_connection(server.home.run / ".s.PGSQL.5432")
         await asyncio.gather(copy(reader, to_server), copy(from_server, writer))
 
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
+    async with await asyncio.start_server(serve, address, port) as proxy:
         yield str(proxy.sockets[0].getsockname()[1])
 
 
@@ -224,6 +225,69 @@ async def test_a_process_chooses_neither_a_standby_nor_a_superseded_primary(pair
         ports = f"5432,{silent.getsockname()[1]},5432"
         conninfo = make_conninfo(conninfo, host=",127.0.0.1,".join(hosts), port=ports, connect_timeout=600)
         assert subprocess.check_output([sys.executable, "-c", STARTS, conninfo], text=True).strip() == hosts[1]
+
+
+async def port_of(connection: transaction.Connection) -> str:
+    return str(connection.info.port)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_processes_leave_an_old_primary_that_still_answers(pair: Pair, monkeypatch: pytest.MonkeyPatch):
+    """A running process stayed there. A new process chose it if a lookup was slow or had failed once."""
+    monkeypatch.setattr(transaction, "COMPARE_EVERY_S", 0.01, raising=False)
+    monkeypatch.setattr(transaction, "COMPARE_HOSTS_S", 30)
+    base, clock, addresses = pair[0].access.owner, LoopClock(monkeypatch), {"moving": ["127.0.0.1"], "lost": []}
+
+    async def resolve(host: str, **_: float) -> list[str]:
+        if host == "slow" and host not in addresses:
+            clock.advance(31)
+            await asyncio.sleep(0.01)
+        if not (found := addresses.get(host, ["127.0.0.1"])):
+            raise socket.gaierror
+        return found
+
+    async def choose(hosts: str) -> str:
+        conninfo = make_conninfo(base, host=hosts, port=f"{old},{new}", connect_timeout=600)
+        async with await connect(conninfo, prepare=False) as connection:
+            return await port_of(connection)
+
+    monkeypatch.setattr(names, "resolve", resolve)
+    async with (
+        stale_pooler(pair[0]) as old,
+        stale_pooler(pair[1]) as new,
+        stale_pooler(pair[1], "127.0.0.2", int(old)),
+        Database(make_conninfo(base, host="a,b", port=f"{old},{new}"), prepare=False) as listed,
+        Database(make_conninfo(base, host="moving", port=old), prepare=False) as named,
+    ):
+        stale = [await each.connect_unpooled() for each in (listed, named)]
+        with capture_logs() as logged:
+            await asyncio.to_thread(execute, pair[1], "SELECT pg_promote()")
+            await until_async(lambda: transaction.is_discarded(stale[0]))
+            assert not transaction.is_discarded(stale[1])
+            addresses["moving"] = ["127.0.0.2"]
+            await until_async(lambda: transaction.is_discarded(stale[1]))
+        assert [entry["event"] for entry in logged] == ["database_promoted"] * 2
+        assert await listed.transact(port_of, tenant=None) == new
+        for connection in stale:
+            assert connection.is_superseded
+            await connection.close()
+
+        assert await choose("a,lost") == old
+        del addresses["lost"]
+        monkeypatch.setattr(transaction.Session, "_last_endpoint", ("a", old, "127.0.0.1"))
+        assert await choose("a,lost") == new
+    async with stale_pooler(pair[0]) as old, stale_pooler(pair[1]) as new:
+        monkeypatch.setattr(transaction, "SET_UP_TIMEOUT_S", 600)
+        assert await choose("a,slow") == new
+        addresses["slow"] = ["127.0.0.1"]
+
+        # A later timeline of another cluster says nothing about this one.
+        async with await connect(make_conninfo(base, host="a,slow", port=f"{old},{new}"), prepare=False) as own:
+            foreign = transaction.SET_UP.replace("(pg_control_system()).system_identifier", "1")
+            monkeypatch.setattr(transaction, "SET_UP", foreign.replace("pg_walfile_name(pg_current_wal_lsn())", "'9'"))
+            await choose("a,slow")
+            assert not transaction.is_discarded(own)
 
 
 async def went_back(server: OwnServer, conninfo: str) -> bool:

@@ -202,7 +202,7 @@ class Reaper:
 
     async def _watch(self, conninfo: str, stop: threading.Event) -> None:
         async with await connect(conninfo, prepare=False) as connection:
-            while not stop.is_set():
+            while not (stop.is_set() or connection.is_superseded):
                 await self.check(connection, time.monotonic())
                 if await _fetch(connection, "SELECT true WHERE pg_is_in_recovery()", {}):
                     return  # A pooler keeps the connection open while its server becomes a standby.

@@ -184,7 +184,7 @@ def describe_error(error: psycopg.Error) -> str:
     return f"SQLSTATE {error.sqlstate} ({type(error).__name__})"
 
 
-async def connect(conninfo: str, *, prepare: bool) -> Connection:
+async def connect(conninfo: str, *, prepare: bool) -> Session:
     """Open a connection in autocommit mode. `prepare` is ignored behind a pooler. Raises psycopg.OperationalError."""
     return await Session.connect(conninfo, autocommit=True, prepare_threshold=0 if prepare else None)
 
@@ -232,6 +232,7 @@ class Database:
         self._failures: dict[str, Failures] = {}
         self._logged_s: dict[str, float] = {}
         self._timeouts = 0
+        self._following: asyncio.Task[None] | None = None
         self._looking_up = asyncio.Lock()
         self._next_lookups: dict[str, tuple[set[str], asyncio.Task[_Rows]]] = {}
         """The keys and the task of each query that has not started yet."""
@@ -251,9 +252,12 @@ class Database:
 
     async def __aenter__(self) -> Self:
         await self._pool.open()
+        self._following = asyncio.create_task(Session.follow_promotions(self._conninfo))
         return self
 
     async def __aexit__(self, *error: object) -> None:
+        if self._following and self._following.cancel():
+            await asyncio.wait([self._following], timeout=CLOSE_WAIT_S)
         await self._pool.close(CLOSE_WAIT_S)
 
     async def connect_unpooled(self) -> Connection:

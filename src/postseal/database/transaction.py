@@ -7,6 +7,7 @@ caller gets Unavailable.
 """
 
 import asyncio
+import math
 import os
 import select
 import socket
@@ -17,9 +18,11 @@ from typing import Any, ClassVar, Final, LiteralString, Self, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
 import psycopg
+import structlog
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
+from structlog.typing import FilteringBoundLogger
 
 from postseal import names
 from postseal.database import arrays
@@ -27,6 +30,8 @@ from postseal.database.exchange import Call, Connection, Result, Statement, exch
 from postseal.errors import TenantFenced, Unavailable
 
 T = TypeVar("T")
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
 LOCK_TIMEOUT: LiteralString = "2s"
 """Generous: a group commit holds its locks for a few milliseconds."""
@@ -332,6 +337,8 @@ S = TypeVar("S", bound="Session")
 
 Endpoint: TypeAlias = tuple[str, str, str]
 """Host, port and IP address. An empty value is left to libpq."""
+Cluster: TypeAlias = tuple[frozenset[Endpoint], int]
+"""The listed hosts and the system identifier. Timelines of different clusters cannot be compared."""
 
 DEFAULT_PORT = "5432"
 SET_UP_TIMEOUT_S = 5.0
@@ -340,7 +347,16 @@ NEXT_HOST_S = 0.3
 """How long one host may take before the next one is tried as well."""
 RETRY_HOST_S = 0.5
 COMPARE_HOSTS_S = 1.0
-"""How long a new process waits for a silent host, which may be a newer primary than the hosts that answered."""
+"""How long a new process waits for a silent host after its lookup. The host may be a newer primary than the others."""
+COMPARE_EVERY_S = 2.0
+RETRY_WATCH_S = 10.0
+"""The pause after a watched server could not be reached. It may log each refused login."""
+SLOW_CONNECT_S = 2.0
+"""Shorter than a readiness probe, which otherwise would blame a slow commit."""
+PROMOTED_ADVICE = (
+    "This process has left the earlier primary. Stop that server if it still runs. If the promotion was a mistake, "
+    "stop the promoted server and restart postseal. Commits on the server that you stop may be lost."
+)
 OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 """How long a client waits for a silent server, unless its connection string says otherwise.
 
@@ -398,39 +414,138 @@ class Session(psycopg.AsyncConnection[TupleRow]):
 
     _last_endpoint: ClassVar[Endpoint] = ("", "", "")
     _by_loop: ClassVar = WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet["Session"]]()
-    _newest_timelines: ClassVar = dict[tuple[frozenset[Endpoint], int], int]()  # By hosts and system identifier.
+    _newest_timelines: ClassVar = dict[Cluster, int]()
     _compared: ClassVar = set[frozenset[Endpoint]]()
+    _followed: ClassVar = set[tuple[asyncio.AbstractEventLoop, frozenset[Endpoint]]]()
     _endpoint: Endpoint
-    _hosts: frozenset[Endpoint]
-    _timeline: int
+    _cluster: Cluster = (frozenset(), 0)  # A standby has neither value.
+    _timeline: int = 0
     last_failure: ClassVar[str | None] = None
-    """libpq's message if the latest attempt to connect failed. The pool's time-out does not include it."""
+    """The cause if the latest attempt to connect failed or is slow. The pool's time-out does not include it."""
+
+    @property
+    def is_superseded(self) -> bool:
+        """Whether this process has seen a later primary of the same cluster. Each promotion raises the timeline."""
+        return self._timeline < self._newest_timelines.get(self._cluster, 0)
 
     @classmethod
     async def connect(cls, conninfo: str = "", **options: Any) -> Self:
         """Race the hosts, starting with the one that last worked. Raises psycopg.OperationalError."""
-        hosts = sorted(_hosts(conninfo), key=lambda endpoint: endpoint[:2] != cls._last_endpoint[:2])
-        attempts = [partial(cls._connect_host, host, conninfo, options) for host in hosts]
-        if len(hosts) > 1 and frozenset(hosts) not in cls._compared:
-            # Each host reports its timeline first, so that an old primary cannot win the race.
-            await asyncio.gather(*map(_probe, attempts))
+
+        def on_slow() -> None:
+            Session.last_failure = Session.last_failure or "connecting is slow: check DNS, the network and the server"
+
+        hosts, loop, last = _hosts(conninfo), asyncio.get_running_loop(), cls._last_endpoint
+        listed, slow = frozenset(hosts), loop.call_later(SLOW_CONNECT_S, on_slow)
         try:
-            connection = await _race(attempts)
+            if len(hosts) == 1:
+                hosts = await _resolve(hosts[0])
+            hosts.sort(key=lambda host: (host[:2] != last[:2], host != last))
+            is_compared = len(hosts) == 1 or listed in cls._compared
+            if not is_compared:
+                # Each host reports its timeline first, so that an old primary cannot win the race.
+                is_compared = all(await asyncio.gather(*(cls._probe(host, conninfo) for host in hosts)))
+            connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
         except psycopg.OperationalError as error:
             Session.last_failure = first_line(error)
             raise
+        finally:
+            slow.cancel()
         Session.last_failure = None
-        cls._compared.add(frozenset(hosts))
+        if is_compared or (loop, listed) in cls._followed:  # `follow_promotions` keeps trying the silent hosts.
+            cls._compared.add(listed)
         return connection
 
-    async def _set_up(self, conninfo: str) -> None:
-        """Apply the settings, and discard the sessions of earlier primaries. Each promotion raises the timeline.
+    @classmethod
+    async def _probe(cls, host: Endpoint, conninfo: str) -> bool:
+        """Learn the timeline at each address of a host. Return False if the lookup fails or an address is silent."""
 
-        A frozen primary keeps its connections open, so each of them would delay a request until its deadline.
-        Raises psycopg.OperationalError if this server has the wrong role or is itself an earlier primary.
+        async def ask(endpoint: Endpoint) -> None:
+            with suppress(psycopg.Error):  # The race reports failures.
+                async with cls._opened(endpoint, conninfo) as connection:
+                    await connection._set_up(conninfo)  # noqa: SLF001 - the same class
+
+        try:
+            endpoints = await _resolve(host)
+            async with asyncio.timeout(COMPARE_HOSTS_S):
+                await asyncio.gather(*map(ask, endpoints))
+        except (psycopg.Error, OSError):  # A timeout is an OSError.
+            return False
+        return True
+
+    @classmethod
+    async def follow_promotions(cls, conninfo: str) -> None:
+        """Watch each address that no session uses, until cancelled. An old primary may keep answering.
+
+        Of all callers with the same hosts and event loop, only one works at a time.
         """
-        arrays.register(self)
-        [row] = await (await self.execute(SET_UP, prepare=False)).fetchall()
+        _, hosts = key = asyncio.get_running_loop(), frozenset(_hosts(conninfo))
+        while key in cls._followed:  # noqa: ASYNC110 - the other caller ends only when its pool closes
+            await asyncio.sleep(COMPARE_EVERY_S)
+        cls._followed.add(key)
+        watchers: dict[Endpoint, asyncio.Task[None]] = {}
+        try:
+            while True:
+                await asyncio.sleep(COMPARE_EVERY_S)
+                lookups = (_resolve(host, max_stale_s=math.inf) for host in hosts)
+                found = await asyncio.gather(*lookups, return_exceptions=True)
+                endpoints = {endpoint for each in found if isinstance(each, list) for endpoint in each}
+                used = {each._endpoint for each in cls._open_sessions() if each._cluster[0] == hosts}  # noqa: SLF001
+                unused = endpoints - used if len(endpoints | used) > 1 else set[Endpoint]()
+                for endpoint in watchers.keys() - unused:
+                    watchers.pop(endpoint).cancel()
+                for endpoint in unused - watchers.keys():
+                    watchers[endpoint] = asyncio.create_task(cls._watch(endpoint, conninfo))
+        finally:
+            cls._followed.remove(key)
+            for watcher in watchers.values():
+                watcher.cancel()
+            await asyncio.gather(*watchers.values(), return_exceptions=True)
+
+    @classmethod
+    async def _watch(cls, endpoint: Endpoint, conninfo: str) -> None:
+        """Keep asking a server for its timeline. The connection stays open, because a server may log each login."""
+        task = asyncio.current_task()
+        assert task is not None  # noqa: S101 - always called in a task
+        while not task.cancelling():  # Connecting can lose a cancellation before Python 3.12.
+            with suppress(psycopg.Error, OSError):
+                async with cls._opened(endpoint, conninfo) as connection:
+                    while not (connection.closed or task.cancelling()):
+                        with suppress(psycopg.OperationalError):  # A standby is refused until its promotion.
+                            await connection._set_up(conninfo)  # noqa: SLF001 - the same class
+                        await asyncio.sleep(COMPARE_EVERY_S)
+            await asyncio.sleep(0 if task.cancelling() else RETRY_WATCH_S)
+
+    @classmethod
+    @asynccontextmanager
+    async def _opened(cls, endpoint: Endpoint, conninfo: str) -> AsyncGenerator[Self]:
+        """Open a connection that does no work, and does not change which host is tried first."""
+        connection = await super().connect(_conninfo_of(endpoint, conninfo), autocommit=True)
+        try:
+            yield connection
+        finally:
+            await connection.close()
+
+    @classmethod
+    def _open_sessions(cls) -> list["Session"]:
+        sessions = cls._by_loop.get(asyncio.get_running_loop(), ())
+        return [each for each in sessions if not (each.closed or is_discarded(each))]
+
+    async def _set_up(self, conninfo: str) -> None:
+        """Apply the settings, and discard the sessions of earlier primaries.
+
+        Such sessions would commit writes that the new primary lacks, or wait for a frozen server until their deadline.
+        Raises psycopg.OperationalError if this server is silent, has the wrong role or is itself an earlier primary.
+        """
+        host, port = self.info.host, self.info.port
+        try:
+            cursor = await within_deadline(self, self.execute(SET_UP, prepare=False), SET_UP_TIMEOUT_S)
+        except Unavailable:
+            raise psycopg.OperationalError(
+                f"{host} accepted the login, but ran no statement within {SET_UP_TIMEOUT_S:g} s: "
+                "check its load, and whether a pooler has free server connections"
+            ) from None
+        [row] = await cursor.fetchall()
         require_target(conninfo, self.info, row)
         pid, system, timeline, *_ = row
         # A pooler reports a made-up backend pid, because the real one changes.
@@ -438,17 +553,15 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             self.prepare_threshold = None
         if timeline is None:
             return
-        hosts = frozenset(_hosts(conninfo))
-        self._hosts, self._timeline = hosts, int(timeline, 16)
-        if self._timeline < self._newest_timelines.get((hosts, system), 0):
+        self._cluster, self._timeline = (frozenset(_hosts(conninfo)), system), int(timeline, 16)
+        if self.is_superseded:
             advice = "stop it, or restart postseal if you went back to it on purpose"
-            raise psycopg.OperationalError(f"the primary at {self.info.host} was superseded by a promotion: {advice}")
-        self._newest_timelines[hosts, system] = self._timeline
-        sessions = self._by_loop.setdefault(asyncio.get_running_loop(), WeakSet())
-        for other in sessions:
-            if other._hosts == hosts and other._timeline < self._timeline:  # noqa: SLF001 - the same class
-                discard(other)
-        sessions.add(self)
+            raise psycopg.OperationalError(f"the primary at {host} was superseded by a promotion: {advice}")
+        self._newest_timelines[self._cluster] = self._timeline
+        if superseded := [each for each in self._open_sessions() if each.is_superseded]:
+            for each in superseded:
+                discard(each)
+            _log.warning("database_promoted", host=host, port=port, timeline=self._timeline, advice=PROMOTED_ADVICE)
 
     @classmethod
     async def _connect_host(cls, host: Endpoint, conninfo: str, options: dict[str, Any]) -> Self:
@@ -459,15 +572,14 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     @classmethod
     async def _connect_endpoint(cls, endpoint: Endpoint, conninfo: str, options: dict[str, Any]) -> Self:
         connection = await super().connect(_conninfo_of(endpoint, conninfo), **options)
-        timeout = asyncio.get_running_loop().call_later(SET_UP_TIMEOUT_S, discard, connection)
         try:
+            arrays.register(connection)
             await connection._set_up(conninfo)  # noqa: SLF001 - the same class
         except BaseException:
             await connection.close()
             raise
-        finally:
-            timeout.cancel()
         cls._last_endpoint = connection._endpoint = endpoint  # noqa: SLF001 - the same class
+        cls._by_loop.setdefault(asyncio.get_running_loop(), WeakSet()).add(connection)
         return connection
 
     @classmethod
@@ -518,12 +630,6 @@ def has_ended(connection: Connection) -> bool:
     poll = select.poll()
     poll.register(connection.fileno(), select.POLLIN)
     return bool(poll.poll(0))
-
-
-async def _probe(attempt: Callable[[], Awaitable[Session]]) -> None:
-    with suppress(psycopg.Error, OSError):  # The race reports failures. A timeout is an OSError.
-        async with asyncio.timeout(COMPARE_HOSTS_S):
-            await (await attempt()).close()
 
 
 async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
@@ -595,15 +701,15 @@ def _hosts(conninfo: str) -> list[Endpoint]:
     return list(zip(hosts, ports, addresses, strict=True))
 
 
-async def _resolve(endpoint: Endpoint) -> list[Endpoint]:
+async def _resolve(endpoint: Endpoint, *, max_stale_s: float = 0.0) -> list[Endpoint]:
     """Return an endpoint for each IP address of a host. Raises psycopg.OperationalError.
 
-    Old addresses do not replace a slow lookup: they may lead to a former primary, whose commits would be lost.
+    Do not use stale addresses for work: they may lead to a former primary, whose commits would be lost.
     """
     host, port, address = endpoint
     if address or not host or host.startswith(("/", "@")):
         return [endpoint]
     try:
-        return [(host, port, address) for address in await names.resolve(host)]
+        return [(host, port, address) for address in await names.resolve(host, max_stale_s=max_stale_s)]
     except OSError as error:
         raise psycopg.OperationalError(f"failed to resolve host {host!r}: {error}") from None
