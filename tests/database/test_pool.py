@@ -21,7 +21,7 @@ from structlog.testing import capture_logs
 
 from fleet import as_owner, enrol
 from postseal import limits, logs
-from postseal.database import pool, transaction
+from postseal.database import pool, session, transaction
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.exchange import Statement, exchange
 from postseal.database.pool import Connection, Database, Part, Shares, connect
@@ -84,7 +84,7 @@ async def test_calls_succeed_after_a_restart_closes_connections(
 
 async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
     """PgBouncer reports a process id that differs from the backend's."""
-    monkeypatch.setattr(transaction, "SET_UP", transaction.SET_UP.replace("pg_backend_pid()", "0"))
+    monkeypatch.setattr(session, "SET_UP", session.SET_UP.replace("pg_backend_pid()", "0"))
     async with await connect(shared_access.of(Part.DELIVERY), prepare=True) as connection:
         assert connection.prepare_threshold is None
 
@@ -93,21 +93,21 @@ async def test_an_unresponsive_first_host_does_not_delay_connecting(
     shared_access: Access, monkeypatch: pytest.MonkeyPatch
 ):
     """The next host is tried in parallel. Later connections try that host first."""
-    monkeypatch.setattr(transaction.Session, "_last_endpoint", ("", "", ""))
+    monkeypatch.setattr(session.Session, "_last_endpoint", ("", "", ""))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         parameters = conninfo_to_dict(shared_access.of(Part.DELIVERY))
         hosts = {"host": f"127.0.0.1,{parameters['host']}", "port": f"{silent.getsockname()[1]},{parameters['port']}"}
         conninfo = make_conninfo("", **{**parameters, **hosts, "connect_timeout": "60"})
         async with asyncio.timeout(30), await connect(conninfo, prepare=True) as connection:
             assert connection.info.host == parameters["host"]
-        monkeypatch.setattr(transaction, "NEXT_HOST_S", 60)
+        monkeypatch.setattr(session, "NEXT_HOST_S", 60)
         async with asyncio.timeout(30), await connect(conninfo, prepare=True) as connection:
             assert connection.info.host == parameters["host"]
 
 
 async def test_the_pool_keeps_connecting_while_a_request_waits(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
     """After the pool had given up, a waiting request failed although the database was back."""
-    real, refusals = transaction.Session.connect, [psycopg.OperationalError("refused")] * 20
+    real, refusals = session.Session.connect, [psycopg.OperationalError("refused")] * 20
 
     async def refuse_at_first(conninfo: str, **options: object) -> Connection:
         if refusals:
@@ -115,7 +115,7 @@ async def test_the_pool_keeps_connecting_while_a_request_waits(shared_access: Ac
         return await real(conninfo, **options)
 
     monkeypatch.setattr(pool, "RECONNECT_S", 0.01)
-    monkeypatch.setattr(transaction.Session, "connect", refuse_at_first)
+    monkeypatch.setattr(session.Session, "connect", refuse_at_first)
     async with Database(shared_access.of(Part.DELIVERY), prepare=True) as database:
         assert await database.transact(pid, tenant=None)
 
@@ -132,7 +132,7 @@ async def test_the_log_says_why_there_is_no_connection(shared_access: Access, mo
     assert 'database "missing" does not exist' in logs[0]["why"]
     assert database.stats().timeouts == 1
     async with await connect(shared_access.owner, prepare=True):
-        assert transaction.Session.last_failure is None
+        assert session.Session.last_failure is None
 
 
 async def test_a_long_wait_for_the_tenants_share_is_no_database_failure(

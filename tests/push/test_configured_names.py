@@ -13,7 +13,7 @@ import uvloop
 from receivers import DELIVERED, local_sender, push, receiving, response, to
 
 from postseal import broker, names
-from postseal.database import transaction
+from postseal.database import session
 from postseal.database.pool import connect
 from postseal.rules.delivery import Code
 from until import LoopClock, until_async
@@ -132,11 +132,11 @@ async def test_the_database_follows_its_name_and_never_uses_old_addresses(server
 
 async def test_a_hanging_lookup_of_the_database_is_reported_early(server: NameServer, monkeypatch: pytest.MonkeyPatch):
     """Until the lookup had failed, `/readyz` blamed the database's load."""
-    monkeypatch.setattr(transaction, "SLOW_CONNECT_S", 0, raising=False)
-    monkeypatch.setattr(transaction.Session, "last_failure", None)
+    monkeypatch.setattr(session, "SLOW_CONNECT_S", 0)
+    monkeypatch.setattr(session.Session, "last_failure", None)
     server.may_answer.clear()
     connecting = asyncio.create_task(connect("host=db.test", prepare=False))
-    await until_async(lambda: "DNS" in (transaction.Session.last_failure or ""))
+    await until_async(lambda: "DNS" in (session.Session.last_failure or ""))
     connecting.cancel()
 
 

@@ -15,7 +15,7 @@ from served import Site, running_site
 from wire import ANSWER_S, ENVELOPE, get, post
 
 from fleet import Device, as_owner, enrol, stored
-from postseal.database import transaction
+from postseal.database import session
 from postseal.database.access import Access
 from postseal.delivery import worker
 from postseal.errors import StartupError
@@ -166,10 +166,10 @@ def test_connecting_times_out_if_the_database_stalls_after_the_login(
     access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The pool's task waited without a limit, which added 15 seconds to a shutdown."""
-    monkeypatch.setattr(transaction, "SET_UP", "SELECT pg_sleep(30)")
-    monkeypatch.setattr(transaction, "SET_UP_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(session, "SET_UP", "SELECT pg_sleep(30)")
+    monkeypatch.setattr(session, "SET_UP_TIMEOUT_S", 0.05)
     with pytest.raises(psycopg.OperationalError, match="accepted the login"):
-        asyncio.run(transaction.Session.connect(access.owner, autocommit=True))
+        asyncio.run(session.Session.connect(access.owner, autocommit=True))
 
 
 def test_worker_imports_no_ingest_http_or_metrics_code() -> None:

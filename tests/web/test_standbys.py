@@ -20,7 +20,7 @@ from wire import get
 
 from own_server import OwnServer, own_server
 from postseal import names
-from postseal.database import transaction
+from postseal.database import session, transaction
 from postseal.database.access import Access, Reaper, connect_at_startup
 from postseal.database.migrate import find_failover_risk
 from postseal.database.pool import Database, Part, connect
@@ -109,9 +109,9 @@ async def test_connections_follow_a_promotion_while_the_old_primary_is_frozen(
     primary, standby = pair
     hosts = [conninfo_to_dict(server.access.owner)["host"] for server in pair]
     conninfo = make_conninfo(primary.access.of(Part.INGEST), host=",".join(hosts), connect_timeout=600)
-    connect_host, has_refused = transaction.Session._connect_host, asyncio.Event()
+    connect_host, has_refused = session.Session._connect_host, asyncio.Event()
 
-    async def observe(*arguments: object) -> transaction.Session:
+    async def observe(*arguments: object) -> session.Session:
         try:
             return await connect_host(*arguments)
         except psycopg.OperationalError:
@@ -123,7 +123,7 @@ async def test_connections_follow_a_promotion_while_the_old_primary_is_frozen(
         await connect(primary.access.owner, prepare=False) as unrelated,
         asyncio.timeout(60),
     ):
-        monkeypatch.setattr(transaction.Session, "_connect_host", observe)
+        monkeypatch.setattr(session.Session, "_connect_host", observe)
         with primary.frozen():
             connecting = asyncio.create_task(connect(conninfo, prepare=False))
             await has_refused.wait()
@@ -187,7 +187,7 @@ async def check_roles_behind_poolers(pair: Pair) -> None:
 STARTS = """
 import asyncio, sys, time
 from postseal.database.access import connect_at_startup
-from postseal.database.transaction import COMPARE_HOSTS_S, Session
+from postseal.database.session import COMPARE_HOSTS_S, Session
 close, closed_at_s = Session.close, {}
 Session.close = lambda session: closed_at_s.setdefault(session, time.monotonic()) and close(session)
 def now_s(_loop):
@@ -235,8 +235,8 @@ async def port_of(connection: transaction.Connection) -> str:
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_processes_leave_an_old_primary_that_still_answers(pair: Pair, monkeypatch: pytest.MonkeyPatch):
     """A running process stayed there. A new process chose it if a lookup was slow or had failed once."""
-    monkeypatch.setattr(transaction, "COMPARE_EVERY_S", 0.01, raising=False)
-    monkeypatch.setattr(transaction, "COMPARE_HOSTS_S", 30)
+    monkeypatch.setattr(session, "COMPARE_EVERY_S", 0.01)
+    monkeypatch.setattr(session, "COMPARE_HOSTS_S", 30)
     base, clock, addresses = pair[0].access.owner, LoopClock(monkeypatch), {"moving": ["127.0.0.1"], "lost": []}
 
     async def resolve(host: str, **_: float) -> list[str]:
@@ -275,17 +275,17 @@ async def test_processes_leave_an_old_primary_that_still_answers(pair: Pair, mon
 
         assert await choose("a,lost") == old
         del addresses["lost"]
-        monkeypatch.setattr(transaction.Session, "_last_endpoint", ("a", old, "127.0.0.1"))
+        monkeypatch.setattr(session.Session, "_last_endpoint", ("a", old, "127.0.0.1"))
         assert await choose("a,lost") == new
     async with stale_pooler(pair[0]) as old, stale_pooler(pair[1]) as new:
-        monkeypatch.setattr(transaction, "SET_UP_TIMEOUT_S", 600)
+        monkeypatch.setattr(session, "SET_UP_TIMEOUT_S", 600)
         assert await choose("a,slow") == new
         addresses["slow"] = ["127.0.0.1"]
 
         # A later timeline of another cluster says nothing about this one.
         async with await connect(make_conninfo(base, host="a,slow", port=f"{old},{new}"), prepare=False) as own:
-            foreign = transaction.SET_UP.replace("(pg_control_system()).system_identifier", "1")
-            monkeypatch.setattr(transaction, "SET_UP", foreign.replace("pg_walfile_name(pg_current_wal_lsn())", "'9'"))
+            foreign = session.SET_UP.replace("(pg_control_system()).system_identifier", "1")
+            monkeypatch.setattr(session, "SET_UP", foreign.replace("pg_walfile_name(pg_current_wal_lsn())", "'9'"))
             await choose("a,slow")
             assert not transaction.is_discarded(own)
 

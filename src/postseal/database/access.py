@@ -16,7 +16,8 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
 from postseal.database.migrate import Migration, check_durability, migrate, read_passwords, require_current_schema
 from postseal.database.pool import Part, connect, conninfo_for
-from postseal.database.transaction import SET_UP, Connection, Session, first_line, require_target, within_deadline
+from postseal.database.session import SET_UP, Session, first_line, require_target
+from postseal.database.transaction import Connection, within_deadline
 from postseal.errors import StartupError, Unavailable
 from postseal.logs import logging_errors
 from postseal.settings import Settings

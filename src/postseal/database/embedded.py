@@ -34,7 +34,7 @@ from psycopg import pq
 from psycopg.conninfo import make_conninfo
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.transaction import first_line
+from postseal.database.session import first_line
 from postseal.errors import StartupError
 from postseal.logs import logging_errors
 from postseal.private_files import close_to_group, sync_folder, write_private

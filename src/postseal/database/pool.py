@@ -17,13 +17,12 @@ from psycopg_pool import AsyncConnectionPool, PoolTimeout
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
+from postseal.database.session import Session, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     Connection,
     NotBegun,
-    Session,
     discard,
-    first_line,
     has_ended,
     in_transaction,
     is_discarded,
@@ -63,7 +62,7 @@ KEEPALIVE = {
     "target_session_attrs": "read-write",
 }
 SERVICE_TIMEOUTS = {"tcp_user_timeout": "3000", "keepalives_count": "3"}
-"""The service's roles detect an unreachable server within seconds. The owner has `transaction.OWNER_TIMEOUTS`."""
+"""The service's roles detect an unreachable server within seconds. The owner has `session.OWNER_TIMEOUTS`."""
 
 
 FAILURES_IN_A_ROW = 3

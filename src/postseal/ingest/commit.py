@@ -19,13 +19,13 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.database.clock import boot_time
 from postseal.database.pool import LOG_EVERY_S, Failures, is_persistent
+from postseal.database.session import Session
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     NO_STANDBY,
     CommitWitness,
     Connection,
     NotBegun,
-    Session,
     abort,
     beginning,
     has_ended,

@@ -15,7 +15,8 @@ from msgspec import Struct
 
 from postseal.database.migrate import compare_grants, migrations
 from postseal.database.pool import connect
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection, first_line
+from postseal.database.session import first_line
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
 from postseal.delivery.enqueue import PRODUCER
 from postseal.delivery.failover import last_rollback
 from postseal.errors import StartupError

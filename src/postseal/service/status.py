@@ -18,7 +18,8 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.access import Access
 from postseal.database.migrate import MISSING_GRANT, NOT_DURABLE, SETTINGS_OFF, compare_grants, migrations
 from postseal.database.pool import OPTIONAL, VOLUME_FULL, Database, describe_error
-from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection, Session
+from postseal.database.session import Session
+from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.schedule import DUE_PUSHES

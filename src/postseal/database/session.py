@@ -1,0 +1,399 @@
+"""Connections to the primary: the choice among several hosts, the session's settings, and promotions.
+
+Each promotion raises PostgreSQL's timeline. A process remembers the latest timeline that it has seen, and refuses a
+server with an earlier one, because the new primary would lack that server's commits.
+"""
+
+import asyncio
+import math
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any, ClassVar, Final, LiteralString, Self, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary, WeakSet
+
+import psycopg
+import structlog
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.rows import TupleRow
+from structlog.typing import FilteringBoundLogger
+
+from postseal import names
+from postseal.database import arrays
+from postseal.database.transaction import discard, is_discarded, within_deadline
+from postseal.errors import Unavailable
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.database")
+
+S = TypeVar("S", bound="Session")
+
+Endpoint: TypeAlias = tuple[str, str, str]
+"""Host, port and IP address. An empty value is left to libpq."""
+Cluster: TypeAlias = tuple[frozenset[Endpoint], int]
+"""The listed hosts and the system identifier. Timelines of different clusters cannot be compared."""
+
+DEFAULT_PORT = "5432"
+SET_UP_TIMEOUT_S = 5.0
+"""For the first statement of a connection, which `connect_timeout` does not cover."""
+NEXT_HOST_S = 0.3
+"""How long one host may take before the next one is tried as well."""
+RETRY_HOST_S = 0.5
+COMPARE_HOSTS_S = 1.0
+"""How long a new process waits for a silent host after its lookup. The host may be a newer primary than the others."""
+COMPARE_EVERY_S = 2.0
+RETRY_WATCH_S = 10.0
+"""The pause after a watched server could not be reached. It may log each refused login."""
+SLOW_CONNECT_S = 2.0
+"""Shorter than a readiness probe, which otherwise would blame a slow commit."""
+PROMOTED_ADVICE = (
+    "This process has left the earlier primary. Stop that server if it still runs. If the promotion was a mistake, "
+    "stop the promoted server and restart postseal. Commits on the server that you stop may be lost."
+)
+OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
+"""How long a client waits for a silent server, unless its connection string says otherwise.
+
+Long commands, such as a restore, must outlast a pause of the server. TCP's defaults would wait for 15 minutes or more.
+"""
+
+# Lets PostgreSQL detect a vanished client and release its locks. tcp_user_timeout applies while the server sends, and
+# the keepalives while it waits. A client that freezes while the server sends is detected within 13 s, because the
+# interval between probes doubles. These settings have no effect on a Unix socket.
+# The connection check ends the statement of a caller that has left. Otherwise such statements would pile up outside the
+# pool's limit. A server on Windows refuses that setting.
+# The remaining settings change the meaning of SQL or the format of values. The server, the database, the role or a PG*
+# variable may have set them differently.
+SET_UP: LiteralString = """
+SELECT pg_backend_pid(), (pg_control_system()).system_identifier,
+       CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
+       current_setting('transaction_read_only')::boolean,
+       set_config('tcp_keepalives_idle', '4', false), set_config('tcp_keepalives_interval', '2', false),
+       set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '6000', false),
+       CASE WHEN version() ~ 'linux|darwin|bsd' THEN set_config('client_connection_check_interval', '100', false) END,
+       set_config('DateStyle', 'ISO', false), set_config('IntervalStyle', 'postgres', false),
+       set_config('TimeZone', 'UTC', false), set_config('bytea_output', 'hex', false),
+       set_config('extra_float_digits', '1', false), set_config('quote_all_identifiers', 'off', false),
+       set_config('standard_conforming_strings', 'on', false), set_config('array_nulls', 'on', false),
+       set_config('transform_null_equals', 'off', false), set_config('row_security', 'on', false),
+       set_config('client_min_messages', 'warning', false),
+       set_config('default_transaction_isolation', 'read committed', false),
+       set_config('default_transaction_deferrable', 'off', false)
+"""
+
+TARGETS: Final = {
+    "read-write": {"writable"},
+    "primary": {"writable", "read-only"},
+    "read-only": {"read-only", "a standby"},
+    "standby": {"a standby"},
+}
+"""The servers that each value of `target_session_attrs` accepts.
+
+libpq would decide by the parameters that it receives at login. PgBouncer caches those, even across a failover.
+"""
+
+
+def require_target(conninfo: str, info: psycopg.ConnectionInfo, set_up: TupleRow) -> None:
+    """Raise psycopg.OperationalError unless the server that returned this row of SET_UP suits `conninfo`."""
+    _, _, timeline, is_read_only, *_ = set_up
+    state = "a standby" if timeline is None else "read-only" if is_read_only else "writable"
+    if (target := _target_of(conninfo)) in TARGETS and state not in TARGETS[target]:
+        raise psycopg.OperationalError(
+            f"the server at {info.host}, port {info.port} is {state}, but target_session_attrs is {target}"
+        )
+
+
+class Session(psycopg.AsyncConnection[TupleRow]):
+    """A connection to the primary. Behind a pooler `prepare_threshold` is None, and no session state may be kept."""
+
+    _last_endpoint: ClassVar[Endpoint] = ("", "", "")
+    _by_loop: ClassVar = WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet["Session"]]()
+    _newest_timelines: ClassVar = dict[Cluster, int]()
+    _compared: ClassVar = set[frozenset[Endpoint]]()
+    _followed: ClassVar = set[tuple[asyncio.AbstractEventLoop, frozenset[Endpoint]]]()
+    _endpoint: Endpoint
+    _cluster: Cluster = (frozenset(), 0)  # A standby has neither value.
+    _timeline: int = 0
+    last_failure: ClassVar[str | None] = None
+    """The cause if the latest attempt to connect failed or is slow. The pool's time-out does not include it."""
+
+    @property
+    def is_superseded(self) -> bool:
+        """Whether this process has seen a later primary of the same cluster. Each promotion raises the timeline."""
+        return self._timeline < self._newest_timelines.get(self._cluster, 0)
+
+    @classmethod
+    async def connect(cls, conninfo: str = "", **options: Any) -> Self:
+        """Race the hosts, starting with the one that last worked. Raises psycopg.OperationalError."""
+
+        def on_slow() -> None:
+            Session.last_failure = Session.last_failure or "connecting is slow: check DNS, the network and the server"
+
+        hosts, loop, last = _hosts(conninfo), asyncio.get_running_loop(), cls._last_endpoint
+        listed, slow = frozenset(hosts), loop.call_later(SLOW_CONNECT_S, on_slow)
+        try:
+            if len(hosts) == 1:
+                hosts = await _resolve(hosts[0])
+            hosts.sort(key=lambda host: (host[:2] != last[:2], host != last))
+            is_compared = len(hosts) == 1 or listed in cls._compared
+            if not is_compared:
+                # Each host reports its timeline first, so that an old primary cannot win the race.
+                is_compared = all(await asyncio.gather(*(cls._probe(host, conninfo) for host in hosts)))
+            connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
+        except psycopg.OperationalError as error:
+            Session.last_failure = first_line(error)
+            raise
+        finally:
+            slow.cancel()
+        Session.last_failure = None
+        if is_compared or (loop, listed) in cls._followed:  # `follow_promotions` keeps trying the silent hosts.
+            cls._compared.add(listed)
+        return connection
+
+    @classmethod
+    async def _probe(cls, host: Endpoint, conninfo: str) -> bool:
+        """Learn the timeline at each address of a host. Return False if the lookup fails or an address is silent."""
+
+        async def ask(endpoint: Endpoint) -> None:
+            with suppress(psycopg.Error):  # The race reports failures.
+                async with cls._opened(endpoint, conninfo) as connection:
+                    await connection._set_up(conninfo)  # noqa: SLF001 - the same class
+
+        try:
+            endpoints = await _resolve(host)
+            async with asyncio.timeout(COMPARE_HOSTS_S):
+                await asyncio.gather(*map(ask, endpoints))
+        except (psycopg.Error, OSError):  # A timeout is an OSError.
+            return False
+        return True
+
+    @classmethod
+    async def follow_promotions(cls, conninfo: str) -> None:
+        """Watch each address that no session uses, until cancelled. An old primary may keep answering.
+
+        Of all callers with the same hosts and event loop, only one works at a time.
+        """
+        _, hosts = key = asyncio.get_running_loop(), frozenset(_hosts(conninfo))
+        while key in cls._followed:  # noqa: ASYNC110 - the other caller ends only when its pool closes
+            await asyncio.sleep(COMPARE_EVERY_S)
+        cls._followed.add(key)
+        watchers: dict[Endpoint, asyncio.Task[None]] = {}
+        try:
+            while True:
+                await asyncio.sleep(COMPARE_EVERY_S)
+                lookups = (_resolve(host, max_stale_s=math.inf) for host in hosts)
+                found = await asyncio.gather(*lookups, return_exceptions=True)
+                endpoints = {endpoint for each in found if isinstance(each, list) for endpoint in each}
+                used = {each._endpoint for each in cls._open_sessions() if each._cluster[0] == hosts}  # noqa: SLF001
+                unused = endpoints - used if len(endpoints | used) > 1 else set[Endpoint]()
+                for endpoint in watchers.keys() - unused:
+                    watchers.pop(endpoint).cancel()
+                for endpoint in unused - watchers.keys():
+                    watchers[endpoint] = asyncio.create_task(cls._watch(endpoint, conninfo))
+        finally:
+            cls._followed.remove(key)
+            for watcher in watchers.values():
+                watcher.cancel()
+            await asyncio.gather(*watchers.values(), return_exceptions=True)
+
+    @classmethod
+    async def _watch(cls, endpoint: Endpoint, conninfo: str) -> None:
+        """Keep asking a server for its timeline. The connection stays open, because a server may log each login."""
+        task = asyncio.current_task()
+        assert task is not None  # noqa: S101 - always called in a task
+        while not task.cancelling():  # Connecting can lose a cancellation before Python 3.12.
+            with suppress(psycopg.Error, OSError):
+                async with cls._opened(endpoint, conninfo) as connection:
+                    while not (connection.closed or task.cancelling()):
+                        with suppress(psycopg.OperationalError):  # A standby is refused until its promotion.
+                            await connection._set_up(conninfo)  # noqa: SLF001 - the same class
+                        await asyncio.sleep(COMPARE_EVERY_S)
+            await asyncio.sleep(0 if task.cancelling() else RETRY_WATCH_S)
+
+    @classmethod
+    @asynccontextmanager
+    async def _opened(cls, endpoint: Endpoint, conninfo: str) -> AsyncGenerator[Self]:
+        """Open a connection that does no work, and does not change which host is tried first."""
+        connection = await super().connect(_conninfo_of(endpoint, conninfo), autocommit=True)
+        try:
+            yield connection
+        finally:
+            await connection.close()
+
+    @classmethod
+    def _open_sessions(cls) -> list["Session"]:
+        sessions = cls._by_loop.get(asyncio.get_running_loop(), ())
+        return [each for each in sessions if not (each.closed or is_discarded(each))]
+
+    async def _set_up(self, conninfo: str) -> None:
+        """Apply the settings, and discard the sessions of earlier primaries.
+
+        Such sessions would commit writes that the new primary lacks, or wait for a frozen server until their deadline.
+        Raises psycopg.OperationalError if this server is silent, has the wrong role or is itself an earlier primary.
+        """
+        host, port = self.info.host, self.info.port
+        try:
+            cursor = await within_deadline(self, self.execute(SET_UP, prepare=False), SET_UP_TIMEOUT_S)
+        except Unavailable:
+            raise psycopg.OperationalError(
+                f"{host} accepted the login, but ran no statement within {SET_UP_TIMEOUT_S:g} s: "
+                "check its load, and whether a pooler has free server connections"
+            ) from None
+        [row] = await cursor.fetchall()
+        require_target(conninfo, self.info, row)
+        pid, system, timeline, *_ = row
+        # A pooler reports a made-up backend pid, because the real one changes.
+        if pid != self.info.backend_pid:
+            self.prepare_threshold = None
+        if timeline is None:
+            return
+        self._cluster, self._timeline = (frozenset(_hosts(conninfo)), system), int(timeline, 16)
+        if self.is_superseded:
+            advice = "stop it, or restart postseal if you went back to it on purpose"
+            raise psycopg.OperationalError(f"the primary at {host} was superseded by a promotion: {advice}")
+        self._newest_timelines[self._cluster] = self._timeline
+        if superseded := [each for each in self._open_sessions() if each.is_superseded]:
+            for each in superseded:
+                discard(each)
+            _log.warning("database_promoted", host=host, port=port, timeline=self._timeline, advice=PROMOTED_ADVICE)
+
+    @classmethod
+    async def _connect_host(cls, host: Endpoint, conninfo: str, options: dict[str, Any]) -> Self:
+        """Race the addresses of one host. The name is resolved each time, because a failover may change the DNS."""
+        endpoints = sorted(await _resolve(host), key=lambda endpoint: endpoint != cls._last_endpoint)
+        return await _race([partial(cls._connect_endpoint, endpoint, conninfo, options) for endpoint in endpoints])
+
+    @classmethod
+    async def _connect_endpoint(cls, endpoint: Endpoint, conninfo: str, options: dict[str, Any]) -> Self:
+        connection = await super().connect(_conninfo_of(endpoint, conninfo), **options)
+        try:
+            arrays.register(connection)
+            await connection._set_up(conninfo)  # noqa: SLF001 - the same class
+        except BaseException:
+            await connection.close()
+            raise
+        cls._last_endpoint = connection._endpoint = endpoint  # noqa: SLF001 - the same class
+        cls._by_loop.setdefault(asyncio.get_running_loop(), WeakSet()).add(connection)
+        return connection
+
+    @classmethod
+    async def locate(cls, conninfo: str) -> str:
+        """Narrow a connection string to one server. Check it with `require_target`. Raises psycopg.OperationalError."""
+        hosts = _hosts(conninfo)
+        if len(hosts) == 1 and len(endpoints := await _resolve(hosts[0])) == 1:
+            return _conninfo_of(endpoints[0], conninfo)
+        connection = await cls.connect(conninfo)
+        await connection.close()
+        return _conninfo_of(connection._endpoint, conninfo)  # noqa: SLF001 - the same class
+
+    @asynccontextmanager
+    async def pipeline(self) -> AsyncGenerator[psycopg.AsyncPipeline]:
+        """Open a pipeline whose last message is Sync.
+
+        psycopg normally sends a Flush after it, which stops the timer of `idle_in_transaction_session_timeout`. A
+        client that froze at that point would keep its locks.
+        """
+        try:
+            async with super().pipeline() as pipeline:
+                setattr(pipeline, "_exit_gen", partial(_end_by_sync, pipeline))  # noqa: B010 - private API, tested
+                yield pipeline
+        except psycopg.DatabaseError as error:
+            # libpq's own errors, such as a lost connection, have no SQLSTATE, so psycopg does not classify them.
+            if type(error) is psycopg.DatabaseError and error.sqlstate is None:
+                raise psycopg.OperationalError(first_line(error)) from error
+            raise
+
+
+def _end_by_sync(pipeline: Any) -> Any:
+    try:
+        pipeline._enqueue_sync()  # noqa: SLF001 - as above
+        yield from pipeline._communicate_gen()  # noqa: SLF001
+    finally:
+        yield from pipeline._fetch_gen(flush=False)  # noqa: SLF001
+
+
+def first_line(error: BaseException) -> str:
+    """Return libpq's message without its hints and the addresses it tried. It never contains a password."""
+    return str(error).partition("\n")[0] or type(error).__name__
+
+
+async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
+    """Return the first connection made. Each attempt starts when the previous one fails or has taken NEXT_HOST_S.
+
+    Failed attempts are repeated while any host stays silent, because a standby may be promoted meanwhile.
+    """
+    if len(attempts) == 1:
+        return await attempts[0]()
+    winner, failures = asyncio.Future[S](), [asyncio.Future[str]() for _ in attempts]
+    tasks: list[asyncio.Task[None]] = []
+    try:
+        for attempt, failure in zip(attempts, failures, strict=True):
+            tasks.append(asyncio.create_task(_keep_trying(attempt, winner, failure)))
+            await asyncio.wait([winner, failure], timeout=NEXT_HOST_S, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([winner, asyncio.gather(*failures)], return_when=asyncio.FIRST_COMPLETED)
+        if not winner.done():
+            raise psycopg.OperationalError("; ".join(failure.result() for failure in failures))
+        return winner.result()
+    finally:
+        winner.cancel()  # This also ends a task whose cancellation gets lost, as it can before Python 3.12.
+        for task in tasks:
+            task.cancel()
+
+
+async def _keep_trying(
+    attempt: Callable[[], Awaitable[S]], winner: asyncio.Future[S], first_failure: asyncio.Future[str]
+) -> None:
+    while not winner.done():
+        try:
+            connection = await attempt()
+        except Exception as error:  # noqa: BLE001 - `_race` reports it
+            if not first_failure.done():
+                first_failure.set_result(first_line(error))
+            await asyncio.sleep(RETRY_HOST_S)
+        else:
+            if winner.done():
+                await connection.close()
+            else:
+                winner.set_result(connection)
+
+
+def _conninfo_of(endpoint: Endpoint, conninfo: str) -> str:
+    chosen = {name: value for name, value in zip(("host", "port", "hostaddr"), endpoint, strict=True) if value}
+    if chosen and _target_of(conninfo) in TARGETS:  # Without an endpoint, libpq must choose among a service's hosts.
+        chosen["target_session_attrs"] = "any"
+    defaults = {name: value for name, value in OWNER_TIMEOUTS.items() if name not in conninfo_to_dict(conninfo)}
+    return make_conninfo(conninfo, **chosen, **defaults)
+
+
+def _target_of(conninfo: str) -> str:
+    return str(conninfo_to_dict(conninfo).get("target_session_attrs", "any"))
+
+
+def _hosts(conninfo: str) -> list[Endpoint]:
+    """List the servers named in the connection string or the environment."""
+    parameters = conninfo_to_dict(conninfo)
+    hosts, ports, addresses = (
+        str(parameters.get(name) or os.environ.get(variable, "")).split(",")
+        for name, variable in (("host", "PGHOST"), ("port", "PGPORT"), ("hostaddr", "PGHOSTADDR"))
+    )
+    count = max(len(hosts), len(addresses))
+    has_service = parameters.get("service") or "PGSERVICE" in os.environ
+    if has_service or any(len(each) not in {1, count} for each in (hosts, ports, addresses)):
+        return [("", "", "")]  # libpq reads the service file, or says what is wrong
+    hosts, ports, addresses = (each * count if len(each) == 1 else each for each in (hosts, ports, addresses))
+    if count > 1:  # An empty port would leave the whole list in force, which is ",," for postgresql://a,b,c.
+        ports = [port or DEFAULT_PORT for port in ports]
+    return list(zip(hosts, ports, addresses, strict=True))
+
+
+async def _resolve(endpoint: Endpoint, *, max_stale_s: float = 0.0) -> list[Endpoint]:
+    """Return an endpoint for each IP address of a host. Raises psycopg.OperationalError.
+
+    Do not use stale addresses for work: they may lead to a former primary, whose commits would be lost.
+    """
+    host, port, address = endpoint
+    if address or not host or host.startswith(("/", "@")):
+        return [endpoint]
+    try:
+        return [(host, port, address) for address in await names.resolve(host, max_stale_s=max_stale_s)]
+    except OSError as error:
+        raise psycopg.OperationalError(f"failed to resolve host {host!r}: {error}") from None
