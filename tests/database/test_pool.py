@@ -437,6 +437,14 @@ async def test_a_connection_aborted_between_statements_is_not_reused(single: Dat
     await single.exchange(pid, tenant=None)
 
 
+async def test_a_commit_on_a_discarded_connection_is_not_confirmed(database: Database):
+    """An old primary's response may already be buffered when the process finds the new one."""
+    async with await database.connect_unpooled() as connection:
+        transaction.discard(connection)
+        with pytest.raises(Unavailable, match="given up"):
+            transaction.CommitWitness(connection).require_commit("COMMIT")
+
+
 async def test_an_aborted_connection_logs_no_warning(
     shared_access: Access, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):

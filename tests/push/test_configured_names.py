@@ -10,10 +10,12 @@ from typing import Any
 import psycopg
 import pytest
 import uvloop
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from receivers import DELIVERED, local_sender, push, receiving, response, to
 
 from postseal import broker, names
 from postseal.database import session
+from postseal.database.access import Access
 from postseal.database.pool import connect
 from postseal.rules.delivery import Code
 from until import LoopClock, until_async
@@ -128,6 +130,17 @@ async def test_the_database_follows_its_name_and_never_uses_old_addresses(server
             with pytest.raises(psycopg.OperationalError, match=error):
                 await connect(conninfo, prepare=False)
     assert server.asked == ["db.test"] * 3
+
+
+async def test_a_hanging_lookup_of_one_database_host_does_not_block_the_others(
+    server: NameServer, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(session, "COMPARE_LAG_S", 0)
+    monkeypatch.setattr(names, "TIMEOUT_S", 3_600)
+    server.may_answer.clear()
+    hosts = f"{conninfo_to_dict(access.owner)['host']},db.test"
+    async with asyncio.timeout(50), await connect(make_conninfo(access.owner, host=hosts), prepare=False):
+        assert not names._names["db.test"].look_up().done()
 
 
 async def test_a_hanging_lookup_of_the_database_is_reported_early(server: NameServer, monkeypatch: pytest.MonkeyPatch):

@@ -237,6 +237,7 @@ async def test_processes_leave_an_old_primary_that_still_answers(pair: Pair, mon
     """A running process stayed there. A new process chose it if a lookup was slow or had failed once."""
     monkeypatch.setattr(session, "COMPARE_EVERY_S", 0.01)
     monkeypatch.setattr(session, "COMPARE_HOSTS_S", 30)
+    monkeypatch.setattr(session, "COMPARE_LAG_S", 90)
     base, clock, addresses = pair[0].access.owner, LoopClock(monkeypatch), {"moving": ["127.0.0.1"], "lost": []}
 
     async def resolve(host: str, **_: float) -> list[str]:

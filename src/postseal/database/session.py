@@ -10,7 +10,7 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, ClassVar, Final, LiteralString, Self, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, LiteralString, NamedTuple, Self, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
 import psycopg
@@ -23,6 +23,7 @@ from postseal import names
 from postseal.database import arrays
 from postseal.database.transaction import discard, is_discarded, within_deadline
 from postseal.errors import Unavailable
+from postseal.logs import logging_errors
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
@@ -30,8 +31,14 @@ S = TypeVar("S", bound="Session")
 
 Endpoint: TypeAlias = tuple[str, str, str]
 """Host, port and IP address. An empty value is left to libpq."""
-Cluster: TypeAlias = tuple[frozenset[Endpoint], int]
-"""The listed hosts and the system identifier. Timelines of different clusters cannot be compared."""
+
+
+class Cluster(NamedTuple):
+    """Timelines of different clusters cannot be compared."""
+
+    listed: frozenset[Endpoint] = frozenset()
+    system_identifier: int = 0
+
 
 DEFAULT_PORT = "5432"
 SET_UP_TIMEOUT_S = 5.0
@@ -41,6 +48,8 @@ NEXT_HOST_S = 0.3
 RETRY_HOST_S = 0.5
 COMPARE_HOSTS_S = 1.0
 """How long a new process waits for a silent host after its lookup. The host may be a newer primary than the others."""
+COMPARE_LAG_S = 3.0
+"""How long other hosts' lookups may take once one host has answered. A request waits only 5 s for its connection."""
 COMPARE_EVERY_S = 2.0
 RETRY_WATCH_S = 10.0
 """The pause after a watched server could not be reached. It may log each refused login."""
@@ -111,7 +120,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     _compared: ClassVar = set[frozenset[Endpoint]]()
     _followed: ClassVar = set[tuple[asyncio.AbstractEventLoop, frozenset[Endpoint]]]()
     _endpoint: Endpoint
-    _cluster: Cluster = (frozenset(), 0)  # A standby has neither value.
+    _cluster: Cluster = Cluster()  # A standby keeps this and the next default.
     _timeline: int = 0
     last_failure: ClassVar[str | None] = None
     """The cause if the latest attempt to connect failed or is slow. The pool's time-out does not include it."""
@@ -134,10 +143,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             if len(hosts) == 1:
                 hosts = await _resolve(hosts[0])
             hosts.sort(key=lambda host: (host[:2] != last[:2], host != last))
-            is_compared = len(hosts) == 1 or listed in cls._compared
-            if not is_compared:
-                # Each host reports its timeline first, so that an old primary cannot win the race.
-                is_compared = all(await asyncio.gather(*(cls._probe(host, conninfo) for host in hosts)))
+            is_compared = len(hosts) == 1 or listed in cls._compared or await cls._compare(hosts, conninfo)
             connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
         except psycopg.OperationalError as error:
             Session.last_failure = first_line(error)
@@ -148,6 +154,20 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         if is_compared or (loop, listed) in cls._followed:  # `follow_promotions` keeps trying the silent hosts.
             cls._compared.add(listed)
         return connection
+
+    @classmethod
+    async def _compare(cls, hosts: Sequence[Endpoint], conninfo: str) -> bool:
+        """Learn each host's timeline, so that an old primary cannot win the race. Return whether all have answered."""
+        probes = [asyncio.create_task(cls._probe(host, conninfo)) for host in hosts]
+        try:
+            for probe in asyncio.as_completed(probes):
+                if await probe:
+                    break
+            answered, silent = await asyncio.wait(probes, timeout=COMPARE_LAG_S)
+            return not silent and all(probe.result() for probe in answered)
+        finally:
+            for probe in probes:
+                probe.cancel()
 
     @classmethod
     async def _probe(cls, host: Endpoint, conninfo: str) -> bool:
@@ -172,7 +192,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
 
         Of all callers with the same hosts and event loop, only one works at a time.
         """
-        _, hosts = key = asyncio.get_running_loop(), frozenset(_hosts(conninfo))
+        hosts = frozenset(_hosts(conninfo))
+        key = asyncio.get_running_loop(), hosts
         while key in cls._followed:  # noqa: ASYNC110 - the other caller ends only when its pool closes
             await asyncio.sleep(COMPARE_EVERY_S)
         cls._followed.add(key)
@@ -180,15 +201,12 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         try:
             while True:
                 await asyncio.sleep(COMPARE_EVERY_S)
-                lookups = (_resolve(host, max_stale_s=math.inf) for host in hosts)
-                found = await asyncio.gather(*lookups, return_exceptions=True)
-                endpoints = {endpoint for each in found if isinstance(each, list) for endpoint in each}
-                used = {each._endpoint for each in cls._open_sessions() if each._cluster[0] == hosts}  # noqa: SLF001
-                unused = endpoints - used if len(endpoints | used) > 1 else set[Endpoint]()
-                for endpoint in watchers.keys() - unused:
-                    watchers.pop(endpoint).cancel()
-                for endpoint in unused - watchers.keys():
-                    watchers[endpoint] = asyncio.create_task(cls._watch(endpoint, conninfo))
+                with logging_errors("task_failed", task="promotions"):
+                    unused = await cls._find_unused(hosts)
+                    for endpoint in watchers.keys() - unused:
+                        watchers.pop(endpoint).cancel()
+                    for endpoint in unused - watchers.keys():
+                        watchers[endpoint] = asyncio.create_task(cls._watch(endpoint, conninfo))
         finally:
             cls._followed.remove(key)
             for watcher in watchers.values():
@@ -196,12 +214,26 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             await asyncio.gather(*watchers.values(), return_exceptions=True)
 
     @classmethod
+    async def _find_unused(cls, hosts: frozenset[Endpoint]) -> set[Endpoint]:
+        """Return the hosts' addresses that no session uses, unless there is only one address in all."""
+        endpoints = set[Endpoint]()
+
+        async def look_up(host: Endpoint) -> None:
+            with suppress(psycopg.Error, TimeoutError):
+                async with asyncio.timeout(COMPARE_HOSTS_S):  # A name that hangs must not delay the others.
+                    endpoints.update(await _resolve(host, max_stale_s=math.inf))
+
+        await asyncio.gather(*map(look_up, hosts))
+        used = {each._endpoint for each in cls._open_sessions() if each._cluster.listed == hosts}  # noqa: SLF001
+        return endpoints - used if len(endpoints | used) > 1 else set()
+
+    @classmethod
     async def _watch(cls, endpoint: Endpoint, conninfo: str) -> None:
         """Keep asking a server for its timeline. The connection stays open, because a server may log each login."""
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - always called in a task
         while not task.cancelling():  # Connecting can lose a cancellation before Python 3.12.
-            with suppress(psycopg.Error, OSError):
+            with logging_errors("task_failed", task="promotions"), suppress(psycopg.Error, OSError):
                 async with cls._opened(endpoint, conninfo) as connection:
                     while not (connection.closed or task.cancelling()):
                         with suppress(psycopg.OperationalError):  # A standby is refused until its promotion.
@@ -246,7 +278,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             self.prepare_threshold = None
         if timeline is None:
             return
-        self._cluster, self._timeline = (frozenset(_hosts(conninfo)), system), int(timeline, 16)
+        self._cluster, self._timeline = Cluster(frozenset(_hosts(conninfo)), system), int(timeline, 16)
         if self.is_superseded:
             advice = "stop it, or restart postseal if you went back to it on purpose"
             raise psycopg.OperationalError(f"the primary at {host} was superseded by a promotion: {advice}")

@@ -88,11 +88,13 @@ class CommitWitness:
             self._warned = True
 
     def require_commit(self, tag: str | None) -> None:
-        """Raise Unavailable unless the command tag is COMMIT and no warning was seen."""
+        """Raise Unavailable unless the command tag is COMMIT, no warning was seen, and the server is still in use."""
         if tag != "COMMIT":
             raise Unavailable(f"the commit was answered with {tag}")
         if self._warned:
             raise Unavailable("the commit came back with a warning")
+        if is_discarded(self._connection):  # The response was already buffered when a later primary was found.
+            raise Unavailable("the connection was given up during the commit")
 
 
 BEGINNING: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS_AND_PLANS)())
