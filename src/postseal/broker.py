@@ -81,7 +81,7 @@ async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client"
             )
             winner.set_result(client)  # This raises if another address was faster or the caller has left.
         except (Exception, asyncio.CancelledError):  # noqa: BLE001 - `on_error` has the cause
-            await close(client)
+            await asyncio.shield(close(client))
 
     addresses = await names.resolve(parts.hostname or "")
     attempts = [asyncio.create_task(attempt(each, index * NEXT_ADDRESS_S)) for index, each in enumerate(addresses)]
@@ -121,6 +121,7 @@ def describe(error: Exception) -> str:
         (TimeoutError, "the broker does not respond: check the network, the broker and the user's permissions"),
         (APIError | errors.NoRespondersError, "JetStream is unavailable: check that it runs and has room"),
         (errors.ConnectionClosedError | errors.StaleConnectionError, "the connection was lost: check the broker"),
+        (errors.Error, "the server did not respond as a NATS broker: check the port in nats_url, and the broker's log"),
     ):
         if isinstance(error, kind):
             return cause

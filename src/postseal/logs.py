@@ -54,10 +54,9 @@ class _ThrottleLibraries(logging.Filter):
 
 def _name_library_event(_logger: object, _method: str, fields: EventDict) -> EventDict:
     """Move a library's text out of `event`, which has a fixed set of values."""
-    event = "library_message"
     if (logger := fields["_record"].name).startswith("postseal"):
         return fields
-    return {**fields, "event": event, "logger": logger, "message": fields["event"]}
+    return {**fields, "event": "library_message", "logger": logger, "message": fields["event"]}
 
 
 class _DroppingHandler(logging.StreamHandler[TextIO]):

@@ -80,6 +80,8 @@ class NatsSender:
             if self._failure != before:
                 _log.warning("nats_unavailable", why=self._failure)
             raise
+        if self._failure:
+            _log.info("nats_connected")
         self._failure = None
         return self._client
 
