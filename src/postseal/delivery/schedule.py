@@ -390,10 +390,11 @@ class Concurrency:
     def _has_reserve(self, tenant: str, pool: str) -> bool:
         """Whether the tenant has fewer permits than it leaves free in the pool and its reserve.
 
-        Other tenants may have overfilled the pool, so their permits count only up to a bound that grows with the
-        tenant's own. For the tenant's first permit, each of them counts as one.
+        Other tenants may have overfilled the pool. Each therefore counts with at most one permit, plus OTHERS_WEIGHT
+        for each permit that this tenant already has.
         """
         tenants = self._by_tenant[pool]
         own = tenants[tenant]
         others = min(self._by_pool[pool] - own, (len(tenants) - bool(own)) * (1 + OTHERS_WEIGHT * own))
-        return own < self._sizes[pool] * 3 // 2 - own - others
+        reserve = self._sizes[pool] // 2
+        return own < self._sizes[pool] + reserve - own - others
