@@ -14,6 +14,7 @@ from postseal.delivery import pending, queue
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.delivery.pending import PendingDeliveries, send_all_now
 from postseal.delivery.push.http import PushRequest
+from postseal.delivery.schedule import Due
 from postseal.delivery.worker import Counts
 from postseal.registry.operation import Operator
 from postseal.rules.delivery import AttemptResult, Code, Verdict
@@ -50,6 +51,39 @@ async def test_the_old_url_does_not_delay_the_new_one(
         await change_destination(operator, MOVE)
     clock.now_s += 0.5
     assert await run_batch(one) == Counts(claimed=1, delivered=1)
+
+
+async def test_a_url_change_between_claim_and_push_leaves_no_pause(
+    access: Access, database: Database, operator: Operator, monkeypatch: pytest.MonkeyPatch
+):
+    """A scan had already replaced the flow control, so the old URL's Retry-After paused the new URL."""
+
+    async def answer(request: PushRequest) -> AttemptResult:
+        return THROTTLED if request.url == NOWHERE else AttemptResult()
+
+    async def change_then_sign(*arguments: Any) -> None:
+        await change_destination(operator, MOVE)
+        one._concurrency.has_room(Due("acme", stream, fresh_due=True, retries_due=False, resumes=1))
+        await sign(*arguments)
+
+    stream, clock = make_destination(access, queued=1).stream, StillClock()
+    one = batch_worker(database, FakeSender(answer), clock=clock)
+    with monkeypatch.context() as patch:
+        sign = one._sign
+        patch.setattr(one, "_sign", change_then_sign)
+        await run_batch(one)
+    clock.now_s += 0.5
+    assert await run_batch(one) == Counts(claimed=1, delivered=1)
+
+
+async def test_a_push_in_flight_cannot_pause_the_device_that_takes_over_its_name(access: Access, database: Database):
+    async def answer(_: PushRequest) -> AttemptResult:
+        sql(access, "UPDATE destinations SET mode = 'pull', url = NULL")
+        return THROTTLED
+
+    make_destination(access, queued=1)
+    await run_batch(batch_worker(database, FakeSender(answer), clock=StillClock()))
+    assert sql(access, "SELECT paused_until, failing_since FROM destination_health") == [(None, None)]
 
 
 @pytest.mark.parametrize("step", ["settle", "disable"])

@@ -352,7 +352,7 @@ WITH presented AS MATERIALIZED (
                 %(pause_ms)s::bigint[], %(status)s::bigint[], %(failed_url)s::text[])
          AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status, failed_url)
     LEFT JOIN LATERAL (
-        SELECT d.url <> a.failed_url AS has_new_url FROM destinations d
+        SELECT d.url IS DISTINCT FROM a.failed_url AS has_new_url FROM destinations d
         WHERE a.failed_url IS NOT NULL AND d.tenant = a.tenant AND d.stream BETWEEN a.stream AND a.stream
         ORDER BY d.stream LIMIT 1 FOR KEY SHARE
     ) AS d ON true

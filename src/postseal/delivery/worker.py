@@ -34,7 +34,7 @@ from postseal.errors import TenantFenced, Unavailable
 from postseal.limits import Rate, RateLimiter, metered, paused
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.counters import Outcomes
-from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
+from postseal.rules.delivery import AttemptResult, Backoff, Code, Flow, Verdict, decide
 from postseal.tasks import wait_until_set, watching
 from postseal.wire.envelope import wrap
 
@@ -114,6 +114,8 @@ class BatchReport:
 @dataclass(eq=False, slots=True)
 class _Push:
     lease: Lease
+    flow: Flow
+    """The flow control from before the claim. A URL change replaces it, so the old URL cannot pause the new one."""
     leased_until_s: float
     """The earliest time at which the lease can expire, on the worker's clock."""
     request: PushRequest | Code | None = None
@@ -355,6 +357,7 @@ class Worker:
         if not permits:
             return dues
         limits = [_split_permits(due, permits[due.stream], self._chance) for due in dues if due.stream in permits]
+        flows = {stream: self._concurrency.get_flow(tenant, stream) for stream in permits}
         batch.renewed_s, token = self._clock(), uuid4()
         claim = partial(queue.claim, tenant=tenant, limits=limits, mode="push", lease_s=lease_s, commit=True)
         try:
@@ -366,7 +369,7 @@ class Worker:
             raise
         finally:
             self._release_permits(tenant, permits)
-        batch.unsettled = {_Push(lease, batch.renewed_s + lease_s) for lease in claimed.leases}
+        batch.unsettled = {_Push(lease, flows[lease.stream], batch.renewed_s + lease_s) for lease in claimed.leases}
         batch.counts.claimed, batch.counts.ended = len(claimed.leases), claimed.ended
         self._reports.add_ended(tenant, claimed)
         return _find_still_due(dues, limits, claimed)
@@ -423,11 +426,10 @@ class Worker:
 
     async def _push(self, batch: _Batch, push: _Push) -> None:
         """Make one attempt under the destination's flow control. Returning early releases the delivery."""
-        lease, request = push.lease, push.request
+        lease, flow, request = push.lease, push.flow, push.request
         push.request = None  # The batch may last much longer than this push, and must not keep its body.
         if request is None or self._is_stopping or self._clock() >= push.leased_until_s:
             return
-        flow = self._concurrency.get_flow(lease.tenant, lease.stream)
         began_s = self._clock()
         if isinstance(request, Code):
             push.attempted = AttemptResult(request, ours=True)

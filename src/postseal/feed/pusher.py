@@ -385,7 +385,7 @@ UPDATE webhooks SET leased_until = NULL, batch_items = least(batch_items, %(item
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
-# A new URL or `send-now` during the request cancels the delay.
+# A new URL during the request cancels the delay. So does `send-now` during a retry, because it resets `failures`.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
