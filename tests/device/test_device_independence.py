@@ -786,6 +786,17 @@ def test_projects_take_turns_on_a_link_that_carries_one_upload_at_a_time(
         assert (device.sync(retry_for_s=600).acknowledged, collisions) == (6, [])
 
 
+def test_projects_that_fail_differently_share_their_advice(plane: Plane, device: Device):
+    with listening(between(plane.url, lambda request: FORBIDDEN if b"/apollo/" in request else UNAVAILABLE)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable, match=r"allow list.*") as caught:
+            device.sync(retry_for_s=0)
+    assert (caught.value.advice.count("retries automatically"), caught.value.advice.count("service's operator")) == (
+        1,
+        1,
+    )
+
+
 def test_a_sync_does_not_wait_for_a_later_event_that_hangs(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

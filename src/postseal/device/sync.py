@@ -15,6 +15,7 @@ One process syncs at a time. It may crash at any point: events without a recorde
 
 import math
 import random
+import re
 import threading
 import time
 from collections import Counter
@@ -739,6 +740,7 @@ class Syncer:
             projects.setdefault(errors[project].problem, []).append(project)
         problem = "; ".join(f"{name_projects(names)}: {text}" for text, names in projects.items())
         advice = " ".join(sorted({error.advice for error in errors.values()}))
+        advice = " ".join(dict.fromkeys(re.split(r"(?<=\.) ", advice)))  # Each sentence appears once.
         retry_after_s = max(error.retry_after_s or 0 for error in errors.values()) or None
         return Unreachable(problem, retry_after_s, advice, code=first.code)
 
