@@ -6,7 +6,8 @@ import ssl
 import threading
 import time
 from collections.abc import Generator
-from contextlib import closing, contextmanager, nullcontext
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from http.client import HTTPResponse
 from itertools import count, repeat
@@ -25,7 +26,7 @@ from postseal.delivery.push.http import classify_response
 from postseal.device import Device, NotEnrolled, Unreachable, http
 from postseal.device.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
-from until import WAIT_LIMIT_S
+from until import WAIT_LIMIT_S, until
 
 SECRET = "ps_secret"
 JSON_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
@@ -222,8 +223,8 @@ def test_an_address_that_accepts_and_then_hangs_is_avoided(
     def connect_with_timeouts(*arguments: Any) -> socket.socket:
         sock = connect(*arguments)
         hosts.append(sock.getpeername()[0])
-        for name in ("CONNECT_TIMEOUT_S", "RESPONSE_TIMEOUT_S"):
-            monkeypatch.setattr(http, name, 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
+        name = "CONNECT_TIMEOUT_S" if scheme == "https" else "RESPONSE_TIMEOUT_S"
+        monkeypatch.setattr(http, name, 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
         return sock
 
     monkeypatch.setattr(socket, "create_connection", connect_with_timeouts)
@@ -241,11 +242,17 @@ def test_an_address_that_accepts_and_then_hangs_is_avoided(
     assert hosts == ["127.0.0.2", "127.0.0.1", "127.0.0.1"]
 
 
-def test_an_address_that_closes_during_the_handshake_is_skipped(two_addresses: ssl.SSLContext):
-    """A TCP load balancer without a backend does this."""
+@pytest.mark.parametrize("has_certificate", [False, True])
+def test_an_address_whose_handshake_fails_is_skipped(
+    two_addresses: ssl.SSLContext, tmp_path_factory: pytest.TempPathFactory, *, has_certificate: bool
+):
+    """A TCP load balancer without a backend closes the connection. Another host has a wrong certificate."""
+    wrong = make_authority(tmp_path_factory.mktemp("wrong")).serving("DNS:other.example")
 
     def hang_up(server: socket.socket) -> None:
-        with server.accept()[0] as connection:
+        with server.accept()[0] as connection, suppress(OSError):
+            if has_certificate:
+                wrong.wrap_socket(connection, server_side=True).close()
             connection.recv(65536)
 
     with (
@@ -257,9 +264,84 @@ def test_an_address_that_closes_during_the_handshake_is_skipped(two_addresses: s
         assert client.get("/").read(dict[str, int]) == {}
 
 
+def test_a_wrong_certificate_is_reported_although_the_next_address_refuses(
+    two_addresses: ssl.SSLContext, tmp_path: Path
+):
+    (tmp_path / "empty").touch()
+    with listening(responding(b""), two_addresses) as port, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SSL_CERT_FILE", str(tmp_path / "empty"))
+        with closing(HttpClient(Session(f"https://two.example:{port}"))) as client:
+            for _ in range(2):  # Each address is first once.
+                with pytest.raises(Unreachable, match="certificate is not valid"):
+                    client.get("/")
+
+
+@pytest.mark.parametrize("proxy", [True, False])
+def test_a_proxy_or_handshake_may_take_longer_than_connecting(
+    two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, *, proxy: bool
+):
+    connect = socket.create_connection
+    monkeypatch.setattr(socket, "create_connection", lambda address, _: connect(address))
+    monkeypatch.setattr(http, "CONNECT_TIMEOUT_S", 0.01)
+
+    def script(connection: socket.socket) -> None:
+        if proxy:
+            read_request(connection)
+            time.sleep(0.1)
+            connection.sendall(b"HTTP/1.1 200 Connected\r\n\r\n")
+        time.sleep(0.1)
+        with two_addresses.wrap_socket(connection, server_side=True) as secured:
+            responding(answer("200 OK", b"{}"))(secured)
+
+    with listening(script) as port, closing(HttpClient(Session(f"https://two.example:{port}"))) as client:
+        if proxy:
+            monkeypatch.setenv("no_proxy", "other.example")
+            monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{port}")
+        assert client.get("/").read(dict[str, int]) == {}
+
+
+@pytest.mark.parametrize("outcome", ["succeeds", "fails", "is aborted"])
+def test_the_handshakes_of_a_device_take_turns(two_addresses: ssl.SSLContext, outcome: str):
+    """Parallel handshakes shared a slow link and timed out together. In an outage, timeouts must not add up."""
+    accepted, may_answer = list[socket.socket](), threading.Event()
+
+    def script(connection: socket.socket) -> None:
+        accepted.append(connection)
+        may_answer.wait(WAIT_LIMIT_S)
+        if outcome == "fails":
+            connection.shutdown(socket.SHUT_RDWR)
+            return
+        with two_addresses.wrap_socket(connection, server_side=True) as secured:
+            responding(answer("200 OK", b"{}"))(secured)
+
+    with listening(script) as port, ThreadPoolExecutor() as pool, ExitStack() as stack:
+        session = Session(f"https://two.example:{port}")
+        clients = [stack.enter_context(closing(HttpClient(session))) for _ in range(4)]
+        stack.callback(may_answer.set)
+        calls = [pool.submit(clients[0].get, "/")]
+        until(lambda: accepted != [])
+        calls += [pool.submit(client.get, "/") for client in clients[1:]]
+        until(lambda: len(accepted) + sum(client.is_queued for client in clients) == 4)
+        assert len(accepted) == 1
+        clients[3].abort()
+        assert isinstance(calls[3].exception(WAIT_LIMIT_S), Unreachable)
+        if outcome == "is aborted":
+            clients[0].abort()
+            assert isinstance(calls[0].exception(WAIT_LIMIT_S), Unreachable)
+        may_answer.set()
+        errors = {type(call.exception(WAIT_LIMIT_S)) for call in calls[1:3]}
+        assert (errors, len(accepted)) == (({Unreachable}, 1) if outcome == "fails" else ({type(None)}, 3))
+
+
+def test_a_file_that_tls_cannot_open_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("SSLKEYLOGFILE", str(tmp_path / "missing" / "keys"))
+    with closing(client_of(1, "https")) as client, pytest.raises(Unreachable, match=r"missing/keys.*SSLKEYLOGFILE"):
+        client.get("/")
+
+
 @pytest.mark.parametrize("proxy", [True, False])
 def test_slow_proxy_or_tls_handshake_times_out(monkeypatch: pytest.MonkeyPatch, *, proxy: bool):
-    monkeypatch.setattr(http, "CONNECT_TIMEOUT_S", 0.15)
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
     monkeypatch.delenv("no_proxy", raising=False)
 
     def script(connection: socket.socket) -> None:
@@ -425,12 +507,20 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
             monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy}")
             with pytest.raises(Unreachable, match=r"proxy 127.0.0.1 cannot be used: .* \(status 407\)"):
                 client.get("/")
-            for wrong in ("http://127.0.0.1:abc", "http://", "http://127.0.0.1:0", "socks5://127.0.0.1:1"):
+            for wrong in (
+                "http://127.0.0.1:abc",
+                "http://",
+                "http://127.0.0.1:0",
+                "socks5://a:1",
+                f"https://u:p@127.0.0.1:{proxy}",
+            ):
                 monkeypatch.setenv("https_proxy", wrong)
                 with pytest.raises(Unreachable, match="HTTPS_PROXY is not a proxy URL"):
                     client.get("/")
-            monkeypatch.setenv("no_proxy", "127.0.0.1")
-            assert client.get("/").read(dict[str, int]) == {}
+            for exempt in ("127.0.0.1", f"127.0.0.1:{port}"):
+                monkeypatch.setenv("no_proxy", exempt)
+                with closing(client_of(port, "https")) as direct:
+                    assert direct.get("/").read(dict[str, int]) == {}
     assert len(requests) == 2
     assert SECRET.encode() not in b"".join(requests)
 

@@ -44,6 +44,7 @@ RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within RESPONSE_TIMEOUT_S.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 CLOSE_TIMEOUT_S: Final = 0.2
+TURN_POLL_S: Final = 0.02
 WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
@@ -314,6 +315,16 @@ def _decompress(response: http.client.HTTPResponse, raw: bytes) -> bytes:
     return raw  # The proxy may have mislabelled an uncompressed body.
 
 
+@dataclass(eq=False, slots=True)
+class _Turn:
+    """A client that opens a TLS connection, or waits to do so."""
+
+    key: tuple[int, str]  # The session and the URL.
+    aborted: threading.Event
+    addresses: deque[str]
+    error: Exception | None = None
+
+
 class HttpClient:
     """Sends one request at a time. Requests raise Unreachable, or NotEnrolled if the credential is refused."""
 
@@ -324,6 +335,7 @@ class HttpClient:
 
     def __init__(self, session: Session) -> None:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
+        self.is_queued = False  # The client waits for the TLS handshake of another client.
         self.failed_s = -math.inf  # When a request last got no response from the service.
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
@@ -349,6 +361,7 @@ class HttpClient:
     @staticmethod
     def after_fork() -> None:
         """Close a child's copies of all sockets. It would otherwise read the responses to its parent's requests."""
+        _turns.clear()
         for self in _clients:
             self._lock, self._aborted = threading.Lock(), threading.Event()
             if self._socket is not None:
@@ -592,23 +605,21 @@ class HttpClient:
             raise TimeoutError  # A truncated response can look complete.
 
     def _connect(self, url: str) -> http.client.HTTPConnection:
-        if self._connection is not None and self._url == url:
-            with selectors.DefaultSelector() as selector:
-                selector.register(self._connection.sock, selectors.EVENT_READ)
-                if not selector.select(0):  # An idle connection is readable only if the peer has closed it.
-                    return self._connection
+        # An idle connection is readable only if the peer has closed it.
+        if self._connection is not None and self._url == url and not _is_readable(self._connection.sock, 0):
+            return self._connection
         self._disconnect()
         target = urlsplit(url)
         host, is_https = target.hostname or "", target.scheme == "https"
         port = target.port or (http.client.HTTPS_PORT if is_https else http.client.HTTP_PORT)
-        proxy = _proxy_for(host) if is_https else None
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         if is_https:
-            context = ssl.create_default_context()
-            if proxy:
-                sock = self._start_tls(self._open_tunnel(proxy, address), host, context)
-            else:
-                sock = self._open_socket(host, port, context)
+            proxy, context = _proxy_for(host, address), _create_tls_context()
+            with self._take_turn(url):
+                if proxy:
+                    sock = self._start_tls(self._open_tunnel(proxy, address), host, context)
+                else:
+                    sock = self._open_socket(host, port, context)
             self._connection = http.client.HTTPSConnection(host, port, context=context)
         else:
             sock = self._open_socket(host, port)
@@ -618,6 +629,38 @@ class HttpClient:
             raise ConnectionAbortedError
         return self._connection
 
+    @contextmanager
+    def _take_turn(self, url: str) -> Generator[None]:
+        """Open one TLS connection of a session at a time. On a slow link, parallel handshakes time out together.
+
+        The waiting clients adopt the block's error or its choice of an address, so that timeouts do not add up.
+        """
+
+        def queue() -> list[_Turn]:  # An aborted client may hang in a lookup.
+            return [each for each in _turns.copy() if each.key == turn.key and not each.aborted.is_set()]
+
+        _turns.append(turn := _Turn((id(self.session), url), self._aborted, self._addresses))
+        try:
+            while queue()[:1] != [turn] and not turn.error:
+                self.is_queued = True
+                if self._aborted.wait(TURN_POLL_S):
+                    raise ConnectionAbortedError
+            self.is_queued, self._addresses = False, turn.addresses
+            if turn.error:
+                raise turn.error
+            try:
+                yield
+            except (OSError, Unreachable) as error:
+                if not (self._aborted.is_set() or self._was_suspended):
+                    for each in queue():
+                        each.error = error
+                raise
+            for each in queue():
+                each.addresses = self._addresses.copy()
+        finally:
+            self.is_queued = False
+            _turns.remove(turn)
+
     def _open_socket(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
         """Connect to the first address that accepts, and that completes the TLS handshake if there is a `context`."""
         with self._connecting():
@@ -625,20 +668,22 @@ class HttpClient:
         # Unlike the plain address, the numeric name includes an IPv6 scope.
         found = [socket.getnameinfo(info[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for info in infos]
         self._addresses = deque(dict.fromkeys(each for each in [*self._addresses, *found] if each in found))
-        last = self._addresses[-1]
+        last, tls_error = self._addresses[-1], None
         while True:
+            is_last = self._addresses[0] == last
             try:
                 with self._connecting():
                     self._socket = sock = socket.create_connection((self._addresses[0], port), CONNECT_TIMEOUT_S)
                 # `_deadline` takes over. On Windows, its shutdown may not wake a thread that waits for a silent peer.
                 sock.settimeout(3 * RESPONSE_TIMEOUT_S if sys.platform == "win32" else None)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                return self._start_tls(sock, host, context) if context else sock
+                return self._start_tls(sock, host, context, is_last=is_last) if context else sock
             except OSError as error:
                 # The error of another address must not hide a TLS error, which has better advice.
-                is_tls_error = type(error) in (ssl.SSLError, ssl.SSLCertVerificationError)
-                if self._addresses[0] == last or self._aborted.is_set() or is_tls_error:
-                    raise
+                if type(error) in (ssl.SSLError, ssl.SSLCertVerificationError):
+                    tls_error = tls_error or error
+                if is_last or self._aborted.is_set():
+                    raise tls_error or error from None
             self._disconnect()
             self._addresses.rotate(-1)
 
@@ -650,9 +695,20 @@ class HttpClient:
         finally:
             self.is_connecting = False
 
-    def _start_tls(self, sock: socket.socket, host: str, context: ssl.SSLContext) -> socket.socket:
-        with self._deadline(CONNECT_TIMEOUT_S):
+    def _start_tls(
+        self, sock: socket.socket, host: str, context: ssl.SSLContext, *, is_last: bool = True
+    ) -> socket.socket:
+        """Complete the handshake. Unless the address is the last, the peer must respond within CONNECT_TIMEOUT_S."""
+        with self._deadline(RESPONSE_TIMEOUT_S):
             self._socket = sock = context.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
+            timeout_s = sock.gettimeout()
+            sock.settimeout(timeout_s if is_last else 0)
+            try:
+                sock.do_handshake()
+            except ssl.SSLWantReadError:
+                if not _is_readable(sock, CONNECT_TIMEOUT_S):
+                    raise TimeoutError from None
+            sock.settimeout(timeout_s)
             sock.do_handshake()
         return sock
 
@@ -663,7 +719,7 @@ class HttpClient:
             request.append(f"Proxy-Authorization: Basic {base64.b64encode(login).decode('ascii')}")
         try:
             sock = self._open_socket(proxy.hostname or "", proxy.port or http.client.HTTP_PORT)
-            with self._deadline(CONNECT_TIMEOUT_S), _FinalResponse(sock, method="CONNECT") as response:
+            with self._deadline(RESPONSE_TIMEOUT_S), _FinalResponse(sock, method="CONNECT") as response:
                 sock.sendall("\r\n".join([*request, "", ""]).encode())
                 response.begin()
                 if response.status != HTTPStatus.OK:
@@ -682,6 +738,7 @@ class HttpClient:
 
 
 _clients: Final = WeakSet[HttpClient]()
+_turns: Final = list[_Turn]()  # Oldest first.
 system.register_at_fork(after_in_child=HttpClient.after_fork)
 
 
@@ -695,15 +752,31 @@ def is_allowed_url(url: str, *, allow_http: bool = False) -> bool:
     return False
 
 
-def _proxy_for(host: str) -> SplitResult | None:
+def _is_readable(sock: socket.socket, timeout_s: float) -> bool:
+    with selectors.DefaultSelector() as selector:
+        selector.register(sock, selectors.EVENT_READ)
+        return bool(selector.select(timeout_s))
+
+
+def _create_tls_context() -> ssl.SSLContext:
+    try:
+        return ssl.create_default_context()
+    except OSError as error:
+        if error.errno == errno.EMFILE:
+            raise
+        problem = f"TLS cannot use {error.filename or 'a local file'}: {_describe(error)}"
+        raise Unreachable(problem, advice="Check SSLKEYLOGFILE, SSL_CERT_FILE and SSL_CERT_DIR.") from None
+
+
+def _proxy_for(host: str, address: str) -> SplitResult | None:
     setting = getproxies().get("https")
-    if not setting or proxy_bypass(host):
+    if not setting or proxy_bypass(host) or proxy_bypass(address):
         return None
     with suppress(ValueError):
         proxy = urlsplit(setting if "//" in setting else f"//{setting}")
-        if proxy.hostname and proxy.port != 0 and not proxy.scheme.startswith("socks"):
+        if proxy.hostname and proxy.port != 0 and proxy.scheme in ("", "http"):
             return proxy
-    raise _proxy_error("HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128")
+    raise _proxy_error("HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128 (only http:// is supported)")
 
 
 def _proxy_error(problem: str) -> Unreachable:

@@ -653,7 +653,14 @@ class Syncer:
         streams = sorted(self._streams(), key=lambda each: not each[1].pending)  # Events go before mere checks.
         waiting = [sender for sender, stream in streams if sender.needs_sync(stream)]
         awaited, jobs, ended = set(waiting), dict[Sender, _Job](), SimpleQueue[Sender]()
-        round_ends_s, queue = time.monotonic() + ROUND_S, list[_Job]()
+        started_s, round_ends_s, queue = time.monotonic(), time.monotonic() + ROUND_S, list[_Job]()
+
+        def has_room() -> bool:
+            # While handshakes queue up, a job's connection becomes free sooner than a new one opens.
+            # After a failure, all projects join that queue, because they then share one timeout.
+            has_failed = max([self.failed_s, *(job.http.failed_s for job in jobs.values())]) >= started_s
+            is_queued = any(job.http.is_queued for job in jobs.values())
+            return len(jobs) < MAX_JOBS and (bool(self._idle) or has_failed or not is_queued)
 
         def start(sender: Sender) -> None:
             http = self._idle.pop() if self._idle else self._connect()
@@ -663,7 +670,7 @@ class Syncer:
         try:
             while awaited and not stop.is_set():
                 # One at a time: if the service responds quickly, all projects use the same connection.
-                if waiting and len(jobs) < MAX_JOBS:
+                if waiting and has_room():
                     start(waiting.pop(0))
                 try:
                     awaited.discard(sender := ended.get(timeout=POLL_S))
@@ -671,7 +678,7 @@ class Syncer:
                 except Empty:
                     for sender, stream in self._streams() if on_round else ():
                         is_free = sender not in jobs and sender not in awaited
-                        if is_free and len(jobs) < MAX_JOBS and sender.has_due(stream):
+                        if is_free and sender.has_due(stream) and has_room():
                             start(sender)
                 if on_round and awaited and time.monotonic() >= round_ends_s:
                     on_round(awaited, not waiting and all(job.has_delivered for job in jobs.values()))
