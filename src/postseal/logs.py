@@ -56,7 +56,8 @@ def _name_library_event(_logger: object, _method: str, fields: EventDict) -> Eve
     """Move a library's text out of `event`, which has a fixed set of values."""
     if (logger := fields["_record"].name).startswith("postseal"):
         return fields
-    return {**fields, "event": "library_message", "logger": logger, "message": fields["event"]}
+    event = "library_message"  # The test of the documented events looks for this variable.
+    return {**fields, "event": event, "logger": logger, "message": fields["event"]}
 
 
 class _DroppingHandler(logging.StreamHandler[TextIO]):
