@@ -291,6 +291,40 @@ async def test_processes_leave_an_old_primary_that_still_answers(pair: Pair, mon
             assert not transaction.is_discarded(own)
 
 
+@pytest.mark.anyio
+async def test_a_refused_login_and_a_second_primary_are_logged_once(pair: Pair, monkeypatch: pytest.MonkeyPatch):
+    """Nothing was logged until a failover failed, or until a restart moved the service to the other primary."""
+    monkeypatch.setattr(session, "COMPARE_EVERY_S", 0.01)
+    monkeypatch.setattr(session, "RETRY_WATCH_S", 0.01)
+    # Both servers report the same timeline, as they do after two promotions from one parent.
+    monkeypatch.setattr(session, "SET_UP", session.SET_UP.replace("pg_walfile_name(pg_current_wal_lsn())", "'2'"))
+    opened, set_up, steps = session.Session._opened, session.Session._set_up, list[str]()
+    monkeypatch.setattr(
+        session.Session, "_opened", Mock(side_effect=lambda at, info: steps.append(at[1]) or opened(at, info))
+    )
+    monkeypatch.setattr(
+        session.Session, "_set_up", lambda at, info: steps.append(str(at.info.port)) or set_up(at, info)
+    )
+
+    async def watch(port: str, conninfo: str) -> list[str]:
+        steps.clear()
+        with capture_logs() as logged:
+            watcher = asyncio.create_task(session.Session._watch(("127.0.0.1", port, ""), conninfo))
+            await until_async(lambda: steps.count(port) > 4)
+            watcher.cancel()
+            await asyncio.wait([watcher])
+        return [entry["event"] for entry in logged]
+
+    async with stale_pooler(pair[0]) as used, stale_pooler(pair[0]) as alias, stale_pooler(pair[1]) as other:
+        conninfo = make_conninfo(pair[0].access.of(Part.INGEST), host="127.0.0.1", port=used)
+        async with await connect(conninfo, prepare=False):
+            assert await watch(other, make_conninfo(conninfo, user="unknown")) == ["database_host_unusable"]
+            assert await watch(other, conninfo) == []
+            await asyncio.to_thread(execute, pair[1], "SELECT pg_promote()")
+            assert await watch(alias, conninfo) == []
+            assert await watch(other, conninfo) == ["database_has_two_primaries"]
+
+
 async def went_back(server: OwnServer, conninfo: str) -> bool:
     """Whether the server is found to have lost commits. The log must agree with the database."""
     host = conninfo_to_dict(server.access.owner)["host"]

@@ -59,6 +59,11 @@ PROMOTED_ADVICE = (
     "This process has left the earlier primary. Stop that server if it still runs. If the promotion was a mistake, "
     "stop the promoted server and restart postseal. Commits on the server that you stop may be lost."
 )
+TWO_PRIMARIES_ADVICE = (
+    "Both servers accept writes on the same timeline, so postseal may use either. Stop the wrong one now, "
+    "and rebuild it as a standby. Commits on the server that you stop are lost."
+)
+UNUSABLE_ADVICE = "A failover to this server would fail. Check that it runs, and that its pg_hba.conf admits postseal."
 OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 """How long a client waits for a silent server, unless its connection string says otherwise.
 
@@ -75,7 +80,7 @@ Long commands, such as a restore, must outlast a pause of the server. TCP's defa
 SET_UP: LiteralString = """
 SELECT pg_backend_pid(), (pg_control_system()).system_identifier,
        CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
-       current_setting('transaction_read_only')::boolean,
+       current_setting('transaction_read_only')::boolean, extract(epoch FROM pg_postmaster_start_time()),
        set_config('tcp_keepalives_idle', '4', false), set_config('tcp_keepalives_interval', '2', false),
        set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '6000', false),
        CASE WHEN version() ~ 'linux|darwin|bsd' THEN set_config('client_connection_check_interval', '100', false) END,
@@ -122,6 +127,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     _endpoint: Endpoint
     _cluster: Cluster = Cluster()  # A standby keeps this and the next default.
     _timeline: int = 0
+    _server_started: object = None  # Tells two servers from two addresses of one server.
     last_failure: ClassVar[str | None] = None
     """The cause if the latest attempt to connect failed or is slow. The pool's time-out does not include it."""
 
@@ -232,14 +238,44 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         """Keep asking a server for its timeline. The connection stays open, because a server may log each login."""
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - always called in a task
+        (host, port, address), cause = endpoint, None
         while not task.cancelling():  # Connecting can lose a cancellation before Python 3.12.
-            with logging_errors("task_failed", task="promotions"), suppress(psycopg.Error, OSError):
-                async with cls._opened(endpoint, conninfo) as connection:
-                    while not (connection.closed or task.cancelling()):
-                        with suppress(psycopg.OperationalError):  # A standby is refused until its promotion.
-                            await connection._set_up(conninfo)  # noqa: SLF001 - the same class
-                        await asyncio.sleep(COMPARE_EVERY_S)
+            with logging_errors("task_failed", task="promotions"):
+                try:
+                    async with cls._opened(endpoint, conninfo) as connection:
+                        compared = set[tuple[Endpoint, object]]()
+                        while not task.cancelling():
+                            try:
+                                await connection._set_up(conninfo)  # noqa: SLF001 - the same class
+                            except psycopg.OperationalError:  # A standby is refused until its promotion.
+                                if connection.closed:
+                                    raise
+                            else:
+                                await connection._report_second_primary(conninfo, compared)  # noqa: SLF001
+                            cause = None
+                            await asyncio.sleep(COMPARE_EVERY_S)
+                except (psycopg.Error, OSError) as error:
+                    # The second address of localhost is no standby, and often has no listener.
+                    if cause != (cause := first_line(error)) and host != "localhost":
+                        place = {"host": host or address, "port": port}
+                        _log.warning("database_host_unusable", **place, why=cause, advice=UNUSABLE_ADVICE)
             await asyncio.sleep(0 if task.cancelling() else RETRY_WATCH_S)
+
+    async def _report_second_primary(self, conninfo: str, compared: set[tuple[Endpoint, object]]) -> None:
+        """Log if the sessions use another server with this server's timeline. Each pair is compared once."""
+        ours = self._cluster, self._timeline
+        used = {each._endpoint for each in self._open_sessions() if (each._cluster, each._timeline) == ours}  # noqa: SLF001
+        for endpoint in used:
+            if not self._timeline or (endpoint, self._server_started) in compared:
+                continue
+            # A session may have outlasted a restart of its server, so only a new connection knows the start time.
+            with suppress(psycopg.Error, OSError):
+                async with self._opened(endpoint, conninfo) as other:
+                    await other._set_up(conninfo)  # noqa: SLF001 - the same class
+                    compared.add((endpoint, self._server_started))
+                    if (other._cluster, other._timeline) == ours and other._server_started != self._server_started:  # noqa: SLF001
+                        first, second = (f"{each.info.host}:{each.info.port}" for each in (other, self))
+                        _log.error("database_has_two_primaries", used=first, other=second, advice=TWO_PRIMARIES_ADVICE)
 
     @classmethod
     @asynccontextmanager
@@ -272,7 +308,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             ) from None
         [row] = await cursor.fetchall()
         require_target(conninfo, self.info, row)
-        pid, system, timeline, *_ = row
+        pid, system, timeline, _, self._server_started, *_ = row
         # A pooler reports a made-up backend pid, because the real one changes.
         if pid != self.info.backend_pid:
             self.prepare_threshold = None
