@@ -6,7 +6,7 @@
 The manifest includes its own SHA-256, which detects damage. It detects forgery only if a copy is kept elsewhere.
 
 A restore takes the schema from this release's migrations, so nothing in an archive is executed. One transaction loads
-and verifies all rows, so a failed or killed restore leaves the database unused.
+and verifies all rows, so a restore that ends before its commit leaves the database unused.
 
 Tables, their order and sequences come from the catalogue, so a new table needs no change here.
 """
@@ -42,6 +42,7 @@ from postseal.private_files import sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
 from postseal.recovery.verify import SCAN_SETTINGS, Report, run_checks
+from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
 from postseal.registry.operation import record_event
 
 FORMAT = "postseal-backup/3"
@@ -210,7 +211,7 @@ FROM pg_settings WHERE name IN
 @contextmanager
 def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
     owner = f"{access.prefix}_owner"
-    with connect_at_startup(access.owner) as connection:
+    with connect_at_startup(access.owner) as connection, watching(connection, access.owner):
         connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         connection.read_only = True
         # A read-only login, such as a member of pg_read_all_data, cannot switch to the owner's role.
@@ -326,7 +327,8 @@ def restore(
         )
     check_files(archive, manifest)
     require_unused(access.owner)
-    access.migrate()
+    with reporting_slow_commit():
+        access.migrate()
     return run_until_signal(_load(access, archive, manifest, account, allow_violations=allow_violations))
 
 
@@ -375,7 +377,7 @@ def require_unused(conninfo: str) -> None:
 
 
 async def _load(access: Access, archive: Path, manifest: Manifest, account: str, *, allow_violations: bool) -> Restored:
-    async with await connect(access.owner, prepare=False) as connection:
+    async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
         with CommitWitness(connection) as witness:
             await connection.execute("BEGIN")
             await connection.execute(SCAN_SETTINGS)
@@ -400,7 +402,8 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
             }
             await record_event(connection, tenant=None, account=account, action="database.restore", detail=detail)
             missing_logins = [login async for (login,) in await connection.execute(MISSING_LOGINS)]
-            witness.require_commit((await connection.execute("COMMIT")).statusmessage)
+            with reporting_slow_commit():
+                witness.require_commit((await connection.execute("COMMIT")).statusmessage)
         return Restored(manifest, connection.info.dbname, missing_logins, report)
 
 

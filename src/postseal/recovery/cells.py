@@ -22,6 +22,7 @@ from postseal.database.migrate import check_durability, require_current_schema
 from postseal.database.pool import connect
 from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
 from postseal.errors import AdminError, Reason
+from postseal.recovery.watchdog import reporting_slow_commit, watched
 
 CELL_BITS = 40
 LOCK_WAIT_MS = 15_000
@@ -64,7 +65,8 @@ class Cell:
         with CommitWitness(self.connection) as witness:
             await self.connection.execute(begin)
             yield
-            witness.require_commit((await self.connection.execute("COMMIT")).statusmessage)
+            with reporting_slow_commit():
+                witness.require_commit((await self.connection.execute("COMMIT")).statusmessage)
 
 
 @asynccontextmanager
@@ -76,7 +78,7 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
     with connect_at_startup(access.owner) as checked:
         require_current_schema(checked)
         check_durability(checked)
-    async with await connect(access.owner, prepare=False) as connection:
+    async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
         if await (await connection.execute("SELECT pg_backend_pid()")).fetchone() != (connection.info.backend_pid,):
             raise conflict("A connection pooler cannot hold this command's lock. Connect to PostgreSQL directly.")
         await connection.execute(SESSION_SETTINGS, {"lock": str(LOCK_WAIT_MS), "idle": IDLE_IN_TRANSACTION_TIMEOUT})

@@ -31,6 +31,7 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import sort_tables
 from postseal.recovery.cells import CELL_BITS, Cell, conflict
+from postseal.recovery.watchdog import reporting_slow_commit
 from postseal.registry.operation import record_event
 from postseal.registry.retention import is_on_hold
 from postseal.registry.signing_keys import PemFolder, SigningFailed, folder_of, path_of
@@ -170,7 +171,8 @@ class Move:
         advice = "The target has another deployment key, so it cannot read the webhook secrets. Use one in all cells."
         if load_deployment_key(deployment_key_file(self.settings), make=False).fingerprint != fingerprint:
             raise conflict(advice)
-        await target.connection.execute(INSERT_FINGERPRINT, [fingerprint])
+        with reporting_slow_commit():
+            await target.connection.execute(INSERT_FINGERPRINT, [fingerprint])
         if await read_fingerprint(target.connection) != fingerprint:
             raise conflict(advice)
 

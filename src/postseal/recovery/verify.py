@@ -21,6 +21,7 @@ from postseal.delivery.enqueue import PRODUCER
 from postseal.delivery.failover import last_rollback
 from postseal.errors import StartupError
 from postseal.recovery.invariants import CATALOGUE_CHECKS, CHECKS, Invariant
+from postseal.recovery.watchdog import watched
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae
 
@@ -106,7 +107,7 @@ async def verify(conninfo: str, *, signatures: Signatures = "all", progress: Pro
         connection = await connect(conninfo, prepare=False)
     except psycopg.OperationalError as error:
         raise StartupError(f"cannot reach the database: {first_line(error)}") from None
-    async with connection:
+    async with watched(connection, conninfo):
         await open_snapshot(connection)
         return await run_checks(connection, signatures, progress)
 

@@ -1,0 +1,83 @@
+"""Long commands do not wait in silence for a frozen server or for a standby."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from threading import Event
+
+import psycopg
+import pytest
+from structlog.testing import capture_logs
+
+from fleet import as_owner
+from own_server import own_server
+from postseal.database.access import Access
+from postseal.recovery import watchdog
+from postseal.recovery.backup import back_up
+from postseal.recovery.cells import open_cell
+from postseal.recovery.verify import verify
+from until import WAIT_LIMIT_S, until, until_async
+
+
+async def read_queue(access: Access) -> None:
+    async with open_cell(access, "acme") as cell, cell.transaction():
+        await cell.query("SELECT FROM queue")
+
+
+def test_commands_give_up_on_a_frozen_server(archive: Path, monkeypatch: pytest.MonkeyPatch):
+    wait_for_silence, is_frozen = watchdog._wait_for_silence, Event()
+
+    async def probe_once_frozen(conninfo: str) -> None:
+        await until_async(is_frozen.is_set)
+        await wait_for_silence(conninfo)
+
+    monkeypatch.setattr(watchdog, "_wait_for_silence", probe_once_frozen)
+    monkeypatch.setattr(watchdog, "PROBE_EVERY_S", 0)
+    monkeypatch.setattr(watchdog, "SILENT_S", 0.1)
+    with own_server() as server, ThreadPoolExecutor() as threads, as_owner(server.access) as owner:
+        access = server.access
+        owner.execute("BEGIN; LOCK TABLE queue")
+        commands = [threads.submit(asyncio.run, flow) for flow in (verify(access.owner), read_queue(access))]
+        commands.append(threads.submit(back_up, access, archive))
+        until(lambda: owner.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount == len(commands))
+        with server.frozen():
+            is_frozen.set()
+            for command in commands:
+                with pytest.raises(watchdog.ServerSilent, match="did not answer"):
+                    command.result(WAIT_LIMIT_S)
+    assert list(archive.parent.iterdir()) == []
+
+
+@pytest.mark.anyio
+async def test_a_long_statement_outlasts_a_server_that_refuses_logins(access: Access, monkeypatch: pytest.MonkeyPatch):
+    refusals: list[str] = []
+
+    async def refuse(conninfo: str) -> None:
+        refusals.append(conninfo)
+        raise psycopg.OperationalError("too many clients")
+
+    monkeypatch.setattr(watchdog, "PROBE_EVERY_S", 0.01)
+    async with open_cell(access, "acme") as cell:
+        monkeypatch.setattr(psycopg.AsyncConnection, "connect", refuse)
+        while len(refusals) < 20:
+            await cell.query("SELECT pg_sleep(0.05)")
+
+
+@pytest.mark.anyio
+async def test_a_slow_commit_is_reported_and_goes_on(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """A deferred constraint holds up the commit, as a missing standby does."""
+    monkeypatch.setattr(watchdog, "SLOW_COMMIT_S", 0.01)
+
+    async def insert() -> None:
+        async with open_cell(access, "acme") as cell, cell.transaction():
+            await cell.query("INSERT INTO slow VALUES (1)")
+
+    with as_owner(access) as owner, capture_logs() as logged:
+        owner.execute("CREATE TABLE slow (id int UNIQUE INITIALLY DEFERRED); GRANT INSERT ON slow TO PUBLIC")
+        with owner.transaction(force_rollback=True):
+            owner.execute("INSERT INTO slow VALUES (1)")
+            inserting = asyncio.create_task(insert())
+            await until_async(lambda: bool(logged) or inserting.done())
+        await inserting
+        owner.execute("DROP TABLE slow")
+    assert [entry["event"] for entry in logged] == ["commit_waiting"]
