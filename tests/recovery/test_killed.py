@@ -30,7 +30,8 @@ signals = pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (si
 def started(access: Access, *arguments: object) -> Iterator[subprocess.Popen[bytes]]:
     """Start a command on a database. Kill it and its children afterwards if it still runs."""
     environment = {"POSTSEAL_DATABASE_URL": access.owner, "POSTSEAL_ROLES_FILE": str(access.passfile)}
-    with subprocess.Popen([POSTSEAL, *map(str, arguments)], env=os.environ | environment) as process:
+    command = [POSTSEAL, *map(str, arguments)]
+    with subprocess.Popen(command, env=os.environ | environment, stderr=subprocess.PIPE) as process:
         try:
             yield process
         finally:
@@ -50,6 +51,7 @@ def test_interrupted_restore_leaves_the_database_unused(
             until(lambda: waits_for_lock(target))
             process.send_signal(number)
             assert process.wait(ENDED_S) == code
+            assert number == signal.SIGKILL or b"outcome is unknown" in process.communicate()[1]
     assert is_unused(target)
     assert restore(target, archive, "os:tester").report.rows["streams"] == 1
 
@@ -63,8 +65,18 @@ def test_interrupted_backup_leaves_no_archive_and_can_be_repeated(
         with started(access, "backup", "--to", archive) as process:
             until(lambda: waits_for_lock(access))
             process.send_signal(number)
-            owner.execute("COMMIT")
-            assert process.wait(ENDED_S) == code
+            assert process.wait(ENDED_S / 2) == code  # Sooner than the backup's own lock timeout.
     assert [path.suffix for path in archive.parent.iterdir()] == ([UNFINISHED] if number == signal.SIGKILL else [])
     back_up(access, archive)
     assert list(archive.parent.iterdir()) == [archive]
+
+
+def test_interrupted_move_says_that_the_tenant_may_be_paused(access: Access):
+    enrol(access)
+    with as_owner(access) as owner:
+        owner.execute("BEGIN; LOCK TABLE fences")
+        with started(access, "tenant", "move", "acme", "--abort", "--force") as process:
+            until(lambda: waits_for_lock(access))
+            process.send_signal(signal.SIGINT)
+            assert b"may be paused" in process.communicate(timeout=ENDED_S)[1]
+            assert process.returncode == 130

@@ -14,7 +14,18 @@ import msgspec
 from typer import BadParameter, Exit, Option, Typer
 
 from postseal.cli.command import Session, command
-from postseal.cli.output import Record, echo, fail, print_json, print_record, print_table, record, say, text
+from postseal.cli.output import (
+    Record,
+    echo,
+    explaining_interruption,
+    fail,
+    print_json,
+    print_record,
+    print_table,
+    record,
+    say,
+    text,
+)
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending
@@ -30,6 +41,10 @@ STREAM_COLUMNS = ("tenant", "project", "producer", "contiguousThrough", "highest
 WENT_BACK = (
     "A restore or failover was detected at {}. The latest changes may be lost.\n"
     "Destinations skip the sequences that receivers may have seen. Enqueue lost deliveries again."
+)
+RESTORE_INTERRUPTED = (
+    "The restore was interrupted, and its outcome is unknown. Repeat the command. "
+    "If it then finds that the database is not empty, this restore has committed."
 )
 
 app = Typer()
@@ -85,7 +100,8 @@ def restore_database(
     from postseal.recovery.backup import restore
 
     archive = archive.expanduser().absolute()
-    with session.access(migrates=False, creates=True) as access:  # `restore` migrates only an unused database
+    # `restore` migrates only an unused database.
+    with explaining_interruption(RESTORE_INTERRUPTED), session.access(migrates=False, creates=True) as access:
         restored = restore(access, archive, session.account, sha256=sha256, allow_violations=allow_violations)
     manifest, report = restored.manifest, restored.report
     result = {
