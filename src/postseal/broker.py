@@ -121,7 +121,7 @@ def describe(error: Exception) -> str:
         (TimeoutError, "the broker does not respond: check the network, the broker and the user's permissions"),
         (APIError | errors.NoRespondersError, "JetStream is unavailable: check that it runs and has room"),
         (errors.ConnectionClosedError | errors.StaleConnectionError, "the connection was lost: check the broker"),
-        (errors.Error, "the server did not respond as a NATS broker: check the port in nats_url, and the broker's log"),
+        (errors.Error, "the server's response is unexpected: check the broker's log, and the port in nats_url"),
     ):
         if isinstance(error, kind):
             return cause

@@ -44,7 +44,7 @@ WENT_BACK = (
 )
 RESTORE_INTERRUPTED = (
     "The restore was interrupted, and its outcome is unknown. Repeat the command. "
-    "If it then finds that the database is not empty, this restore has committed."
+    "If the database was unused before and is now not empty, this restore has committed."
 )
 
 app = Typer()

@@ -49,7 +49,7 @@ RETRY_HOST_S = 0.5
 COMPARE_HOSTS_S = 1.0
 """How long a new process waits for a silent host after its lookup. The host may be a newer primary than the others."""
 COMPARE_LAG_S = 3.0
-"""How long other hosts' lookups may take once one host has answered. A request waits only 5 s for its connection."""
+"""How long other lookups may take once one host has been probed. A request waits only 5 s for its connection."""
 COMPARE_EVERY_S = 2.0
 RETRY_WATCH_S = 10.0
 """The pause after a watched server could not be reached. It may log each refused login."""
@@ -167,7 +167,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         probes = [asyncio.create_task(cls._probe(host, conninfo)) for host in hosts]
         try:
             for probe in asyncio.as_completed(probes):
-                if await probe:
+                if await probe is not None:
                     break
             answered, silent = await asyncio.wait(probes, timeout=COMPARE_LAG_S)
             return not silent and all(probe.result() for probe in answered)
@@ -176,8 +176,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                 probe.cancel()
 
     @classmethod
-    async def _probe(cls, host: Endpoint, conninfo: str) -> bool:
-        """Learn the timeline at each address of a host. Return False if the lookup fails or an address is silent."""
+    async def _probe(cls, host: Endpoint, conninfo: str) -> bool | None:
+        """Learn the timeline at each address of a host. Return False if one is silent, and None if the lookup fails."""
 
         async def ask(endpoint: Endpoint) -> None:
             with suppress(psycopg.Error):  # The race reports failures.
@@ -188,7 +188,9 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             endpoints = await _resolve(host)
             async with asyncio.timeout(COMPARE_HOSTS_S):
                 await asyncio.gather(*map(ask, endpoints))
-        except (psycopg.Error, OSError):  # A timeout is an OSError.
+        except psycopg.Error:
+            return None
+        except OSError:  # A timeout is an OSError.
             return False
         return True
 
@@ -255,8 +257,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                             cause = None
                             await asyncio.sleep(COMPARE_EVERY_S)
                 except (psycopg.Error, OSError) as error:
-                    # The second address of localhost is no standby, and often has no listener.
-                    if cause != (cause := first_line(error)) and host != "localhost":
+                    # Another address of the host in use is usually no standby, and often has no listener.
+                    if cause != (cause := first_line(error)) and (host, port) != cls._last_endpoint[:2]:
                         place = {"host": host or address, "port": port}
                         _log.warning("database_host_unusable", **place, why=cause, advice=UNUSABLE_ADVICE)
             await asyncio.sleep(0 if task.cancelling() else RETRY_WATCH_S)

@@ -639,8 +639,9 @@ class HttpClient:
         def queue() -> list[_Turn]:  # An aborted client may hang in a lookup.
             return [each for each in _turns.copy() if each.key == turn.key and not each.aborted.is_set()]
 
-        _turns.append(turn := _Turn((id(self.session), url), self._aborted, self._addresses))
+        turn = _Turn((id(self.session), url), self._aborted, self._addresses)
         try:
+            _turns.append(turn)
             while queue()[:1] != [turn] and not turn.error:
                 self.is_queued = True
                 if self._aborted.wait(TURN_POLL_S):
@@ -659,7 +660,8 @@ class HttpClient:
                 each.addresses = self._addresses.copy()
         finally:
             self.is_queued = False
-            _turns.remove(turn)
+            with suppress(ValueError):  # A signal may have come before the turn was added.
+                _turns.remove(turn)
 
     def _open_socket(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
         """Connect to the first address that accepts, and that completes the TLS handshake if there is a `context`."""

@@ -22,7 +22,7 @@ from postseal.database.migrate import check_durability, require_current_schema
 from postseal.database.pool import connect
 from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
 from postseal.errors import AdminError, Reason
-from postseal.recovery.watchdog import reporting_slow_commit, watched
+from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
 
 CELL_BITS = 40
 LOCK_WAIT_MS = 15_000
@@ -75,7 +75,7 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
 
     The server ends the session if the event loop is blocked for IDLE_IN_TRANSACTION_TIMEOUT.
     """
-    with connect_at_startup(access.owner) as checked:
+    with connect_at_startup(access.owner) as checked, watching(checked, access.owner):
         require_current_schema(checked)
         check_durability(checked)
     async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
