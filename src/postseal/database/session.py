@@ -52,7 +52,7 @@ COMPARE_LAG_S = 3.0
 """How long other lookups may take once one host has been probed. A request waits only 5 s for its connection."""
 COMPARE_EVERY_S = 2.0
 RETRY_WATCH_S = 10.0
-"""The pause after a watched server could not be reached. It may log each refused login."""
+"""The pause after a watched server could not be reached. The server may log each refused login."""
 SLOW_CONNECT_S = 2.0
 """Shorter than a readiness probe, which otherwise would blame a slow commit."""
 PROMOTED_ADVICE = (
@@ -125,9 +125,9 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     _compared: ClassVar = set[frozenset[Endpoint]]()
     _followed: ClassVar = set[tuple[asyncio.AbstractEventLoop, frozenset[Endpoint]]]()
     _endpoint: Endpoint
-    _cluster: Cluster = Cluster()  # A standby keeps this and the next default.
+    _cluster: Cluster = Cluster()  # On a standby, `_cluster` and `_timeline` keep their defaults.
     _timeline: int = 0
-    _server_started: object = None  # Tells two servers from two addresses of one server.
+    _server_started: object = None  # The same for all addresses of one server.
     last_failure: ClassVar[str | None] = None
     """The cause if the latest attempt to connect failed or is slow. The pool's time-out does not include it."""
 
@@ -257,8 +257,9 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                             cause = None
                             await asyncio.sleep(COMPARE_EVERY_S)
                 except (psycopg.Error, OSError) as error:
-                    # Another address of the host in use is usually no standby, and often has no listener.
-                    if cause != (cause := first_line(error)) and (host, port) != cls._last_endpoint[:2]:
+                    previous, cause = cause, first_line(error)
+                    # Another address of the host in use is usually not a standby, and often has no listener.
+                    if cause != previous and (host, port) != cls._last_endpoint[:2]:
                         place = {"host": host or address, "port": port}
                         _log.warning("database_host_unusable", **place, why=cause, advice=UNUSABLE_ADVICE)
             await asyncio.sleep(0 if task.cancelling() else RETRY_WATCH_S)
@@ -448,7 +449,7 @@ def _hosts(conninfo: str) -> list[Endpoint]:
     count = max(len(hosts), len(addresses))
     has_service = parameters.get("service") or "PGSERVICE" in os.environ
     if has_service or any(len(each) not in {1, count} for each in (hosts, ports, addresses)):
-        return [("", "", "")]  # libpq reads the service file, or says what is wrong
+        return [("", "", "")]  # libpq reads the service file, or reports the error
     hosts, ports, addresses = (each * count if len(each) == 1 else each for each in (hosts, ports, addresses))
     if count > 1:  # An empty port would leave the whole list in force, which is ",," for postgresql://a,b,c.
         ports = [port or DEFAULT_PORT for port in ports]

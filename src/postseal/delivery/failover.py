@@ -299,7 +299,7 @@ SELECT tenant, stream FROM page ORDER BY tenant, stream OFFSET %(limit)s - 1
 
 
 async def infer_clock(connection: Connection, after: tuple[str, int]) -> tuple[str, int]:
-    """Record a later time that no process saw but a stored time proves, so that `check_clock` reschedules.
+    """Record that the clock was ahead if a due time proves it. `check_clock` then reschedules the deliveries.
 
     Examines the destinations that follow the tenant and stream `after`. Returns the position for the next call.
     """

@@ -264,7 +264,7 @@ class Concurrency:
     """Limits one worker's pushes in flight. Each push needs a permit, which the worker acquires before it claims.
 
     A tenant gets at most as many of all permits as it leaves free, so n tenants leave at least 1 / 2**n of them.
-    Whatever those tenants do, another tenant with nothing in flight can use the rest to push to any destination.
+    A tenant with nothing in flight can always use the remaining permits, for any of its destinations.
 
     Quick and slow destinations have separate pools of `total` permits, so slow receivers do not delay quick ones.
     Hanging and untried destinations get half of the slow pool, so they do not delay slow receivers that succeed.

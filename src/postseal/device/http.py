@@ -44,7 +44,7 @@ RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within RESPONSE_TIMEOUT_S.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 CLOSE_TIMEOUT_S: Final = 0.2
-TURN_POLL_S: Final = 0.02
+HANDSHAKE_POLL_S: Final = 0.02
 WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
@@ -246,8 +246,11 @@ class HiddenConflict(HiddenRefusal):
 
 _LIMITS_HINT: Final = " Check its limits for requests and connections per address."
 _STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
-    401: (HiddenRefusal, " It demands its own login, or hides that the credential is revoked or no longer valid."),
-    403: (HiddenRefusal, " Check that its allow list has this machine's address. It may also hide a refusal."),
+    401: (
+        HiddenRefusal,
+        " The gateway demands its own login, or hides that the credential is revoked or no longer valid.",
+    ),
+    403: (HiddenRefusal, " Check that its allow list has this machine's address. A proxy may also hide a refusal."),
     404: (HiddenRefusal, ""),
     409: (HiddenConflict, ""),
     429: (_Throttled, _LIMITS_HINT),
@@ -316,7 +319,7 @@ def _decompress(response: http.client.HTTPResponse, raw: bytes) -> bytes:
 
 
 @dataclass(eq=False, slots=True)
-class _Turn:
+class _Handshake:
     """A client that opens a TLS connection, or waits to do so."""
 
     key: tuple[int, str]  # The session and the URL.
@@ -361,7 +364,7 @@ class HttpClient:
     @staticmethod
     def after_fork() -> None:
         """Close a child's copies of all sockets. It would otherwise read the responses to its parent's requests."""
-        _turns.clear()
+        _handshakes.clear()
         for self in _clients:
             self._lock, self._aborted = threading.Lock(), threading.Event()
             if self._socket is not None:
@@ -429,7 +432,7 @@ class HttpClient:
         raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
 
     def probe(self, url: str, path: str, credential: str | None) -> Response | None:
-        """GET `path` with this credential instead of the session's. Return None for status 401, whoever sent it."""
+        """GET `path` with this credential instead of the session's. Return None for any response with status 401."""
         headers = {"Authorization": f"Bearer {credential}"} if credential else {}
         try:
             response = self._transmit("GET", url, path, None, headers, 0)
@@ -463,7 +466,7 @@ class HttpClient:
                     self.session.throttled_s = system.uptime_s()
                 if not (self._was_suspended and self.may_repeat) or self._aborted.is_set():
                     raise
-            # A suspension uses up the deadline and breaks connections, so that failure does not show an outage.
+            # A suspension uses up the deadline and breaks connections, so this failure is no sign of an outage.
             return self._exchange(method, url, path, body, headers, wait_s)
 
         with self._lock:
@@ -615,7 +618,7 @@ class HttpClient:
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         if is_https:
             proxy, context = _proxy_for(host, address), _create_tls_context()
-            with self._take_turn(url):
+            with self._queue_handshake(url):
                 if proxy:
                     sock = self._start_tls(self._open_tunnel(proxy, address), host, context)
                 else:
@@ -630,25 +633,25 @@ class HttpClient:
         return self._connection
 
     @contextmanager
-    def _take_turn(self, url: str) -> Generator[None]:
+    def _queue_handshake(self, url: str) -> Generator[None]:
         """Open one TLS connection of a session at a time. On a slow link, parallel handshakes time out together.
 
         The waiting clients adopt the block's error or its choice of an address, so that timeouts do not add up.
         """
 
-        def queue() -> list[_Turn]:  # An aborted client may hang in a lookup.
-            return [each for each in _turns.copy() if each.key == turn.key and not each.aborted.is_set()]
+        def queue() -> list[_Handshake]:  # An aborted client may hang in a lookup.
+            return [each for each in _handshakes.copy() if each.key == own.key and not each.aborted.is_set()]
 
-        turn = _Turn((id(self.session), url), self._aborted, self._addresses)
+        own = _Handshake((id(self.session), url), self._aborted, self._addresses)
         try:
-            _turns.append(turn)
-            while queue()[:1] != [turn] and not turn.error:
+            _handshakes.append(own)
+            while queue()[:1] != [own] and not own.error:
                 self.is_queued = True
-                if self._aborted.wait(TURN_POLL_S):
+                if self._aborted.wait(HANDSHAKE_POLL_S):
                     raise ConnectionAbortedError
-            self.is_queued, self._addresses = False, turn.addresses
-            if turn.error:
-                raise turn.error
+            self.is_queued, self._addresses = False, own.addresses
+            if own.error:
+                raise own.error
             try:
                 yield
             except (OSError, Unreachable) as error:
@@ -660,8 +663,8 @@ class HttpClient:
                 each.addresses = self._addresses.copy()
         finally:
             self.is_queued = False
-            with suppress(ValueError):  # A signal may have come before the turn was added.
-                _turns.remove(turn)
+            with suppress(ValueError):  # A signal may have come before the handshake was queued.
+                _handshakes.remove(own)
 
     def _open_socket(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
         """Connect to the first address that accepts, and that completes the TLS handshake if there is a `context`."""
@@ -740,7 +743,7 @@ class HttpClient:
 
 
 _clients: Final = WeakSet[HttpClient]()
-_turns: Final = list[_Turn]()  # Oldest first.
+_handshakes: Final = list[_Handshake]()  # Oldest first.
 system.register_at_fork(after_in_child=HttpClient.after_fork)
 
 

@@ -506,7 +506,7 @@ class Renewer:
         return False
 
     def _register_after_restore(self, key: SigningKey, identity: Identity, *other_keyids: str) -> bool:
-        """Return whether the service accepts `key` from one of the earlier keys, or from one of these others."""
+        """Return whether the service accepts `key` with the signature of `other_keyids` or of an earlier key."""
 
         def register(keyid: str) -> bool:
             with suppress(KeyUnusable):  # An earlier key may be gone.

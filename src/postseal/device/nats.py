@@ -85,7 +85,8 @@ class NatsClient(HttpClient):
 
     async def _publish(self, exchange: Exchange, message: bytes) -> Reply | None:
         """Wait for the service's reply. The stream sends no acknowledgement of its own."""
-        client = await asyncio.wait_for(broker.connect(self._nats_url), broker.CONNECT_TIMEOUT_S)  # With the lookup.
+        # The broker's own timeout does not cover the DNS lookup.
+        client = await asyncio.wait_for(broker.connect(self._nats_url), broker.CONNECT_TIMEOUT_S)
         try:
             if len(message) > client.max_payload:
                 return None

@@ -374,7 +374,7 @@ class Receiver:
                 # A proxy or the HTTP client repeated the claim. After a gateway's timeout, the first one still waits.
                 if uptime_s() - started_s < wait_s:
                     self._is_claim_lost, self._max_wait_s = True, max(1, wait_s // 2)
-                elif uptime_s() - started_s > self._lease_s:  # The first one's leases may have ended in a suspension.
+                elif uptime_s() - started_s > self._lease_s:  # A suspension may have outlasted the claim's leases.
                     self._is_claim_lost = True
                 return _Claim([], math.inf)
             self._is_claim_lost = self._is_claim_unconfirmed = response.reason == Reason.UNAVAILABLE

@@ -798,7 +798,7 @@ def _fetch_stream(http: HttpClient, store: Store, project: str) -> RemoteStream 
     try:
         response = http.get(f"/v1/projects/{project}/streams/{device}")
     except HiddenRefusal as error:
-        # The service has said at the enrolment which projects the device has left, so the status is enough for those.
+        # The enrolment has already shown that the device left this project, so a gateway's 404 is proof enough.
         select = "SELECT 1 FROM streams WHERE project = ? AND NOT open"
         if error.status == HTTPStatus.NOT_FOUND and store.query(select, project):
             return None
