@@ -27,6 +27,7 @@ from disks import in_own_namespace, mounted, with_bad_blocks
 from fleet import issue
 from outgoing import new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, CommandTimeout, Feed, Refused
+from postseal.delivery.broadcasts import OneBroadcast, show_broadcast
 from postseal.delivery.commands import CommandsQuery, list_commands
 from postseal.delivery.dead_letters import RedriveAll, RedriveOne, redrive, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
@@ -156,6 +157,15 @@ def test_retirement_settles_the_commands_that_it_reports_as_done(plane: Plane, d
     assert states(plane) == ["rejected", "cancelled"]
     with pytest.raises(AdminError, match="its device is retired"):
         plane.operate(redrive, RedriveOne(PROJECT, dead))
+
+
+@pytest.mark.usefixtures("device")
+def test_a_broadcast_counts_a_retired_device_as_cancelled(plane: Plane, commands: Commands):
+    broadcast = commands.send_all("heartbeat", beat(1))
+    send(commands, 2)  # This signs the broadcast.
+    plane.retire("sensor")
+    shown = plane.operate(show_broadcast, OneBroadcast(PROJECT, broadcast.broadcast))
+    assert {state: count for state, count in shown.states.items() if count} == {"cancelled": 1}
 
 
 @pytest.mark.usefixtures("device")
