@@ -20,7 +20,8 @@ from postseal.database.pool import Database, Part
 from postseal.device import Device, Event
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.device.http import HttpClient, Response
+from postseal.device.http import HttpClient
+from postseal.device.responses import Response
 from postseal.registry.devices import (
     NewInvitation,
     invite_device,

@@ -16,6 +16,7 @@ from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, beat, send, set_url
 
 from postseal.device import Command, Device, Event, Unreachable, batches, client, http, sync
+from postseal.device.responses import LONGEST_PAUSE_S, Response
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -87,7 +88,7 @@ def test_batches_shrink_on_a_slow_link(plane: Plane, device: Device, monkeypatch
     [connection] = device._workers.syncer._idle
     post, finished = connection.send, threading.Event()
 
-    def post_slowly(path: str, body: bytes, media_type: str) -> http.Response:
+    def post_slowly(path: str, body: bytes, media_type: str) -> Response:
         monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.05 if len(body) > 9_000 else 60)
         return post(path, body, media_type)
 
@@ -109,10 +110,10 @@ def test_a_large_event_gets_more_time_after_a_timeout(
     for module in (sync, batches):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
-    [connection] = device._workers.syncer._idle
-    post, deadline, sizes, timeouts_s = connection.send, connection._deadline, [0], list[float]()
+    [uploader] = device._workers.syncer._idle
+    post, deadline, sizes, timeouts_s = uploader.send, uploader.connection.deadline, [0], list[float]()
 
-    def post_slowly(path: str, body: bytes, media_type: str) -> http.Response:
+    def post_slowly(path: str, body: bytes, media_type: str) -> Response:
         sizes.append(len(body))
         return post(path, body, media_type)
 
@@ -124,8 +125,8 @@ def test_a_large_event_gets_more_time_after_a_timeout(
                 raise TimeoutError
         return deadline(timeout_s)
 
-    monkeypatch.setattr(connection, "send", post_slowly)
-    monkeypatch.setattr(connection, "_deadline", time_out)
+    monkeypatch.setattr(uploader, "send", post_slowly)
+    monkeypatch.setattr(uploader.connection, "deadline", time_out)
     large, small = Event("acme.unknown", {"text": "x" * 60_000}), Event("heartbeat", beat(1))
     device.send_all([large if each == "L" else small for each in events])
     with suppress(Unreachable):
@@ -553,7 +554,7 @@ def test_an_outage_is_not_held_against_single_events(
             clock.now_s += 3_600
             with pytest.raises(Unreachable):
                 device.sync(retry_for_s=0)
-    clock.now_s += http.LONGEST_PAUSE_S if count == 1 else 0
+    clock.now_s += LONGEST_PAUSE_S if count == 1 else 0
     assert (device.sync(retry_for_s=0).acknowledged, device.status().conditions) == (count, [])
 
 

@@ -23,7 +23,7 @@ from plane import Plane, set_url
 from certificates import make_authority
 from postseal.consumer.transport import _Client
 from postseal.delivery.push.http import classify_response
-from postseal.device import Device, NotEnrolled, Unreachable, http
+from postseal.device import Device, NotEnrolled, Unreachable, http, system
 from postseal.device.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
 from until import WAIT_LIMIT_S, until
@@ -110,7 +110,7 @@ def test_the_body_of_a_foreign_response_is_not_awaited(client_class: type[HttpCl
 
 def test_a_problem_document_cannot_postpone_the_deadline(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
-    monkeypatch.setattr(http, "MIN_BYTES_PER_S", 1)
+    monkeypatch.setattr("postseal.device.connection.MIN_BYTES_PER_S", 1)
     script = drip(b"HTTP/1.1 502 X\r\nContent-Type: application/problem+json\r\nContent-Length: 1000\r\n\r\n")
     with calling(script) as client, pytest.raises(RequestLost, match="timed out"):
         client.get("/")
@@ -124,13 +124,14 @@ def test_a_request_that_fails_during_a_suspension_is_repeated(
     monkeypatch: pytest.MonkeyPatch, client_class: type[HttpClient], failures: int, requests: int, stopped_s: int
 ):
     """Regression: `status` showed an outage. A real outage still fails, and a consumer's request may not be safe."""
-    seen, uptime_s = list[bytes](), http.system.uptime_s
+    seen, uptime_s = list[bytes](), system.uptime_s
 
     def respond(request: bytes) -> bytes:
         seen.append(request)
         if len(seen) == 1:
-            monkeypatch.setattr(http.system, "uptime_s", lambda: uptime_s() + 60)
-            monkeypatch.setattr(http, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + stopped_s))
+            monkeypatch.setattr(system, "uptime_s", lambda: uptime_s() + 60)
+            clock = SimpleNamespace(monotonic=lambda: time.monotonic() + stopped_s)
+            monkeypatch.setattr("postseal.device.connection.time", clock)
         return b"" if len(seen) <= failures else answer("200 OK", b"1")
 
     with (
@@ -188,7 +189,7 @@ def test_a_slow_response_may_take_as_long_as_it_makes_progress(monkeypatch: pyte
 @pytest.mark.parametrize("is_long_poll", [False, True])
 def test_the_pause_after_a_throttled_request_can_be_aborted(monkeypatch: pytest.MonkeyPatch, *, is_long_poll: bool):
     def pause_s(*_: object) -> float:
-        http.start_timer(0, partial(client.abort, only_long_poll=True) if is_long_poll else client.close)
+        system.start_timer(0, partial(client.abort, only_long_poll=True) if is_long_poll else client.close)
         return WAIT_LIMIT_S
 
     monkeypatch.setattr(http.Backoff, "pause_s", pause_s)
@@ -223,8 +224,8 @@ def test_an_address_that_accepts_and_then_hangs_is_avoided(
     def connect_with_timeouts(*arguments: Any) -> socket.socket:
         sock = connect(*arguments)
         hosts.append(sock.getpeername()[0])
-        name = "CONNECT_TIMEOUT_S" if scheme == "https" else "RESPONSE_TIMEOUT_S"
-        monkeypatch.setattr(http, name, 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
+        name = "connection.CONNECT_TIMEOUT_S" if scheme == "https" else "http.RESPONSE_TIMEOUT_S"
+        monkeypatch.setattr(f"postseal.device.{name}", 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
         return sock
 
     monkeypatch.setattr(socket, "create_connection", connect_with_timeouts)
@@ -282,7 +283,7 @@ def test_a_proxy_or_handshake_may_take_longer_than_connecting(
 ):
     connect = socket.create_connection
     monkeypatch.setattr(socket, "create_connection", lambda address, _: connect(address))
-    monkeypatch.setattr(http, "CONNECT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("postseal.device.connection.CONNECT_TIMEOUT_S", 0.01)
 
     def script(connection: socket.socket) -> None:
         if proxy:
@@ -321,7 +322,7 @@ def test_the_handshakes_of_a_device_take_turns(two_addresses: ssl.SSLContext, ou
         calls = [pool.submit(clients[0].get, "/")]
         until(lambda: accepted != [])
         calls += [pool.submit(client.get, "/") for client in clients[1:]]
-        until(lambda: len(accepted) + sum(client.is_queued for client in clients) == 4)
+        until(lambda: len(accepted) + sum(client.connection.is_queued for client in clients) == 4)
         assert len(accepted) == 1
         clients[3].abort()
         assert isinstance(calls[3].exception(WAIT_LIMIT_S), Unreachable)
@@ -341,7 +342,7 @@ def test_a_file_that_tls_cannot_open_is_named(tmp_path: Path, monkeypatch: pytes
 
 @pytest.mark.parametrize("proxy", [True, False])
 def test_slow_proxy_or_tls_handshake_times_out(monkeypatch: pytest.MonkeyPatch, *, proxy: bool):
-    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
+    monkeypatch.setattr("postseal.device.connection.HANDSHAKE_TIMEOUT_S", 0.15)
     monkeypatch.delenv("no_proxy", raising=False)
 
     def script(connection: socket.socket) -> None:
@@ -439,7 +440,7 @@ def test_closed_idle_connection_is_replaced():
     with calling(script) as client:
         for _ in range(5):
             assert client.get("/").read(dict[str, int]) == {}
-            assert select.select([client._socket], [], [], 60)[0]
+            assert select.select([client.connection._socket], [], [], 60)[0]
     assert next(connections) == 5
 
 

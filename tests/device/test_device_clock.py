@@ -15,7 +15,7 @@ import pytest
 from hostile import answer, between, forward, listening
 from plane import Opened, Plane, run_program, send, set_url
 
-from postseal.device import Device, http, identity, receive
+from postseal.device import Device, http, identity, receive, responses
 from postseal.wire.identity import generate_credential
 
 YEAR_S = 365 * 86_400
@@ -102,8 +102,8 @@ def test_deliveries_are_handled_when_host_and_database_clocks_differ(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, shift_s: int
 ):
     """Regression: each claim was released until the delivery ran out of attempts."""
-    parse_date = http._date_ms
-    monkeypatch.setattr(http, "_date_ms", lambda text: (parse_date(text) or 0) + shift_s * 1_000)
+    parse_date = responses._date_ms
+    monkeypatch.setattr(responses, "_date_ms", lambda text: (parse_date(text) or 0) + shift_s * 1_000)
     device = opened(home)
     plane.deliver("sensor")
     assert device.receive(lambda _event: None).handled == 1
@@ -112,11 +112,11 @@ def test_deliveries_are_handled_when_host_and_database_clocks_differ(
 @pytest.mark.parametrize("year", [1971, 2100])
 def test_one_wrong_date_header_has_no_lasting_effect(device: Device, monkeypatch: pytest.MonkeyPatch, year: int):
     """A gateway may set the header. The device still keeps events for a restore and renews its credential in time."""
-    parse_date = http._date_ms
+    parse_date = responses._date_ms
 
     def sync_in(year: int | None) -> None:
         monkeypatch.setattr(
-            http, "_date_ms", lambda text: parse_date(text) if year is None else (year - 1970) * YEAR_MS
+            responses, "_date_ms", lambda text: parse_date(text) if year is None else (year - 1970) * YEAR_MS
         )
         send(device, 1)
         device.sync()
@@ -147,15 +147,15 @@ def test_gateways_with_different_clocks_cause_at_most_one_renewal(
     """Regression: the device renewed at every other sync, and a chain may have only 200 valid credentials."""
     post, days = http.HttpClient.post, 0.0
 
-    def post_through_gateway(client: http.HttpClient, path: str, *args: Any, **options: Any) -> http.Response:
+    def post_through_gateway(client: http.HttpClient, path: str, *args: Any, **options: Any) -> responses.Response:
         with monkeypatch.context() as patched:
             if path == "/v1/device/credential":
-                patched.setattr(http, "_date_ms", lambda _: int((time.time() + renewal_days * 86_400) * 1_000))
+                patched.setattr(responses, "_date_ms", lambda _: int((time.time() + renewal_days * 86_400) * 1_000))
             return post(client, path, *args, **options)
 
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
     monkeypatch.setattr(http.HttpClient, "post", post_through_gateway)
-    monkeypatch.setattr(http, "_date_ms", lambda _: int((time.time() + days * 86_400) * 1_000))
+    monkeypatch.setattr(responses, "_date_ms", lambda _: int((time.time() + days * 86_400) * 1_000))
     for days in (*usual_days * 3, 0):  # noqa: B007 - the patch reads it
         send(device, 1)
         device.sync()
@@ -215,7 +215,7 @@ def test_a_wrong_clock_stops_no_commands_behind_a_proxy_that_replaces_error_page
             clock = SimpleNamespace(monotonic=time.monotonic, time_ns=partial(int, (now_ms + shift_s * 1_000) * 10**6))
             for module in (receive, identity):
                 monkeypatch.setattr(module, "time", clock)
-            monkeypatch.setattr(http, "_date_ms", lambda _, now_ms=now_ms: now_ms)
+            monkeypatch.setattr(responses, "_date_ms", lambda _, now_ms=now_ms: now_ms)
             set_url(device := opened(home), f"http://127.0.0.1:{port}")
             plane.deliver("sensor")
             assert device.receive(lambda _: None).handled == 1
@@ -225,7 +225,7 @@ def test_a_fast_clock_without_a_date_header_relies_on_recovery(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: each sync created a credential, and a chain may have only 200."""
-    monkeypatch.setattr(http, "_date_ms", lambda _text: None)
+    monkeypatch.setattr(responses, "_date_ms", lambda _text: None)
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
     time_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 200 * 86_400 * 10**9)

@@ -15,8 +15,9 @@ from postseal.device import Command, Device, DeviceError, HomeUnusable, NotEnrol
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.device.http import THROTTLED_REPEATS, HttpClient, Response, Session
+from postseal.device.http import THROTTLED_REPEATS, HttpClient, Session
 from postseal.device.report import Reporter
+from postseal.device.responses import Response
 from postseal.errors import Reason
 from postseal.limits import Quota
 from postseal.registry.authentication import Authenticator, RateLimited

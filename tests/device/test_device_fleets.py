@@ -20,8 +20,9 @@ from postseal.delivery.retirement import retire_device
 from postseal.device import Device
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.device.http import HttpClient, Response, Session
+from postseal.device.http import HttpClient, Session
 from postseal.device.identity import SigningKey, read_identity
+from postseal.device.responses import Response
 from postseal.errors import AdminError, DeviceError, NotEnrolled, OutboxFull, Unreachable
 from postseal.registry import authentication
 from postseal.registry.credentials import (

@@ -19,7 +19,8 @@ from hostile import answer, between, forward, listening, problem, read_request
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Command, Device, Unreachable, batches, client, http, receive, sync, trust
+from postseal.device import Command, Device, Unreachable, batches, client, http, receive, responses, sync, trust
+from postseal.device.connection import Connection
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
@@ -249,10 +250,11 @@ def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
     monkeypatch.setattr(client, "MAX_WAIT_S", 0)
     monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
     has_failed, may_end, losses = threading.Event(), threading.Event(), [b""]
-    open_socket = http.HttpClient._open_socket
+    open_socket = Connection._open_socket
 
-    def fail_once(self: http.HttpClient, host: str, port: int) -> socket.socket:
-        if has_failed.is_set() or self not in device._workers.receiver._handlers.downloads.values():
+    def fail_once(self: Connection, host: str, port: int) -> socket.socket:
+        downloads = device._workers.receiver._handlers.downloads.copy().values()
+        if has_failed.is_set() or all(self is not each.connection for each in downloads):
             return open_socket(self, host, port)
         with self._connecting():
             has_failed.set()
@@ -263,7 +265,7 @@ def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
         response = forward(plane.url, request)
         return losses.pop() if losses and b'"envelope"' in response else response
 
-    monkeypatch.setattr(http.HttpClient, "_open_socket", fail_once)
+    monkeypatch.setattr(Connection, "_open_socket", fail_once)
     plane.deliver("sensor")
     with listening(between(plane.url, lose_once)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
@@ -475,12 +477,12 @@ def test_time_in_which_the_device_is_suspended_during_a_claim_counts(
     expected: int,
 ):
     """The expiry and the lease counted from when the device read the response."""
-    read_clock, parse_date = time.clock_gettime, http._date_ms
+    read_clock, parse_date = time.clock_gettime, responses._date_ms
 
     def suspend(request: bytes) -> bytes:
         response = forward(plane.url, request)
         if b'"envelope"' in response:
-            monkeypatch.setattr(http, "_date_ms", lambda text: (parse_date(text) or 0) + waited_s * 1_000)
+            monkeypatch.setattr(responses, "_date_ms", lambda text: (parse_date(text) or 0) + waited_s * 1_000)
             monkeypatch.setattr(time, "clock_gettime", lambda clock: read_clock(clock) + waited_s + frozen_s)
             if frozen_s > Settings().lease_s:
                 plane.query("UPDATE queue SET token = gen_random_uuid() WHERE tenant = %s")

@@ -24,7 +24,8 @@ from postseal.device import (
     system,
     trust,
 )
-from postseal.device.http import HttpClient, Response
+from postseal.device.http import HttpClient
+from postseal.device.responses import Response
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName

@@ -17,7 +17,7 @@ from plane import PROJECT, Plane, send, set_url
 
 from fleet import issue
 from postseal.consumer import Feed
-from postseal.device import Device, Unreachable, http, identity, report, sync
+from postseal.device import Device, Unreachable, http, identity, report, responses, sync
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -164,7 +164,7 @@ def test_a_feed_reads_on_while_its_cursor_cannot_be_saved(
 
 def test_a_date_beyond_the_credentials_expiry_causes_no_renewal(device: Device, monkeypatch: pytest.MonkeyPatch):
     before = device.status().identity
-    monkeypatch.setattr(http, "_date_ms", lambda _: before.credential_expires_ms + 10**10)
+    monkeypatch.setattr(responses, "_date_ms", lambda _: before.credential_expires_ms + 10**10)
     send(device, 1)
     device.sync()
     assert (device.status().identity.credential, codes(device)) == (before.credential, [])
@@ -242,7 +242,7 @@ def test_a_proxy_that_compresses_responses_stops_nothing(plane: Plane, device: D
 
 def test_a_compressed_response_has_the_same_size_limit(plane: Plane, device: Device):
     with (
-        proxy(plane, device, lambda request: compress(forward(plane.url, request), http.MAX_RESPONSE_BYTES)),
+        proxy(plane, device, lambda request: compress(forward(plane.url, request), responses.MAX_RESPONSE_BYTES)),
         pytest.raises(Unreachable, match="not from the service"),
     ):
         device.sync(retry_for_s=0)

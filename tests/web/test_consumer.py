@@ -21,7 +21,8 @@ from postseal.consumer import AsyncFeed, Closed, Commands, Event, Expired, Feed,
 from postseal.consumer import feed as feed_module
 from postseal.consumer.transport import Transport
 from postseal.device import http
-from postseal.device.http import HttpClient, Response
+from postseal.device.http import HttpClient
+from postseal.device.responses import Response
 from postseal.errors import RequestLost
 from postseal.feed.events import FeedReader
 from postseal.wire import ed25519

@@ -34,13 +34,13 @@ from postseal.device.commands import Handler
 from postseal.device.enrolment import enrol
 from postseal.device.handling import remove_markers
 from postseal.device.home import Home, condition_log, file_error
-from postseal.device.http import RETRIES, start_timer
 from postseal.device.identity import read_identity
 from postseal.device.receive import MAX_WAIT_S
 from postseal.device.repair import can_repair
 from postseal.device.store import Store
 from postseal.device.sync import EVENTS_LOST, explain_blocked, rejected_condition
-from postseal.errors import DeviceError, EventInvalid, NotEnrolled, Unreachable
+from postseal.device.system import start_timer
+from postseal.errors import RETRIES, DeviceError, EventInvalid, NotEnrolled, Unreachable
 from postseal.private_files import open_private
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from postseal.wire.identity import FLEET_CODE_PREFIX

@@ -18,8 +18,9 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
-from postseal.device.http import RETRIES, Backoff, HttpClient, Response, Session, is_allowed_url
-from postseal.errors import Reason, Refused, RequestLost, Unavailable, Unreachable
+from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
+from postseal.device.responses import Response
+from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unavailable, Unreachable
 from postseal.wire.payload import ID
 
 T = TypeVar("T")

@@ -9,9 +9,11 @@ from typing import Final
 
 import msgspec
 
+from postseal.device.connection import MIN_BYTES_PER_S
 from postseal.device.events import PendingEvent
-from postseal.device.http import MIN_BYTES_PER_S, RESPONSE_TIMEOUT_S, Backoff, HttpClient, Unsigned
+from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
+from postseal.device.responses import Unsigned
 from postseal.errors import Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 

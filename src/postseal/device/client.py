@@ -19,7 +19,7 @@ from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.events import Event, Sent
 from postseal.device.handling import check_handlers
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged, file_error
-from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient, start_timer
+from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.outbox import MAX_PENDING, Outbox, Stream
 from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
@@ -28,6 +28,7 @@ from postseal.device.report import Reporter, read_version
 from postseal.device.results import Results
 from postseal.device.store import RESERVE_BYTES, Store
 from postseal.device.sync import Syncer, SyncReport, rejected_condition
+from postseal.device.system import start_timer
 from postseal.device.trust import TrustedKeys
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 from postseal.private_files import close_to_group
@@ -373,7 +374,7 @@ def _join(
     while thread and thread.is_alive():
         if is_late := time.monotonic() > deadline_s:
             on_timeout()
-            if http().is_connecting:
+            if http().connection.is_connecting:
                 break  # Connecting cannot be aborted. The thread exits by itself afterwards.
         http().abort(only_long_poll=not is_late)
         thread.join(0.05)

@@ -18,7 +18,7 @@ import msgspec
 from postseal.device.database import create
 from postseal.device.events import readdress
 from postseal.device.home import Home, read_file, translate_disk_errors
-from postseal.device.http import Backoff, ForeignResponse, HttpClient, Response, Session, is_allowed_url, try_each
+from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     EARLIER_KEYS,
     KEY_PROBLEMS,
@@ -35,6 +35,7 @@ from postseal.device.identity import (
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.receive import confirm_settlements
 from postseal.device.repair import can_repair, discard_snapshot
+from postseal.device.responses import ForeignResponse, Response, try_each
 from postseal.device.results import Results, write_waiting
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import Syncer, explain_blocked, read_stream

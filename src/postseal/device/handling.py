@@ -23,7 +23,7 @@ from uuid import UUID
 import msgspec
 
 from postseal.device.home import Condition, FileLock, Home, read_stamp_age_s, stamp
-from postseal.device.http import start_timer
+from postseal.device.system import start_timer
 from postseal.wire.payload import Id
 
 HANG_REPORT_S: Final = 5.0  # The time between reports of a hang. A full disk or an enrolment may lose a report.

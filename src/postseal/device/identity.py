@@ -16,17 +16,9 @@ from typing import Any, Final, Self
 import msgspec
 
 from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error
-from postseal.device.http import (
-    NEW_CODE,
-    ForeignResponse,
-    HiddenRefusal,
-    HttpClient,
-    Response,
-    Session,
-    try_each,
-    upkeep_pause_s,
-)
+from postseal.device.http import NEW_CODE, HttpClient, Session, upkeep_pause_s
 from postseal.device.repair import Row, select_all
+from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, try_each
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import (
     DeviceError,

@@ -15,7 +15,8 @@ from typing import Final
 from nacl.exceptions import CryptoError
 
 from postseal import broker
-from postseal.device.http import HttpClient, Response, Session
+from postseal.device.http import HttpClient, Session
+from postseal.device.responses import Response
 from postseal.errors import DeviceError, Reason, Unreachable
 from postseal.wire.envelope import from_base64url
 from postseal.wire.nats import BATCH_PATH, KEY_PATH, Exchange, NatsKey, Reply
@@ -48,7 +49,7 @@ class NatsClient(HttpClient):
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
-        if path == BATCH_PATH and body and not self._is_closed and time.monotonic() >= self._fallback_until_s:
+        if path == BATCH_PATH and body and not self.connection.is_closed and time.monotonic() >= self._fallback_until_s:
             try:
                 if self._service_key is None:
                     key = super()._exchange("GET", url, KEY_PATH, None, headers, 0.0).read(NatsKey)
@@ -58,7 +59,7 @@ class NatsClient(HttpClient):
                 if response := self._send_batch(Exchange.start(self._service_key), headers["Authorization"], body):
                     return response
             except Exception as error:  # noqa: BLE001 - HTTP does not depend on the broker
-                if self._aborted.is_set():
+                if self.connection.aborted.is_set():
                     raise Unreachable("the request was aborted") from None
                 self._service_key = None  # The service may have a new key.
                 self._fallback_until_s = time.monotonic() + FALLBACK_S
@@ -73,7 +74,7 @@ class NatsClient(HttpClient):
             try:
                 reply = thread.submit(lambda: asyncio.run(self._publish(exchange, message))).result()
             except (KeyboardInterrupt, SystemExit):
-                self._aborted.set()
+                self.connection.aborted.set()
                 raise
         if reply is None:
             return None
@@ -93,7 +94,7 @@ class NatsClient(HttpClient):
             replies = await client.subscribe(exchange.reply_subject(self._subject), pending_msgs_limit=16)
             await client.publish(self._subject, message)
             deadline_s = time.monotonic() + REPLY_TIMEOUT_S
-            while time.monotonic() < deadline_s and not self._aborted.is_set():
+            while time.monotonic() < deadline_s and not self.connection.aborted.is_set():
                 with suppress(TimeoutError, CryptoError, ValueError):  # A forged reply is ignored.
                     return exchange.decrypt_reply((await replies.next_msg(POLL_S)).data)
             raise TimeoutError

@@ -32,15 +32,17 @@ from postseal.device.commands import Command, Handlers, fingerprint, result_even
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.handling import Attempt, Watcher
 from postseal.device.home import FileLock, Home, IdentityChanged
-from postseal.device.http import RETRIES, Backoff, HiddenConflict, HttpClient, Response, start_timer
+from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.outbox import Outbox
+from postseal.device.responses import HiddenConflict, Response
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
-from postseal.device.system import uptime_s
+from postseal.device.system import start_timer, uptime_s
 from postseal.device.trust import TrustedKeys
 from postseal.errors import (
+    RETRIES,
     DeviceError,
     HomeUnusable,
     NotEnrolled,
@@ -252,7 +254,7 @@ class Receiver:
 
     def find_connecting_download(self) -> HttpClient | None:
         """Return a download that `abort_downloads` cannot end yet."""
-        return next((http for http in self._handlers.downloads.copy().values() if http.is_connecting), None)
+        return next((http for http in self._handlers.downloads.copy().values() if http.connection.is_connecting), None)
 
     def _follow_threads(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> None:
         """Settle and claim until all threads have ended. No error may release the lock while a handler runs."""

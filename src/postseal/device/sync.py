@@ -36,21 +36,14 @@ from postseal.device.batches import Batcher, Pause, Verdict, post_batch
 from postseal.device.database import Inode
 from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, Home, condition_log, stamp
-from postseal.device.http import (
-    NEW_CODE,
-    RETRIES,
-    Backoff,
-    HiddenRefusal,
-    HttpClient,
-    Response,
-    Unsigned,
-    start_timer,
-    upkeep_pause_s,
-)
+from postseal.device.http import NEW_CODE, Backoff, HttpClient, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, KeyStore, Kinds, Renewer, read_identity
 from postseal.device.outbox import RESTORED, Outbox, Stream
+from postseal.device.responses import HiddenRefusal, Response, Unsigned
 from postseal.device.store import Store, retry_repaired
+from postseal.device.system import start_timer
 from postseal.errors import (
+    RETRIES,
     DeviceError,
     HomeUnusable,
     OutboxFull,
@@ -222,7 +215,7 @@ def _abandon(jobs: Collection[_Job]) -> None:
         if job.thread:
             job.thread.join(deadline_s - time.monotonic())
         job.http.close()
-        while job.thread and job.thread.is_alive() and not job.http.is_connecting:
+        while job.thread and job.thread.is_alive() and not job.http.connection.is_connecting:
             job.http.abort()  # The thread may have a new socket by now.
             job.thread.join(POLL_S)
 
@@ -659,7 +652,7 @@ class Syncer:
             # While handshakes queue up, a job's connection becomes free sooner than a new one opens.
             # After a failure, all projects join that queue, because they then share one timeout.
             has_failed = max([self.failed_s, *(job.http.failed_s for job in jobs.values())]) >= started_s
-            is_queued = any(job.http.is_queued for job in jobs.values())
+            is_queued = any(job.http.connection.is_queued for job in jobs.values())
             return len(jobs) < MAX_JOBS and (bool(self._idle) or has_failed or not is_queued)
 
         def start(sender: Sender) -> None:

@@ -1,16 +1,18 @@
-"""The device client's system calls that differ between POSIX and Windows. See also `private_files`."""
+"""The device client's clocks, threads, processes, locks and disks, on POSIX and Windows. See also `private_files`."""
 
 import os
 import shutil
 import signal
 import struct
 import sys
+import threading
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from postseal.errors import RETRIES, Unreachable
 from postseal.private_files import open_private
 
 if sys.platform == "win32":
@@ -51,6 +53,18 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
     """Call `os.register_at_fork` if the system can fork."""
     if sys.platform != "win32":
         os.register_at_fork(**hooks)
+
+
+def start_timer(delay_s: float, function: Callable[..., object], *arguments: object) -> threading.Timer:
+    """Call `function` in a daemon thread after `delay_s`. Raises Unreachable if no thread can start."""
+    timer = threading.Timer(delay_s, function, arguments)
+    timer.daemon = True
+    try:
+        timer.start()
+    except RuntimeError as error:
+        advice = f"{RETRIES} end threads in this process, or raise its limit: `ulimit -u` or TasksMax."
+        raise Unreachable(f"a thread is needed: {error}", advice=advice, code="no_thread") from None
+    return timer
 
 
 def try_lock(descriptor: int) -> bool:

@@ -1,0 +1,324 @@
+"""One persistent HTTP connection: the choice of an address, proxies, TLS, deadlines and aborts from other threads."""
+
+import base64
+import errno
+import http.client
+import os
+import selectors
+import socket
+import ssl
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+from postseal.device import system
+from postseal.errors import RETRIES, RequestLost, Unreachable
+
+CONNECT_TIMEOUT_S: Final = 10.0
+HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
+MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within 30 s.
+HANDSHAKE_POLL_S: Final = 0.02
+WATCH_INTERVAL_S: Final = 1.0
+SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
+MAX_INTERIM_RESPONSES: Final = 100
+
+
+class _FinalResponse(http.client.HTTPResponse):
+    """Skips interim responses such as 103. The base class skips only 100."""
+
+    def begin(self) -> None:
+        super().begin()
+        for _ in range(MAX_INTERIM_RESPONSES):
+            if not HTTPStatus.PROCESSING <= self.status < HTTPStatus.OK:
+                return
+            self.headers = None  # pyright: ignore[reportAttributeAccessIssue] - makes `begin` read the next head
+            super().begin()
+
+
+@dataclass(eq=False, slots=True)
+class _Handshake:
+    """A connection that runs a TLS handshake, or waits to do so."""
+
+    key: tuple[int, str]  # The group and the URL.
+    aborted: threading.Event
+    addresses: deque[str]
+    error: Exception | None = None
+
+
+class Connection:
+    """Connects on demand. One thread uses it at a time, and any thread may call `abort`.
+
+    Connections with the same `group` run their TLS handshakes one after another.
+    """
+
+    def __init__(self, group: object) -> None:
+        self.is_connecting = False  # Name resolution and connect() cannot be aborted.
+        self.is_queued = False  # The connection waits for the TLS handshake of another one.
+        self.is_closed = self.was_suspended = False
+        self.aborted = threading.Event()  # Each request has its own.
+        self._group = group
+        self._url = ""
+        self._addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
+        self._connection: http.client.HTTPConnection | None = None
+        self._socket: socket.socket | None = None
+
+    def abort(self) -> None:
+        """Make another thread's request fail now."""
+        self.aborted.set()
+        self._shut_down_socket()
+
+    def _shut_down_socket(self) -> None:
+        if (sock := self._socket) is not None:
+            with suppress(OSError):
+                # After SSLSocket.shutdown, the socket would send further data in plain text.
+                socket.socket.shutdown(sock, socket.SHUT_RDWR)
+
+    def after_fork(self) -> None:
+        """Close a child's copy of the socket. The child would otherwise read the responses to its parent's requests."""
+        _handshakes.clear()
+        self.aborted = threading.Event()
+        if self._socket is not None:
+            with suppress(OSError):  # Another thread has just closed it.
+                os.close(self._socket.detach())  # `close` would wait for a response that a thread was reading.
+        self._connection = self._socket = None
+
+    @contextmanager
+    def deadline(self, timeout_s: float) -> Generator[Callable[[int], None]]:
+        """Abort the block after `timeout_s`. A socket timeout would restart with every byte.
+
+        The yielded function counts received bytes, which postpone the deadline while they arrive at MIN_BYTES_PER_S.
+        A suspension during the block sets `was_suspended`.
+        """
+        deadline_s, has_ended, awake_s = time.monotonic() + timeout_s, threading.Event(), system.uptime_s()
+
+        def detect_suspension() -> None:
+            nonlocal awake_s
+            if (now_s := system.uptime_s()) - awake_s >= SUSPENSION_S:
+                self.was_suspended = True
+            awake_s = now_s
+
+        def on_progress(count: int) -> None:
+            nonlocal deadline_s
+            if (now_s := time.monotonic()) < deadline_s:
+                deadline_s = min(deadline_s + count / MIN_BYTES_PER_S, now_s + timeout_s)
+
+        def watch() -> None:
+            while not has_ended.wait(min(deadline_s - time.monotonic(), WATCH_INTERVAL_S)):
+                detect_suspension()
+                if time.monotonic() >= deadline_s:
+                    self._shut_down_socket()
+                    return
+
+        watcher = system.start_timer(0, watch)
+        try:
+            yield on_progress
+        except (OSError, http.client.HTTPException, RequestLost):
+            if time.monotonic() < deadline_s:
+                raise
+        finally:
+            has_ended.set()
+            detect_suspension()  # This thread may resume before the watcher.
+            if time.monotonic() >= deadline_s:
+                watcher.join()  # The watcher must not shut down the socket of the next request.
+        if time.monotonic() >= deadline_s:
+            raise TimeoutError  # A truncated response can look complete.
+
+    def open(self, url: str) -> http.client.HTTPConnection:
+        """Reuse the connection to `url`, or open one. Raises OSError, or Unreachable for a proxy or a TLS setting."""
+        # An idle connection is readable only if the peer has closed it.
+        if self._connection is not None and self._url == url and not _is_readable(self._connection.sock, 0):
+            return self._connection
+        self.disconnect()
+        target = urlsplit(url)
+        host, is_https = target.hostname or "", target.scheme == "https"
+        port = target.port or (http.client.HTTPS_PORT if is_https else http.client.HTTP_PORT)
+        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        if is_https:
+            proxy, context = _proxy_for(host, address), _create_tls_context()
+            with self._queue_handshake(url):
+                if proxy:
+                    sock = self._start_tls(self._open_tunnel(proxy, address), host, context)
+                else:
+                    sock = self._open_socket(host, port, context)
+            self._connection = http.client.HTTPSConnection(host, port, context=context)
+        else:
+            sock = self._open_socket(host, port)
+            self._connection = http.client.HTTPConnection(host, port)
+        self._connection.sock, self._connection.response_class, self._url = sock, _FinalResponse, url
+        if self.is_closed:
+            raise ConnectionAbortedError
+        return self._connection
+
+    @contextmanager
+    def _queue_handshake(self, url: str) -> Generator[None]:
+        """Open one TLS connection of a group at a time. On a slow link, parallel handshakes time out together.
+
+        The waiting connections adopt the block's error or its choice of an address, so that timeouts do not add up.
+        """
+
+        def queue() -> list[_Handshake]:  # An aborted connection may hang in a lookup.
+            return [each for each in _handshakes.copy() if each.key == own.key and not each.aborted.is_set()]
+
+        own = _Handshake((id(self._group), url), self.aborted, self._addresses)
+        try:
+            _handshakes.append(own)
+            while queue()[:1] != [own] and not own.error:
+                self.is_queued = True
+                if self.aborted.wait(HANDSHAKE_POLL_S):
+                    raise ConnectionAbortedError
+            self.is_queued, self._addresses = False, own.addresses
+            if own.error:
+                raise own.error
+            try:
+                yield
+            except (OSError, Unreachable) as error:
+                if not (self.aborted.is_set() or self.was_suspended):
+                    for each in queue():
+                        each.error = error
+                raise
+            for each in queue():
+                each.addresses = self._addresses.copy()
+        finally:
+            self.is_queued = False
+            with suppress(ValueError):  # A signal may have come before the handshake was queued.
+                _handshakes.remove(own)
+
+    def _open_socket(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
+        """Connect to the first address that accepts, and that completes the TLS handshake if there is a `context`."""
+        with self._connecting():
+            infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        # Unlike the plain address, the numeric name includes an IPv6 scope.
+        found = [socket.getnameinfo(info[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for info in infos]
+        self._addresses = deque(dict.fromkeys(each for each in [*self._addresses, *found] if each in found))
+        last, tls_error = self._addresses[-1], None
+        while True:
+            is_last = self._addresses[0] == last
+            try:
+                with self._connecting():
+                    self._socket = sock = socket.create_connection((self._addresses[0], port), CONNECT_TIMEOUT_S)
+                # `deadline` takes over. On Windows, its shutdown may not wake a thread that waits for a silent peer.
+                sock.settimeout(3 * HANDSHAKE_TIMEOUT_S if sys.platform == "win32" else None)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                return self._start_tls(sock, host, context, is_last=is_last) if context else sock
+            except OSError as error:
+                # The error of another address must not hide a TLS error, which has better advice.
+                if type(error) in (ssl.SSLError, ssl.SSLCertVerificationError):
+                    tls_error = tls_error or error
+                if is_last or self.aborted.is_set():
+                    raise tls_error or error from None
+            self.disconnect(has_failed=True)
+
+    @contextmanager
+    def _connecting(self) -> Generator[None]:
+        self.is_connecting = True
+        try:
+            yield
+        finally:
+            self.is_connecting = False
+
+    def _start_tls(
+        self, sock: socket.socket, host: str, context: ssl.SSLContext, *, is_last: bool = True
+    ) -> socket.socket:
+        """Complete the handshake. Unless the address is the last, the peer must respond within CONNECT_TIMEOUT_S."""
+        with self.deadline(HANDSHAKE_TIMEOUT_S):
+            self._socket = sock = context.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
+            timeout_s = sock.gettimeout()
+            sock.settimeout(timeout_s if is_last else 0)
+            try:
+                sock.do_handshake()
+            except ssl.SSLWantReadError:
+                if not _is_readable(sock, CONNECT_TIMEOUT_S):
+                    raise TimeoutError from None
+            sock.settimeout(timeout_s)
+            sock.do_handshake()
+        return sock
+
+    def _open_tunnel(self, proxy: SplitResult, target: str) -> socket.socket:
+        request = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
+        if proxy.username is not None:
+            login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}".encode()
+            request.append(f"Proxy-Authorization: Basic {base64.b64encode(login).decode('ascii')}")
+        try:
+            sock = self._open_socket(proxy.hostname or "", proxy.port or http.client.HTTP_PORT)
+            with self.deadline(HANDSHAKE_TIMEOUT_S), _FinalResponse(sock, method="CONNECT") as response:
+                sock.sendall("\r\n".join([*request, "", ""]).encode())
+                response.begin()
+                if response.status != HTTPStatus.OK:
+                    raise ConnectionRefusedError(None, f"it does not connect to {target} (status {response.status})")
+        except (OSError, http.client.HTTPException) as error:
+            if getattr(error, "errno", None) == errno.EMFILE:
+                raise
+            raise _proxy_error(f"the proxy {proxy.hostname} cannot be used: {_describe(error)}") from None
+        return sock
+
+    def disconnect(self, *, has_failed: bool = False) -> None:
+        """Close the socket. After a failure, the next connection tries another address first."""
+        if has_failed:
+            self._addresses.rotate(-1)
+        resources = (self._connection, self._socket)
+        self._connection = self._socket = None
+        for resource in filter(None, resources):
+            resource.close()
+
+
+_handshakes: Final = list[_Handshake]()  # Oldest first.
+
+
+def _is_readable(sock: socket.socket, timeout_s: float) -> bool:
+    with selectors.DefaultSelector() as selector:
+        selector.register(sock, selectors.EVENT_READ)
+        return bool(selector.select(timeout_s))
+
+
+def _create_tls_context() -> ssl.SSLContext:
+    try:
+        return ssl.create_default_context()
+    except OSError as error:
+        if error.errno == errno.EMFILE:
+            raise
+        problem = f"TLS cannot use {error.filename or 'a local file'}: {_describe(error)}"
+        raise Unreachable(problem, advice="Check SSLKEYLOGFILE, SSL_CERT_FILE and SSL_CERT_DIR.") from None
+
+
+def _proxy_for(host: str, address: str) -> SplitResult | None:
+    setting = getproxies().get("https")
+    if not setting or proxy_bypass(host) or proxy_bypass(address):
+        return None
+    with suppress(ValueError):
+        proxy = urlsplit(setting if "//" in setting else f"//{setting}")
+        if proxy.hostname and proxy.port != 0 and proxy.scheme in ("", "http"):
+            return proxy
+    raise _proxy_error("HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128 (only http:// is supported)")
+
+
+def _proxy_error(problem: str) -> Unreachable:
+    return Unreachable(problem, advice=f"{RETRIES} check HTTPS_PROXY, NO_PROXY and the proxy.", code="proxy_failed")
+
+
+def network_error(host: str | None, error: Exception, *, is_connected: bool) -> Unreachable:
+    """Describe a failed connection or request, with advice. Only a request that had a connection counts as lost."""
+    cause, remedy = _describe(error), "check this machine's network"
+    if getattr(error, "errno", None) == errno.EMFILE:
+        remedy = "close files in this process, or raise its limit: `ulimit -n`"
+    elif isinstance(error, ssl.SSLCertVerificationError):
+        remedy = "check this machine's clock and CA certificates"
+    elif type(error) is ssl.SSLError and not is_connected:
+        cause = f"the TLS handshake failed ({error.reason})"
+        remedy = "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
+    failure = RequestLost if is_connected else Unreachable
+    return failure(f"{host} cannot be reached: {cause}", advice=f"{RETRIES} {remedy}.")
+
+
+def _describe(error: Exception) -> str:
+    """Describe a network error without quoting any transmitted data."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is not valid ({error.verify_message})"
+    return "timed out" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or type(error).__name__

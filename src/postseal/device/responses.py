@@ -1,0 +1,225 @@
+"""Tells the service's responses from those of gateways, proxies and login pages, and decodes them.
+
+Only a response in the service's own format counts. The status, `Retry-After` and `Date` of any other response are not
+trusted. A gateway may have replaced the body of a refusal, so the status can justify another request. Only the
+service's response to that request changes anything.
+"""
+
+import http.client
+import time
+import zlib
+from calendar import timegm
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from email.utils import parsedate_to_datetime
+from functools import partial
+from http import HTTPStatus
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+
+from postseal.errors import RETRIES, UNKNOWN_PATH, Reason, RequestLost, Unreachable
+from postseal.wire.envelope import MAX_INTEGER
+
+MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
+LONGEST_PAUSE_S: Final = 30.0
+MAX_RETRY_AFTER_S: Final = 3_600.0
+CHANGED_HEADERS: Final[dict[str, str]] = {  # The client always sends these headers correctly.
+    Reason.SIGNATURE_INVALID: "Signature, Signature-Input or Content-Digest header",
+    Reason.UNSUPPORTED_MEDIA_TYPE: "Content-Type header",
+}
+
+T = TypeVar("T")
+Unsigned = Annotated[int, msgspec.Meta(ge=0, le=MAX_INTEGER)]
+
+
+class _Problem(msgspec.Struct, frozen=True):
+    type: str
+    reason: Annotated[str, msgspec.Meta(pattern=r"^[a-z_]{1,64}\Z")]
+    status: int | None = None
+    retryable: bool = False
+    highest: Unsigned = 0
+    detail: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """A problem document from the service, or a successful response that is not decoded yet."""
+
+    problem: _Problem | None
+    body: bytes = field(repr=False)
+    retry_after_s: float | None
+    now_ms: int | None  # By the service's clock.
+    on_verified: Callable[[], None] = field(repr=False)
+    sent_s: float = 0.0  # When the service sent the headers, by `system.uptime_s`.
+
+    @property
+    def reason(self) -> str:
+        """The reason for a refusal, or an empty string."""
+        return self.problem.reason if self.problem else ""
+
+    def read(self, schema: type[T], matches: Callable[[T], bool] = lambda _: True) -> T:
+        """Decode one JSON document. Raises Unreachable for a refusal or an unexpected body.
+
+        `matches` compares the document with the request, because a gateway's own response can fit the schema.
+        """
+        return self._decode([self.body], schema, lambda documents: matches(documents[0]))[0]
+
+    def read_lines(self, schema: type[T], count: int, matches: Callable[[list[T]], bool]) -> list[T]:
+        """Decode exactly `count` documents, one per line. Raises like `read`."""
+        documents = self.body.removesuffix(b"\n").split(b"\n", count)
+        if not self.problem and len(documents) != count:
+            raise _foreign_response(HTTPStatus.OK)
+        return self._decode(documents, schema, matches)
+
+    def _decode(self, documents: list[bytes], schema: type[T], matches: Callable[[list[T]], bool]) -> list[T]:
+        if self.reason in (Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT):
+            setting = "receive_deadline_s" if self.reason == Reason.REQUEST_TIMEOUT else "max_payload_bytes"
+            advice = f"{RETRIES} ask the service's operator to raise {setting}."
+            raise RequestLost(f"the service does not accept a request of this size: {self.reason}", advice=advice)
+        if self.problem:
+            action = "asks the device to retry later" if self.problem.retryable else "refused the request"
+            remedy = "ask the service's operator"
+            if headers := CHANGED_HEADERS.get(self.reason):
+                remedy = f"look for a proxy that changes the request's body or removes its {headers}"
+            advice = f"{RETRIES} {remedy}."
+            if (pause_s := min(self.retry_after_s or 0, MAX_RETRY_AFTER_S)) > LONGEST_PAUSE_S:
+                advice = (
+                    f"The pause lasts until {time.strftime('%T', time.gmtime(time.time() + pause_s))} UTC. {advice}"
+                )
+            raise Unreachable(f"the service {action}: {self.reason}", self.retry_after_s, advice, code="refused")
+        try:
+            decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
+        except (ValueError, RecursionError):
+            raise _foreign_response(HTTPStatus.OK) from None
+        if not matches(decoded):
+            raise _foreign_response(HTTPStatus.OK)
+        self.on_verified()
+        return decoded
+
+
+class ForeignResponse(RequestLost):
+    """The response is not in the service's format. Only its status is known."""
+
+    code = "not_the_service"
+
+    def __init__(self, status: int, advice: str) -> None:
+        super().__init__(f"the response is not from the service (status {status})", advice=advice)
+        self.status = status
+
+
+class Throttled(ForeignResponse):
+    """A gateway responded with 429 or 503, as its rate limit does."""
+
+
+class HiddenRefusal(ForeignResponse):
+    """The status is 401, 403, 404 or 409. A gateway may have replaced the body of the service's refusal."""
+
+
+class HiddenConflict(HiddenRefusal):
+    """The status is 409."""
+
+
+_LIMITS_HINT: Final = " Check its limits for requests and connections per address."
+_STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
+    401: (
+        HiddenRefusal,
+        " The gateway demands its own login, or hides that the credential is revoked or no longer valid.",
+    ),
+    403: (HiddenRefusal, " Check that its allow list has this machine's address. A proxy may also hide a refusal."),
+    404: (HiddenRefusal, ""),
+    409: (HiddenConflict, ""),
+    429: (Throttled, _LIMITS_HINT),
+    503: (Throttled, _LIMITS_HINT),
+}
+
+
+def try_each(attempt: Callable[[T], bool], candidates: Iterable[T]) -> bool:
+    """Return whether `attempt` succeeds for a candidate. If none does, raise the first HiddenRefusal, if any."""
+    hidden: list[HiddenRefusal] = []
+    for candidate in candidates:
+        try:
+            if attempt(candidate):
+                return True
+        except HiddenRefusal as error:
+            hidden.append(error)
+    if hidden:
+        raise hidden[0]
+    return False
+
+
+def _foreign_response(status: int) -> RequestLost:
+    """Proxies refuse large bodies with all kinds of responses, so a smaller request is always worth trying."""
+    if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        problem = "a proxy refuses a request of this size (status 413)"
+        return RequestLost(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
+    advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
+    failure, hint = _STATUS_HINTS.get(status, (ForeignResponse, ""))
+    if status >= HTTPStatus.BAD_REQUEST:
+        advice += f"{hint} A proxy must pass the service's error responses through unchanged."
+    return failure(status, advice)
+
+
+def is_problem_document(headers: http.client.HTTPMessage) -> bool:
+    """Return whether the headers announce a problem document (RFC 9457)."""
+    return headers.get_content_type() == "application/problem+json"
+
+
+def parse(
+    status: int,
+    headers: http.client.HTTPMessage,
+    raw: bytes,
+    *,
+    is_success: bool,
+    on_verified: Callable[[int | None], None],
+) -> Response:
+    """Raise RequestLost for a foreign response. Only a problem document is judged by its body.
+
+    `on_verified` receives the `Date` in milliseconds, once the response is known to be the service's.
+    """
+    now_ms = _date_ms(headers.get("date"))
+    report = partial(on_verified, now_ms)
+    if is_success and headers.get_content_type() in ("application/json", "application/x-ndjson"):
+        return Response(None, raw, None, now_ms, report)
+    with suppress(ValueError, RecursionError):
+        problem = msgspec.json.decode(raw, type=_Problem)
+        is_problem = not is_success and is_problem_document(headers) and problem.type == f"/problems/{problem.reason}"
+        # After a timeout, a proxy may request its error page from the service, with this request's nonce.
+        if is_problem and problem.status in (None, status):
+            if problem.detail == UNKNOWN_PATH:
+                advice = "Check the URL, and look for a proxy that rewrites paths or requests an error page."
+                raise RequestLost("the service does not know the path", advice=advice, code="path_unknown")
+            seconds = headers.get("retry-after", "")
+            retry_after_s = float(seconds) if seconds.isascii() and seconds.isdigit() else None
+            return Response(problem, raw, retry_after_s, now_ms, report)
+    raise _foreign_response(status)
+
+
+def check_nonce(headers: http.client.HTTPMessage, expected: str, header_nonce: str) -> None:
+    """Raise RequestLost if the response echoes the nonce of another request, or not that of the query."""
+    if (echoed := headers.get("postseal-nonce", expected)) == expected:
+        return
+    if echoed == header_nonce:
+        advice = "Make the proxy pass query strings to the service."
+        raise RequestLost("a proxy drops the query of the request", advice=advice, code="not_the_service")
+    advice = "Look for a caching proxy, and turn its cache off for the service."
+    raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
+
+
+def decompress(response: http.client.HTTPResponse, raw: bytes) -> bytes:
+    """Return the plain body. Some proxies compress although `http.client` sends `Accept-Encoding: identity`."""
+    if response.headers.get("content-encoding", "").lower() not in ("gzip", "x-gzip", "deflate"):
+        return raw
+    with suppress(zlib.error):
+        stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # Detects a gzip or a zlib header.
+        body = stream.decompress(raw, MAX_RESPONSE_BYTES)
+        if stream.eof:
+            return body
+    return raw  # The proxy may have mislabelled an uncompressed body.
+
+
+def _date_ms(text: str | None) -> int | None:
+    with suppress(ValueError, OverflowError):
+        return timegm(parsedate_to_datetime(text or "").utctimetuple()) * 1_000  # A date without a zone is in UTC.
+    return None
