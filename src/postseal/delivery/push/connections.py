@@ -49,6 +49,7 @@ PROXY_MAX_STALE_S = 600.0
 """How long the proxy's last addresses replace a slow or failed lookup."""
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
+_CONTENT_LENGTH = re.compile(rb"\r?\ncontent-length: (\d{1,9})(?=\r?\n)", re.IGNORECASE)
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
     403: "If it allows names only, set egress_proxy_resolves.",
     429: "Raise its rate limit.",
@@ -229,8 +230,11 @@ class _ResponseReader:
             self.end()
 
     def _restart_leniently(self) -> None:
-        """Parse again, and accept bare line feeds, folded headers, and a length beside chunks, as other clients do."""
+        """Parse again, and accept bare line feeds, folded headers, a repeated length, and a length beside chunks."""
         received, self._received = bytes(self._received), bytearray()
+        if length := _CONTENT_LENGTH.search(received):  # The parser has no leniency for an identical second line.
+            rest = _CONTENT_LENGTH.sub(lambda each: b"" if each[1] == length[1] else each[0], received[length.end() :])
+            received = received[: length.end()] + rest
         self.size = self._header_size = self._parts = 0
         self.is_lenient, self._headers = True, {}
         self._parser = httptools.HttpResponseParser(self)
