@@ -200,12 +200,17 @@ async def test_results_keep_a_device_whose_name_a_push_destination_has_taken(out
     sent = await send(outbox, "first")
     await drain(outbox)
     with as_owner(access) as owner:
-        owner.execute("UPDATE destinations SET mode = 'push', url = 'https://example.net/' WHERE destination = 'b'")
+        owner.execute(
+            "UPDATE destinations SET mode = 'push', url = 'https://example.net/', created_at = clock_timestamp()"
+            " WHERE destination = 'b'"
+        )
     async with Database(access.of(Part.ADMIN), prepare=True) as admin:
         operator = Operator(admin, Settings(), "owner-1", TENANT)
         for broadcast, names in ((sent.broadcast, "abc"), (None, "ac")):
             listed = await commands.list_commands(operator, commands.CommandsQuery(PROJECT, broadcast=broadcast))
             assert [each.device for each in listed.items] == list(names)
+            for each in listed.items:
+                assert await commands.show_command(operator, commands.OneCommand(PROJECT, each.command)) == each
 
 
 async def test_cancelling_ends_unsigned_and_queued_commands_of_one_broadcast(

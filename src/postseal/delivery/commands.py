@@ -104,6 +104,7 @@ class _ResultEvent(Struct):
 # Replacing a command makes it expire. It counts as replaced if its successor came before its own expiry.
 # A settlement in the future means that the clock went back, which must not prolong the wait for a result.
 # An event with more than `max_bytes` cannot be a result, so the query does not return it.
+# A push destination can take the name of a deleted device. The deliveries from before its creation stay commands.
 READ: LiteralString = """
 SELECT v.delivery AS command, d.destination AS device, c.kind, v.stream, v.sequence, {state} AS state,
        coalesce(s.code, q.code) AS code, v.signed_at AS created_at, v.expires_at, c.answered_at,
@@ -136,15 +137,13 @@ LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
 LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
                            BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
 CROSS JOIN LATERAL read_command(v.tenant, d.project, d.destination, v.stream, v.sequence, v.event_identity) AS c
-WHERE d.project = %(project)s AND (d.mode = 'pull' OR %(any_mode)s)
+WHERE d.project = %(project)s AND (d.mode = 'pull' OR v.signed_at < d.created_at)
 ORDER BY d.destination, v.sequence
 """.replace("{state}", STATE)
 
 
-async def _read(
-    connection: Connection, tenant: str, project: str, commands: Sequence[str], *, any_mode: bool = False
-) -> list[_Row]:
-    parameters = {"tenant": tenant, "project": project, "commands": list(map(UUID, commands)), "any_mode": any_mode}
+async def _read(connection: Connection, tenant: str, project: str, commands: Sequence[str]) -> list[_Row]:
+    parameters = {"tenant": tenant, "project": project, "commands": list(map(UUID, commands))}
     parameters |= {"max_bytes": 2 * MAX_VALUE_BYTES}
     return await decode_rows(await execute_indexed(connection, READ, parameters), _Row)
 
@@ -320,7 +319,7 @@ async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList
         connection, tenant, project, filters, pull_only=not query.broadcast, broadcast=query.broadcast
     )
     commands = [item.delivery for item in page.items]
-    rows = await _read(connection, tenant, project, commands, any_mode=True)
+    rows = await _read(connection, tenant, project, commands)
     return CommandList(list(map(_describe, rows)), page.next)
 
 
