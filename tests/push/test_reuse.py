@@ -65,6 +65,18 @@ async def test_irregular_response_counts_but_its_connection_is_not_reused(script
         assert not sender._pool.open
 
 
+async def test_a_timeout_resets_the_connection():
+    """After a normal close, the kernel kept sending the request. It arrived after the delivery that replaced it."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        async with local_sender() as sender:
+            sending = asyncio.create_task(sender.send(to(f"http://127.0.0.1:{listener.getsockname()[1]}")))
+            with (await asyncio.to_thread(listener.accept))[0] as accepted, accepted.makefile("rb") as stream:
+                assert (await asyncio.to_thread(stream.readline)).startswith(b"POST")
+                sending.cancel()  # As the timeout does.
+                with pytest.raises(ConnectionResetError):
+                    await asyncio.to_thread(stream.read)
+
+
 async def test_huge_body_is_not_read_to_its_end():
     async with receiving(response(200, body=bytes(262_144), length=1 << 30)) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url)) == DELIVERED

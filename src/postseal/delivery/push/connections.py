@@ -11,10 +11,11 @@ import os
 import re
 import socket
 import ssl
+import struct
 import time
 from collections import deque
 from collections.abc import Generator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple, cast
@@ -49,6 +50,7 @@ PROXY_MAX_STALE_S = 600.0
 """How long the proxy's last addresses replace a slow or failed lookup."""
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
 _CONTENT_LENGTH = re.compile(rb"\r?\ncontent-length: (\d{1,9})(?=\r?\n)", re.IGNORECASE)
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
     403: "If it allows names only, set egress_proxy_resolves.",
@@ -125,6 +127,7 @@ class Connection(asyncio.Protocol):
     """Carries one request at a time. It discards the response body in the background, then returns to the pool."""
 
     transport: asyncio.Transport
+    socket: socket.socket
 
     def __init__(self, pool: "Pool", origin: Origin) -> None:
         self.origin = origin
@@ -145,6 +148,9 @@ class Connection(asyncio.Protocol):
             return await reader.head
         finally:
             if reader.head.cancelled():  # Once the head has arrived, the next request may own the connection.
+                # After a normal close, the kernel would keep sending the request, even after a later delivery.
+                with suppress(OSError):  # The socket may be closed already.
+                    self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
                 self.close()
             del reader  # Its exception would form a reference cycle with this frame, and keep the request.
 
@@ -433,7 +439,8 @@ class Pool:
 
     async def _attach(self, connection: Connection, peer: Origin, caller: Caller, sock: socket.socket) -> None:
         layer = Layer(self._tls, peer.host.rstrip("."), peer.port, connection) if peer.tls else None
-        await asyncio.get_running_loop().create_connection(lambda: layer or connection, sock=sock)
+        transport, _ = await asyncio.get_running_loop().create_connection(lambda: layer or connection, sock=sock)
+        connection.socket = transport.get_extra_info("socket")
         if layer:
             await layer.shake_hands(self._threads, caller)
 
