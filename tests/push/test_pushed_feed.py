@@ -535,6 +535,24 @@ async def test_a_result_is_recorded_once_despite_a_database_error(
     assert (len(receiver.requests), (await project.status()).position) == (2, 3)
 
 
+async def test_retry_after_is_recorded_after_an_outage_that_outlasts_the_lease(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    transact, settlements, clock = Database.transact, itertools.count(), LoopClock(monkeypatch)
+
+    async def fail_the_first_settlement(database: Database, work: Any, **options: Any) -> Any:
+        if getattr(work, "func", None) is not pusher.settle or next(settlements):
+            return await transact(database, work, **options)
+        clock.advance(project.pusher._lease_s + 1)
+        project.pass_time(project.pusher._lease_s + 1)
+        raise Unavailable("a fault")
+
+    monkeypatch.setattr(Database, "transact", fail_the_first_settlement)
+    async with receiving(response(429, "Retry-After: 3600")) as receiver:
+        await project.create(receiver)
+        assert [await project.pusher.once() for _ in range(2)] == [1, 0]
+
+
 async def test_a_claim_with_a_lost_response_is_released(project: Project, monkeypatch: pytest.MonkeyPatch):
     """After a restart of the database, the webhook waited until its lease expired."""
     transact, calls = Database.transact, itertools.count()

@@ -202,7 +202,8 @@ class Pusher:
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             reached, result = lease.position, AttemptResult(Code.SENDER_FAILED)
         record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
-        is_failing = await self._end_lease(record, tenant, lease_ends_s)
+        pause_ends_s = asyncio.get_running_loop().time() + min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
+        is_failing = await self._end_lease(record, tenant, max(lease_ends_s, pause_ends_s))
         path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
         if is_failing not in (None, lease.was_failing):
             self._reports.add("failing" if is_failing else "recovered", path, result.code)
@@ -210,13 +211,13 @@ class Pusher:
             self._reports.add("paused", path, result.code)
         return True
 
-    async def _end_lease(self, work: Callable[[Connection], Awaitable[T]], tenant: str, lease_ends_s: float) -> T:
-        """Retry `work` while the lease lasts. Giving up would pause the webhook until then."""
+    async def _end_lease(self, work: Callable[[Connection], Awaitable[T]], tenant: str, until_s: float) -> T:
+        """Retry `work` until `until_s`. Giving up would leave the webhook leased, and forget a `Retry-After`."""
         while True:
             try:
                 return await self._database.transact(work, tenant=tenant)
             except Unavailable as error:
-                if isinstance(error, TenantFenced) or asyncio.get_running_loop().time() >= lease_ends_s:
+                if isinstance(error, TenantFenced) or asyncio.get_running_loop().time() >= until_s:
                     raise
             await asyncio.sleep(SETTLE_EVERY_S)
 
