@@ -361,6 +361,18 @@ async def test_a_violated_constraint_fails_readiness_only_on_the_audit_log(acces
 
 
 @pytest.mark.anyio
+async def test_a_new_column_without_a_default_fails_readiness(access: Access) -> None:
+    device = enrol(access)
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE payloads ADD COLUMN note text NOT NULL")
+    async with running_service(Settings(), access) as service:
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            await service.inbox.receive(device.inbound(device.envelope(1)))
+        with pytest.raises(Unavailable, match="23502"):
+            await service.readiness.require()
+
+
+@pytest.mark.anyio
 async def test_operations_that_cannot_be_audited_fail_readiness(access: Access) -> None:
     with as_owner(access) as owner:
         owner.execute("ALTER TABLE audit_events ADD CHECK (false) NOT VALID")

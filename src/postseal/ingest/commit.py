@@ -354,8 +354,9 @@ class CommitConnection:
         return Unavailable("the commit was not confirmed")
 
     def _report(self, error: Exception, entries: int) -> None:
-        # Duplicates are found under the stream's lock, so a unique violation means that the database is damaged.
-        if entries and (is_persistent(error) or isinstance(error, psycopg.errors.UniqueViolation)):
+        # Duplicates are found under the stream's lock, and no input is null. So these violations mean damage.
+        is_damaged = isinstance(error, psycopg.errors.UniqueViolation | psycopg.errors.NotNullViolation)
+        if entries and (is_persistent(error) or is_damaged):
             self._failures.add(error)
         cause, now_s = cause_of(error), time.monotonic()
         kind = f"{cause['error']} {cause.get('sqlstate')}"
