@@ -98,7 +98,7 @@ async def run(
         collect_rarely()
 
         async def serve_api() -> None:
-            async with listening(service, listener, is_shared=is_child):
+            async with listening(service, listener):
                 ready()
                 await shutdown.requested.wait()
 

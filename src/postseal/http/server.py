@@ -106,9 +106,10 @@ class _EmbeddedServer(uvicorn.Server):
 
 
 class _FairAcceptor:
-    """Accepts from a shared socket in small batches, with pauses in which the other processes accept.
+    """Accepts in small batches, with pauses in which the other processes accept from the same socket.
 
     Otherwise the first process to wake takes a whole burst, and keep-alive makes the imbalance permanent.
+    A single process needs the batches too: uvloop accepts one connection per pass, which is too few under load.
     """
 
     def __init__(self, listener: socket.socket, make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
@@ -151,12 +152,10 @@ class _FairAcceptor:
 
 
 @asynccontextmanager
-async def listening(
-    service: Service, listener: socket.socket, *, is_shared: bool = False, routes: Sequence[Route] = ()
-) -> AsyncGenerator[None]:
+async def listening(service: Service, listener: socket.socket, *, routes: Sequence[Route] = ()) -> AsyncGenerator[None]:
     """Serve HTTP during the block. On exit, close `listener` and give requests in flight GRACE_S to finish.
 
-    Set `is_shared` if other processes accept from the same socket. The console passes its own `routes`.
+    Other processes may accept from the same socket. The console passes its own `routes`.
     Without them, the API also consumes from NATS if `nats_url` is set.
     """
     max_connections = _max_connections(service.settings)
@@ -176,14 +175,13 @@ async def listening(
         proxy_headers=False,
         server_header=False,
         date_header=False,
-        backlog=BACKLOG,
         timeout_keep_alive=IDLE_S,
         timeout_graceful_shutdown=math.ceil(GRACE_S + CANCEL_S),
     )
     server = _EmbeddedServer(config)
-    serving = asyncio.create_task(server.serve([] if is_shared else [listener]))
+    serving = asyncio.create_task(server.serve([]))
     make_protocol = partial(Connection, guard, config=config, server_state=server.server_state)
-    acceptor = _FairAcceptor(listener, make_protocol) if is_shared else None
+    acceptor = _FairAcceptor(listener, make_protocol)
     try:
         while not server.started:
             await asyncio.wait([serving], timeout=0.005)
@@ -195,8 +193,7 @@ async def listening(
             async with consumer.running() if consumer else nullcontext():
                 yield
     finally:
-        if acceptor:
-            await acceptor.close()
+        await acceptor.close()
         server.should_exit = True
         service.waiting.waiters.end()
         service.pulling.end()
