@@ -127,6 +127,13 @@ def test_stalled_client_is_disconnected(site: Site, part: str, raw: bytes) -> No
         proxy.status(raw)
 
 
+def test_the_request_rate_is_limited_per_address(site: Site) -> None:
+    """A flood of abandoned requests filled the service's accept queue, and delayed other clients by seconds."""
+    with running_nginx(site, {"rate=500r/s": "rate=1r/m", "burst=500": "burst=1"}) as proxy:
+        assert [proxy.status(get("/healthz")) for _ in range(3)] == [200, 200, 503]
+        assert proxy.status(get("/healthz"), "127.0.0.2") == 200
+
+
 def test_concurrent_requests_are_limited_per_address(site: Site) -> None:
     with running_nginx(site, {"postseal_clients 256": "postseal_clients 2"}) as proxy, ExitStack() as stack:
         clients = [stack.enter_context(proxy.send(post(None, b"{}")[:-1])) for _ in range(3)]
