@@ -562,7 +562,7 @@ def test_a_failed_download_pauses_its_project_for_at_most_a_lease(
 ):
     """The pause grew with the download's duration, so commands waited for minutes on a link that had recovered."""
     monkeypatch.setattr(http, "SLOW_UPKEEP_S", 0.0)
-    monkeypatch.setattr(http, "UPKEEP_PAUSE_FACTOR", 1e6)
+    monkeypatch.setattr(http, "UPKEEP_PAUSE_S", 1e6)
     monkeypatch.setattr(client, "MAX_WAIT_S", 0)
     plane.enrol(tmp_path / "other", "other", *projects)
     device = opened(tmp_path / "other")

@@ -126,9 +126,9 @@ def test_failing_upkeep_is_shown_and_pauses_if_it_is_slow(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: str, code: str, slow_s: int, is_repeated: bool
 ):
     monkeypatch.setattr(report, "REPORT_INTERVAL_S", 0.0)
-    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0 if is_repeated else 600.0)
     monkeypatch.setattr(http, "SLOW_UPKEEP_S", slow_s)
-    monkeypatch.setattr(http, "UPKEEP_PAUSE_FACTOR", 1e6)
+    monkeypatch.setattr(http, "UPKEEP_PAUSE_S", 1e6)
     device._store.write("UPDATE device SET credential_renews_ms = 0")
     refused: list[bytes] = []
 
@@ -145,6 +145,34 @@ def test_failing_upkeep_is_shown_and_pauses_if_it_is_slow(
     set_url(device, plane.url)
     device.sync()
     assert codes(device) == ([] if is_repeated else [code])
+
+
+@pytest.mark.parametrize(("failures", "pause_s"), [(0, 10), (1, 10), (2, 60)])
+def test_a_long_request_for_the_kinds_delays_the_next_by_at_most_a_minute(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, failures: int, pause_s: int
+):
+    """The pause was ten times the request's duration, also after a success or a suspension."""
+    device.send("acme.unknown", {})
+    device.sync()
+    clock, requests = SimpleNamespace(now_s=time.monotonic() + 60), list[bytes]()
+    for module in (sync, http):
+        monkeypatch.setattr(module, "time", SimpleNamespace(**vars(time) | {"monotonic": lambda: clock.now_s}))
+
+    def takes_a_day(request: bytes) -> bool:
+        requests.append(request)
+        clock.now_s += 86_400
+        return len(requests) <= failures
+
+    def count_requests(after_s: int) -> int:
+        clock.now_s += after_s
+        with suppress(Unreachable):
+            device._workers.syncer.retry_known_kinds(device._workers.upkeep.http, threading.Event())
+        return len(requests)
+
+    with firewall(plane, device, takes_a_day):
+        count = max(count_requests(11) for _ in range(failures or 1))
+        assert (count_requests(pause_s - 1), count_requests(2)) == (count, count + 1)
+    assert codes(device) == ["events_rejected"]
 
 
 def test_a_feed_reads_on_while_its_cursor_cannot_be_saved(

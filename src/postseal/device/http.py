@@ -40,7 +40,7 @@ FIRST_PAUSE_S: Final = 0.5
 SHORT_PAUSE_S: Final = 2.0
 FAILOVER_S: Final = 20.0  # A database failover takes about this long, and devices should return promptly after it.
 SLOW_UPKEEP_S: Final = 5.0
-UPKEEP_PAUSE_FACTOR: Final = 10
+UPKEEP_PAUSE_S: Final = 2 * RESPONSE_TIMEOUT_S
 NEW_CODE: Final = "Ask an operator for a code, and run `postseal device init`."
 
 
@@ -63,9 +63,11 @@ class Backoff:
 
 
 def upkeep_pause_s(started_s: float) -> float:
-    """Return the pause after an optional request. If it hangs, it must leave most of the time to the main work."""
-    elapsed_s = time.monotonic() - started_s
-    return UPKEEP_PAUSE_FACTOR * elapsed_s if elapsed_s >= SLOW_UPKEEP_S else 0.0
+    """Return the pause after an optional request has failed. If it hangs, it must leave most of the time to other work.
+
+    The pause does not grow with the elapsed time, which includes any suspension of this process.
+    """
+    return UPKEEP_PAUSE_S if time.monotonic() - started_s >= SLOW_UPKEEP_S else 0.0
 
 
 @dataclass

@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 import msgspec
 
 from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error
-from postseal.device.http import NEW_CODE, HttpClient, Session, upkeep_pause_s
+from postseal.device.http import NEW_CODE, HttpClient, Session
 from postseal.device.repair import Row, select_all
 from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, try_each
 from postseal.device.store import Store, retry_repaired
@@ -417,7 +417,6 @@ class Renewer:
         if time.monotonic() < self._retry_at_s or not (identity.rotating or identity.is_renewal_due):
             return
         for name, renew in (("credential", self._renew_credential), ("key", self._finish_rotation)):
-            started_s = time.monotonic()
             try:
                 with self._home.lock("renewing", stop) as is_locked:
                     if not is_locked:
@@ -428,8 +427,7 @@ class Renewer:
                 text = f"the device's {name} is not renewed yet, and the current one stays in use: {error.problem}"
                 conditions.report(f"renewal of the {name}", error.code, text, error.advice)
             finally:
-                pause_s = max(RENEWAL_RETRY_S, upkeep_pause_s(started_s))
-                self._retry_at_s = max(self._retry_at_s, time.monotonic() + pause_s)
+                self._retry_at_s = time.monotonic() + RENEWAL_RETRY_S
 
     def rotate_key(self) -> str:
         """Switch to a new key and return its id. Raises Unreachable, NotEnrolled and HomeUnusable."""

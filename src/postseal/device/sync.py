@@ -756,13 +756,17 @@ class Syncer:
         if not (awaited := self._outbox.unknown_kinds()):
             conditions.clear(subject)
             return False
-        started_s = time.monotonic()
+        started_s, has_failed_before, pause_s = time.monotonic(), bool(conditions.get(subject)), 0.0
         try:
             with conditions.watch(subject, stop):
                 for kind in sorted(known := awaited & http.get("/v1/device/kinds").read(Kinds).kinds):
                     self._outbox.retry_kind(kind)
+        except Unreachable:
+            if has_failed_before:  # A single lost request must not delay the events further.
+                pause_s = upkeep_pause_s(started_s)
+            raise
         finally:
-            self._kinds_due_s = time.monotonic() + max(KINDS_INTERVAL_S, upkeep_pause_s(started_s))
+            self._kinds_due_s = time.monotonic() + max(KINDS_INTERVAL_S, pause_s)
         return bool(known)
 
     def check_streams(self, http: HttpClient, failed_s: float, stop: threading.Event) -> bool:
