@@ -368,7 +368,10 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
     [
         (SyncReport(acknowledged=3, lost=2), "requeued 2 that the service had lost; sent 3; pending 0\n"),
         (SyncReport(lost=1, pending=1), "requeued 1 that the service had lost; sent 0; pending 1\n"),
-        (SyncReport(acknowledged=3, filled=2), "sent 3; pending 0\npostseal: 2 events are lost: "),
+        (
+            SyncReport(acknowledged=3, filled=2),
+            "sent 3; pending 0\npostseal: events that neither the service nor this device has: 2. ",
+        ),
     ],
     ids=["again", "not yet", "gone"],
 )

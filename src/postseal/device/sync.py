@@ -69,7 +69,10 @@ MAX_SHOWN_PROJECTS: Final = 10
 MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothing.
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
-EVENTS_LOST: Final = "%d events are lost: neither the service nor this device has them. Heartbeats fill the gaps"
+EVENTS_LOST: Final = (
+    "events that neither the service nor this device has: %d. Heartbeats fill the gaps."
+    " These events are lost, except for command results that the device has replaced with newer ones"
+)
 BLOCKED: Final = {
     "sequence_conflict": (
         "the service has different events from this device: it was cloned, or restored from an older backup",
