@@ -297,6 +297,38 @@ def test_a_stopped_process_with_a_lock_is_shown_at_once(
             other.kill()
 
 
+def test_status_names_a_process_in_a_container_by_its_id_outside(plane: Plane, home: Path, device: Device):
+    """The container's id 1 hid a suspension, and the advice for a hang named the host's init process."""
+    plane.deliver("sensor")
+    code = """
+from threading import Event
+from postseal.device.handling import Watcher
+device = Device(home)
+def hang(_):
+    device._home.conditions.report("sending", "home_unusable", "device.db is locked by process 2", "Stop it.")
+    Watcher(device._home)._report_hang("apollo", 60, Event())
+device.receive(hang)"""
+    with subprocess.Popen(["unshare", "-r", "--pid", "--kill-child", *program(home, code)]) as container:
+        try:
+            until(lambda: "handling in apollo" in problems(device))
+            pid = int(Path(f"/proc/{container.pid}/task/{container.pid}/children").read_text())
+            os.kill(pid, signal.SIGSTOP)
+            until(lambda: problems(device).get("receiving") == "stuck")
+            conditions = {each.subject: each for each in device.status().conditions}
+            assert f"kill -CONT {pid}`" in conditions["receiving"].advice
+            assert f"restart process {pid}." in conditions["handling in apollo"].advice
+            assert (conditions["sending"].pid, "another PID namespace" in conditions["sending"].advice) == (0, True)
+        finally:
+            container.kill()
+
+
+def test_status_in_a_container_shows_a_stuck_process_outside_without_an_id(home: Path, device: Device):
+    code = "sys.modules['postseal.device.home'].STUCK_S = -2; print(*Device.inspect(home).conditions)"
+    with device._home.lock("syncing"):
+        output = subprocess.check_output(["unshare", "-r", "--pid", "--kill-child", *program(home, code)], text=True)
+    assert "sending: another process of this device has been syncing" in output
+
+
 def test_a_suspended_writer_is_named_and_delays_neither_status_nor_shutdown(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

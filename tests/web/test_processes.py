@@ -69,11 +69,12 @@ def test_only_stale_metrics_folders_are_removed(tmp_path: Path) -> None:
     left_behind = tmp_path / f"{METRICS_PREFIX}{past_every_process}-a"
     living = tmp_path / f"{METRICS_PREFIX}{os.getpid()}-b"
     strange = tmp_path / f"{METRICS_PREFIX}x-c"
-    for folder in (left_behind, living, strange):
+    other_namespace = tmp_path / f"postseal-metrics-{past_every_process}-{past_every_process}-d"
+    for folder in (left_behind, living, strange, other_namespace):
         folder.mkdir()
         (folder / "counter.db").touch()
     _remove_stale_metrics(tmp_path)
-    assert sorted(tmp_path.iterdir()) == sorted([living, strange])
+    assert sorted(tmp_path.iterdir()) == sorted([living, strange, other_namespace])
 
 
 def test_burst_of_connections_is_shared_between_acceptors() -> None:

@@ -26,6 +26,7 @@ from postseal.database.access import Access, open_access
 from postseal.delivery.sweep import running_sweep
 from postseal.errors import StartupError
 from postseal.http.server import files_needed, listening
+from postseal.pids import read_pid_namespace
 from postseal.process import (
     FORCED_EXIT_CODE,
     allow_open_files,
@@ -42,7 +43,7 @@ from postseal.tasks import wait_until_set
 
 SHUTDOWN_S = 30.0  # Longer than the server's GRACE_S plus one database timeout.
 RESTART_DELAY_S = 1.0
-METRICS_PREFIX = "postseal-metrics-"
+METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
 
 _log = structlog.get_logger()
@@ -205,7 +206,7 @@ class Supervisor:
 
 
 def _remove_stale_metrics(parent: Path) -> None:
-    """Remove the metrics folders of supervisors that were killed."""
+    """Remove the metrics folders of killed supervisors in this PID namespace."""
     for folder in parent.glob(f"{METRICS_PREFIX}*-*"):
         pid = folder.name.removeprefix(METRICS_PREFIX).partition("-")[0]
         if pid.isdecimal() and not Path(f"/proc/{pid}").exists() and Path("/proc/self").exists():

@@ -37,6 +37,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.session import first_line
 from postseal.errors import StartupError
 from postseal.logs import logging_errors
+from postseal.pids import read_pid_namespace
 from postseal.private_files import close_to_group, sync_folder, write_private
 from postseal.process import OUT_OF_RESOURCES, exit_if_signalled
 from postseal.settings import Settings
@@ -564,7 +565,7 @@ def _make_ready(home: Home, log: FilteringBoundLogger) -> bool:
 
 def _record_holder(lock: int) -> None:
     with suppress(OSError):  # The disk may be full.
-        os.pwrite(lock, b"%10d" % os.getpid(), 0)
+        os.pwrite(lock, b"%10d %20d" % (os.getpid(), read_pid_namespace()), 0)
 
 
 def _wait_for_holder(home: Home, lock: int, is_done: Callable[[], bool], log: FilteringBoundLogger) -> None:
@@ -574,7 +575,8 @@ def _wait_for_holder(home: Home, lock: int, is_done: Callable[[], bool], log: Fi
         if time.monotonic() - began >= START_SECONDS + RECOVERY_SECONDS:
             raise StartupError(f"Another process is still starting or stopping PostgreSQL. See {home.log_file}.")
         if not is_reported and time.monotonic() - began >= REPORT_WAIT_SECONDS:
-            is_reported, holder = True, os.pread(lock, 10, 0).decode(errors="replace").strip()
+            is_reported, record = True, os.pread(lock, 31, 0).decode(errors="replace").split()
+            holder = record[0] if record[1:] == [str(read_pid_namespace())] else "unknown"
             advice = (
                 "Waiting for another postseal process to start or stop PostgreSQL. If that process is suspended, "
                 f"resume or kill it. Otherwise see {home.log_file}."

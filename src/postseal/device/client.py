@@ -531,7 +531,7 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
         return any(stream.pending or stream.rejected for stream in streams)
     if condition.code == "disk_full" and condition.subject != "results":  # Results wait until the next sync.
         return not has_room
-    return condition.code != "stuck"  # `Home.find_stuck` checks the locks.
+    return condition.code not in {"stuck", "handler_hangs"}  # `Home.find_stuck` and `check_handlers` check the locks.
 
 
 def _status(

@@ -94,10 +94,9 @@ class Watcher:
 
     def _report_hang(self, project: str, lease_s: float, has_ended: threading.Event) -> None:
         subject = f"handling in {project}"
-        advice = f"If it hangs, restart process {os.getpid()}. If SIGTERM does not end it, send the signal again."
         problem = f"commands wait for a handler of {project}: it has not returned within {lease_s:g} s"
         while not has_ended.is_set():
-            self._conditions.report(subject, "handler_hangs", problem, advice)
+            self._conditions.report(subject, "handler_hangs", problem, _advise_restart(os.getpid()))
             has_ended.wait(min(lease_s, HANG_REPORT_S))
         self._conditions.clear(subject)
 
@@ -125,20 +124,28 @@ def remove_markers() -> None:
 
 
 def check_handlers(home: Home) -> list[Condition]:
-    """Record the crashes of an ended receiver, or return the hangs that a running receiver has not reported."""
-    reported = {condition.subject for condition in home.conditions.current() if condition.code == "handler_hangs"}
-    lock, hangs = FileLock(home.root / "receiving"), list[Condition]()
+    """Record the crashes of an ended receiver, or return the hangs of a running receiver, reported or not."""
+    hangs = {each.subject: each for each in home.conditions.current() if each.code == "handler_hangs"}
+    lock = FileLock(home.root / "receiving")
     with suppress(OSError):
-        if reported or any(home.root.glob("handling.*")):
+        if hangs or any(home.root.glob("handling.*")):
             with suppress(TimeoutError), lock.hold(timeout_s=0, poll_s=0):
                 _report_crashes(home)
                 return []
+        advice = _advise_restart(lock.holder_pid)
+        if lock.holder_pid:  # The receiver has reported the id that it has in its own PID namespace.
+            hangs = {subject: msgspec.structs.replace(hang, advice=advice) for subject, hang in hangs.items()}
         for marker in sorted(home.root.glob("handling.*")):
             if (match := MARKER.fullmatch(marker.name)) and read_stamp_age_s(marker) > 0:
+                subject = f"handling in {match[3]}"
                 problem = f"commands wait for a handler of {match[3]}: it has not returned within its lease"
-                advice = f"If it hangs, restart {f'process {lock.holder_pid}' if lock.holder_pid else 'the receiver'}."
-                hangs.append(Condition(f"handling in {match[3]}", "handler_hangs", problem, advice))
-    return [hang for hang in hangs if hang.subject not in reported]
+                hangs.setdefault(subject, Condition(subject, "handler_hangs", problem, advice))
+    return list(hangs.values())
+
+
+def _advise_restart(pid: int) -> str:
+    receiver = f"process {pid}" if pid else "the receiver"
+    return f"If it hangs, restart {receiver}. If SIGTERM does not end it, send the signal again."
 
 
 def _report_crashes(home: Home) -> list[str]:

@@ -4,6 +4,7 @@ import errno
 import logging
 import math
 import os
+import re
 import sys
 import tempfile
 import threading
@@ -19,6 +20,7 @@ import msgspec
 
 from postseal.device import system
 from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
+from postseal.pids import read_pid_namespace
 from postseal.private_files import close_to_group, make_private_folder, open_private
 
 HOME_VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
@@ -290,8 +292,10 @@ class Home:
             problem = f"process {pid} of this device was suspended while {activity}"
             return Unreachable(problem, advice=f"Resume it with `kill -CONT {pid}`, or end it.", code="stuck")
         # On a full disk, the lock cannot record `held_since_s`, and only the wall clock remains.
-        if may_hang and pid and min(time.monotonic() - lock.held_since_s, abs(self.idle_s(activity))) > STUCK_S:
-            problem = f"process {pid} of this device has been {activity} for more than 5 minutes"
+        idle_s = min(time.monotonic() - lock.held_since_s, abs(self.idle_s(activity)))
+        if may_hang and lock.refused_since_s < math.inf and idle_s > STUCK_S:
+            holder = f"process {pid}" if pid else "another process"
+            problem = f"{holder} of this device has been {activity} for more than 5 minutes"
             return Unreachable(problem, advice="If it hangs, stop it.", code="stuck")
         return None
 
@@ -354,10 +358,10 @@ class FileLock:
 
     def _try_lock(self, descriptor: int) -> bool:
         if not system.try_lock(descriptor):
-            self.holder_pid = system.find_lock_holder(descriptor)
-            self.refused_since_s = min(self.refused_since_s, time.monotonic())
+            self.refused_since_s, recorded_pid = min(self.refused_since_s, time.monotonic()), 0
             with suppress(ValueError):
-                self.holder_pid, self.held_since_s = map(int, read_at(descriptor, 0).split())
+                recorded_pid, self.held_since_s = map(int, read_at(descriptor, 0).split())
+            self.holder_pid = system.find_lock_holder(descriptor, recorded_pid)
             return False
         self.holder_pid, self.refused_since_s = 0, math.inf
         if self._records_holder:
@@ -375,10 +379,20 @@ class Condition(msgspec.Struct, frozen=True):
     text: str
     advice: str = ""
     since_ms: int | None = None  # Start time by the local clock, if known.
-    pid: int = 0  # The process that reported it last.
+    pid: int = 0  # The process that reported it last, or 0 if that process has no known id in this PID namespace.
+    pid_namespace: int = 0
 
     def __str__(self) -> str:
         return f"{self.text}. {self.advice}" if self.advice else self.text
+
+
+def _mark_foreign_pids(condition: Condition) -> Condition:
+    """Keep the reader from acting on the process ids in a condition from another PID namespace."""
+    if condition.pid_namespace in {0, read_pid_namespace()}:
+        return condition
+    note = "This process id belongs to another PID namespace, such as a container's or the host's."
+    advice = f"{condition.advice} {note}" if re.search(r"process \d", str(condition)) else condition.advice
+    return msgspec.structs.replace(condition, pid=0, advice=advice)
 
 
 class Conditions:
@@ -396,14 +410,14 @@ class Conditions:
         previous = self.get(subject)
         since_ms = previous.since_ms if previous and previous.code == code else None
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
-        condition = Condition(subject, code, text, advice, since_ms, os.getpid())
+        condition = Condition(subject, code, text, advice, since_ms, os.getpid(), read_pid_namespace())
         if condition != previous:
             self._write(condition)
         self._log_once(subject, str(condition))  # This comes last, because the application's log may block.
 
     def _write(self, condition: Condition) -> None:
         file, code = self._file(condition.subject), condition.code
-        temporary = file.with_name(f".{file.name}.{os.getpid()}")
+        temporary = file.with_name(f".{file.name}.{condition.pid_namespace}.{condition.pid}")
         try:
             os.close(open_private(temporary))  # The home's owner must be able to read a file that root wrote.
             temporary.write_bytes(msgspec.json.encode(condition))
@@ -421,7 +435,7 @@ class Conditions:
         try:
             raw = self._file(subject).read_bytes()
             if any(raw) or not 0 < len(raw) <= len(SPARSE_CODES):
-                return msgspec.json.decode(raw, type=Condition)
+                return _mark_foreign_pids(msgspec.json.decode(raw, type=Condition))
         except (FileNotFoundError, ValueError):  # After a power cut, the next attempt reports the condition again.
             return None
         except OSError as error:
@@ -484,7 +498,7 @@ class Conditions:
             self.clear(subject)
             for other in ("sending", "receiving"):
                 # A process that has exited cannot clear its own condition.
-                stale = self.get(other)  # A full disk leaves no process id.
+                stale = self.get(other)  # A full disk or another PID namespace leaves no process id.
                 if stale and stale.code not in KEY_CODES and not (stale.pid and system.is_running(stale.pid)):
                     if other == "receiving" and stale.code in SHARED_CODES:
                         self.clear(other)

@@ -79,13 +79,17 @@ def try_lock(descriptor: int) -> bool:
     return True
 
 
-def find_lock_holder(descriptor: int) -> int:
-    """Return the id of the other process that has locked a file, or 0 if it is unknown."""
+def find_lock_holder(descriptor: int, recorded_pid: int) -> int:
+    """Return the id of the other process that has locked a file, or 0 if it is unknown.
+
+    On Linux, the holder may have recorded its id in another PID namespace. The kernel gives the id in this one, if any.
+    """
     if sys.platform == "linux":
         with suppress(OSError):
             query = struct.pack(LINUX_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
             return max(struct.unpack(LINUX_FLOCK, fcntl.fcntl(descriptor, fcntl.F_GETLK, query))[-1], 0)
-    return 0
+        return 0
+    return recorded_pid
 
 
 def unlock(descriptor: int) -> None:
