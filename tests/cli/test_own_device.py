@@ -467,6 +467,7 @@ def status_text(**changes: Any) -> str:
     me = Identity(
         url="https://postseal.example.net",
         tenant="acme",
+        tenant_created_at_us=1,
         device="d1",
         keyid="key",
         credential="secret",

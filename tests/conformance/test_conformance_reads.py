@@ -188,6 +188,7 @@ def test_enrolment_is_bound_to_one_key_and_is_repeatable(world: World):
     for answer in (first, again):
         assert (answer.status, answer.headers["content-type"]) == (200, "application/json")
         fixed = {"tenant": TENANT, "device": name, "projects": [PROJECT], "keyid": key.keyid}
+        fixed["tenantCreatedAtUs"] = first.body["tenantCreatedAtUs"]
         assert answer.body == fixed | {member: answer.body[member] for member in ("credential", "expiresAtMs")}
         assert abs(answer.body["expiresAtMs"] - time.time() * 1000 - 90 * DAY_MS) < DAY_MS
     assert first.body["credential"] != again.body["credential"]

@@ -434,14 +434,14 @@ def test_waiting_result_does_not_follow_the_device(plane: Plane, home: Path, dev
 
 @pytest.mark.parametrize("change", ["tenant", "name", "service"])
 def test_home_does_not_become_another_device_while_a_handler_runs(
-    plane: Plane, home: Path, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch, change: str
+    plane: Plane, home: Path, device: Device, commands: Commands, change: str
 ):
     target = plane.with_tenant() if change == "tenant" else plane
     name = "second" if change == "name" else "sensor"
     code, command = target.invite(name, adds_key=change == "service"), send(commands)
     init = partial(enrolment.enrol, Home(home), url=plane.url, tenant=target.tenant, device=name, code=code)
     if change == "service":
-        monkeypatch.setattr(enrolment, "_is_same_tenant", lambda *_: False)
+        plane.query("UPDATE tenants SET created_at = now() WHERE tenant = %s")
 
     def handle(_command: Command) -> None:
         with suppress(DeviceError):
@@ -467,7 +467,7 @@ def test_results_and_settlements_in_memory_do_not_reach_another_tenant(
 ):
     other = plane.with_tenant() if change == "tenant" else plane
     receiver, settled = device._workers.receiver, list[object]()
-    monkeypatch.setattr(enrolment, "_is_same_tenant", lambda *_: False)
+    plane.query("UPDATE tenants SET created_at = now() WHERE tenant = %s")
     plane.deliver("sensor")
     with monkeypatch.context() as patched, suppress(OutboxFull):
         patched.setattr(Store, "growing", full)

@@ -241,12 +241,9 @@ def test_an_enrolment_clears_the_conditions(plane: Plane, home: Path, device: De
     assert codes(device) == []
 
 
-def test_a_session_follows_a_new_url_with_a_key_that_it_trusted_later(plane: Plane, tmp_path: Path, opened: Opened):
+def test_a_session_follows_a_new_url(plane: Plane, tmp_path: Path, opened: Opened):
     (plane := plane.with_tenant(signs=False)).enrol(home := tmp_path / "home", "sensor")
     session = opened(home)._workers.session
-    plane.create_signing_key()
-    plane.enrol(home, "sensor", adds_key=True)
-    session.endpoint()
     plane.enrol(home, "sensor", adds_key=True, url=(url := f"{plane.url}/"))
     assert session.endpoint()[0] == url
 

@@ -7,7 +7,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,7 @@ from hostile import answer, between, forward, listening, problem, read_request, 
 from plane import BOOT_ID, Plane, beat, send, set_url
 
 from postseal.device import Device, DeviceError, Event, NotEnrolled, Unreachable
-from postseal.device.enrolment import _is_same_tenant, enrol
+from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.wire.envelope import unwrap
 
@@ -264,17 +263,6 @@ def test_an_enrolment_does_not_believe_a_success_for_another_device(plane: Plane
     for path, member in [(STREAM, "producer"), *(("/v1/enrolments", each) for each in ("tenant", "device", "keyid"))]:
         with altering(plane, path, {member: "other"}) as url, pytest.raises(Unreachable, match="not from the service"):
             enrol(Home(tmp_path / "home"), url=url, **target)
-
-
-@pytest.mark.parametrize("path", [SETTLE, "/v1/device/kinds"])
-def test_a_gateways_success_does_not_prove_that_a_service_knows_the_device(device: Device, path: str):
-    """The device would have sent its events to another service with the same tenant name."""
-    with listening(responding(answer("200 OK", b'{"items":[]}'))) as port:
-        new = replace(device.status().identity, url=f"http://127.0.0.1:{port}", trusted={"other": b""})
-        if path != SETTLE:
-            set_url(device, new.url)
-        with pytest.raises(Unreachable, match="not from the service"):
-            _is_same_tenant(device._store, device._keys, new)
 
 
 def test_status_names_the_end_of_a_long_pause(device: Device):

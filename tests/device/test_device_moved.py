@@ -66,3 +66,8 @@ def test_a_sending_device_continues_in_the_new_cell(
         require_once(there, moved, "sensor", sent)
         moved.receive(lambda _command: None)
         assert there.states("sensor") == ["delivered"]
+
+        send(moved, 10_001)
+        there.enrol(tmp_path / "home", "sensor", adds_key=True)
+        assert moved.status().identity.generation == 1
+        assert moved.sync().acknowledged == 1

@@ -372,7 +372,7 @@ def test_sync_waits_for_the_pause_of_a_project(device: Device, monkeypatch: pyte
 def test_a_service_restored_at_a_new_url_gets_its_lost_events(
     access: Access, running: Running, tmp_path: Path, opened: Opened, changes: tuple[str, ...]
 ):
-    """Without signing keys, only a key of the device identifies the deployment. The backup may predate later keys."""
+    """The tenant has no signing keys, and the backup may predate the device's latest keys."""
     with running(access) as fresh:
         plane = fresh.with_tenant(signs=False)
         plane.enrol(tmp_path / "home", "sensor")
@@ -423,19 +423,30 @@ def test_lost_events_are_resent_before_the_home_becomes_another_device(
         assert (plane.numbers("sensor"), target.numbers(name)) == ([1, 2], [])
 
 
-def test_another_service_at_the_same_url_gets_no_events(plane: Plane, home: Path, access: Access, running: Running):
-    """It may also be a restored service, so the device does not delete them unasked."""
+@pytest.mark.parametrize("signers", ["old new", "old", "new", ""])
+def test_another_service_at_the_same_url_gets_no_events(
+    service: Plane, access: Access, running: Running, tmp_path: Path, signers: str
+):
+    """Regression: unless both tenants had signing keys, a reinstalled server got the events and the old results."""
+    (plane := service.with_tenant(signs="old" in signers)).enrol(home := tmp_path / "home", "sensor")
     with as_owner(access) as owner:
         owner.execute("INSERT INTO tenants VALUES (%s)", [plane.tenant])
         owner.execute("INSERT INTO projects VALUES (%s, %s)", [plane.tenant, PROJECT])
     with running(access) as fresh, Device(home) as device:
         send(device, 1)
         device.sync()
-        (other := replace(fresh, tenant=plane.tenant)).create_signing_key()
+        other = replace(fresh, tenant=plane.tenant)
+        if "new" in signers:
+            other.create_signing_key()
         set_url(device, other.url)
         init = partial(enrol, Home(home), url=other.url, tenant=other.tenant, device="sensor")
-        with pytest.raises(DeviceError, match="--skip-sync"):
-            init(code=(code := other.invite("sensor")))
+        fleet_code = other.operate(create_fleet_code, NewFleetCode("kiosks", [PROJECT], 1, expires_in_s=600)).code
+        with pytest.raises(DeviceError, match="A fleet code cannot move it"):
+            init(code=fleet_code)
+        code = other.invite("sensor", adds_key=True)
+        for _ in range(2):  # The service knows the key of a failed attempt, which proves nothing.
+            with pytest.raises(DeviceError, match="--skip-sync"):
+                init(code=code)
         assert len(device.outbox.entries("acknowledged")) == 1
         init(code=code, skip_sync=True)
         with Device(home) as enrolled:
@@ -444,9 +455,7 @@ def test_another_service_at_the_same_url_gets_no_events(plane: Plane, home: Path
 
 
 @pytest.mark.parametrize("key", ["revoked", "lost"])
-def test_a_service_without_trusted_signing_keys_is_recognised_by_the_devices_key(
-    service: Plane, tmp_path: Path, opened: Opened, key: str
-):
+def test_a_device_without_a_usable_key_recognises_its_tenant(service: Plane, tmp_path: Path, opened: Opened, key: str):
     (plane := service.with_tenant(signs=False)).enrol(home := tmp_path / "home", "sensor")
     with Device(home) as device:
         send(device, 1)
@@ -460,30 +469,34 @@ def test_a_service_without_trusted_signing_keys_is_recognised_by_the_devices_key
     assert plane.numbers("sensor") == [1]
 
 
-def test_a_backup_from_before_the_enrolment_gets_the_events_of_a_tenant_without_signing_keys(
-    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened
+@pytest.mark.parametrize("change", ["nothing", "url and signing keys"])
+def test_a_backup_from_before_the_enrolment_gets_the_events(
+    access: Access, running: Running, tmp_path: Path, opened: Opened, change: str
 ):
-    (plane := service.with_tenant(signs=False)).enrol(home := tmp_path / "home", "sensor")
-    with as_owner(access) as owner:
-        owner.execute("INSERT INTO tenants VALUES (%s)", [plane.tenant])
-        owner.execute("INSERT INTO projects VALUES (%s, %s)", [plane.tenant, PROJECT])
-    with running(access) as fresh:
-        restored = replace(fresh, tenant=plane.tenant)
-        with Device(home) as device:
-            send(device, 1)
+    plane = Plane(access, "", tmp_path / "keys" / "signing").with_tenant(signs=False)
+    with copied(access) as older:
+        with running(access) as newer:
+            if change != "nothing":
+                plane.create_signing_key()
+            plane.enrol(home := tmp_path / "home", "sensor", url=newer.url)
+            send(device := opened(home), 1)
             device.sync()
             send(device, 2)
-            set_url(device, restored.url)
-        restored.enrol(home, "sensor")
-        opened(home).sync()
-        assert restored.numbers("sensor") == [1, 2]
+        with running(older) as fresh:
+            restored = replace(fresh, tenant=plane.tenant)
+            if change != "nothing":
+                restored = replace(restored, url=fresh.url.replace("127.0.0.1", "localhost"))
+                restored.create_signing_key()
+            restored.enrol(home, "sensor")
+            opened(home).sync()
+            assert restored.numbers("sensor") == [1, 2]
 
 
 @pytest.mark.parametrize(("change", "is_fleet"), [("url", False), ("url", True), ("signing keys", True)])
-def test_a_restored_service_without_proof_gets_the_events_if_the_user_says_so(
+def test_a_tenant_that_was_created_again_gets_the_events_if_the_user_says_so(
     service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened, change: str, is_fleet: bool
 ):
-    """Regression: a device that was newer than the backup could only give up its events."""
+    """The backup is older than the tenant, so the restored service looks like a reinstalled one."""
     (plane := service.with_tenant(signs=change != "url")).enrol(home := tmp_path / "home", "sensor")
     with as_owner(access) as owner:
         owner.execute("INSERT INTO tenants VALUES (%s)", [plane.tenant])
@@ -659,8 +672,9 @@ def test_a_restore_keeps_and_reports_the_events_of_a_left_project(
         elif sign == "--restored":
             init(url=plane.url, code=plane.invite("sensor", adds_key=True), restored=True)
         else:
+            [row] = plane.query("SELECT tenant, created_at FROM tenants WHERE tenant = %s")
             with as_owner(access) as owner:
-                owner.execute("INSERT INTO tenants VALUES (%s)", [plane.tenant])
+                owner.execute("INSERT INTO tenants (tenant, created_at) VALUES (%s, %s)", row)
                 owner.execute(
                     "INSERT INTO projects VALUES (%s, %s), (%s, 'zeus')", [plane.tenant, PROJECT, plane.tenant]
                 )

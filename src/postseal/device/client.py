@@ -560,7 +560,7 @@ def _status(
             text = "an enrolment did not finish, so the device may be unable to replace an expired credential"
             advice = (
                 "Run `postseal device init` again, with the same code or one from `postseal device invite --add-key`."
-                " Add --restored if the service was restored from a backup."
+                " Add --restored if the tenant was created again after a restore."
                 f" If the service refused every attempt, you can delete {home.enrolling} instead."
             )
             conditions.append(Condition("enrolment", "enrolment_unfinished", text, advice))

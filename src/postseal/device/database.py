@@ -18,7 +18,7 @@ from postseal.errors import HomeUnusable, OutboxFull
 from postseal.private_files import open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
-VERSION: Final = 6  # Change it only together with SCHEMA: another version with this schema counts as damage.
+VERSION: Final = 7  # Change it only together with SCHEMA: another version with this schema counts as damage.
 BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
@@ -40,6 +40,7 @@ CREATE TABLE device (
     generation integer NOT NULL,  -- Increases when the home becomes another device.
     url text NOT NULL,
     tenant text NOT NULL,
+    tenant_created_at_us integer NOT NULL,
     device text NOT NULL,
     keyid text NOT NULL,
     keyid_before text,  -- Rotated keys, newest first, separated by spaces.

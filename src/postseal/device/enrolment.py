@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from http import HTTPStatus
-from operator import call
 from uuid import uuid4
 
 import msgspec
@@ -24,7 +23,6 @@ from postseal.device.identity import (
     KEY_PROBLEMS,
     Identity,
     KeyStore,
-    Kinds,
     Renewer,
     SigningKey,
     StoredSession,
@@ -35,12 +33,12 @@ from postseal.device.identity import (
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.receive import confirm_settlements
 from postseal.device.repair import can_repair, discard_snapshot
-from postseal.device.responses import ForeignResponse, Response, try_each
+from postseal.device.responses import ForeignResponse, Response
 from postseal.device.results import Results, write_waiting
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import Syncer, explain_blocked, read_stream
 from postseal.device.trust import fetch_keyset
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
+from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
@@ -52,6 +50,7 @@ _log = logging.getLogger("postseal.device")
 
 class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):
     tenant: str
+    tenant_created_at_us: int
     device: str
     keyid: str
     projects: list[str]
@@ -70,8 +69,8 @@ def enrol(
     acknowledged event that a restored service has lost is not sent again.
     The name, the tenant and the service cannot change while a process receives commands.
 
-    `restored` states that `url` serves this device's own tenant, restored from a backup. The device then keeps all its
-    events and sends them there, without any proof. The names of the tenant and the device must stay the same.
+    `restored` states that `url` serves this device's own tenant, even if it was created again after a restore. The
+    device then keeps all its events and sends them there. The names of the tenant and the device must stay the same.
 
     A one-time code is refused after a successful call. A fleet code is safe to repeat, and gives an empty `device` a
     random name. It never changes the tenant, the name or the service of an enrolled home, and changes the URL only with
@@ -119,7 +118,7 @@ def _enrol(
             key, is_own_name = _key_for_code(home, keys, attempt), previous is not None and not is_renamed
             replace_private(home.enrolling, b"")
             identity, next_sequences = _redeem(url, key, tenant, device, code, is_own_name=is_own_name)
-            is_same_tenant = previous is None or restored or _is_same_tenant(store, keys, identity)
+        is_same_tenant = previous is None or restored or previous.is_same_tenant(identity)
         is_replacement = is_renamed or not is_same_tenant
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
             held.enter_context(_suggesting_restored(tenant))
@@ -239,13 +238,14 @@ def _open_store(home: Home) -> Store:
 
 @contextmanager
 def _suggesting_restored(tenant: str) -> Generator[None]:
-    """Add to every error that a restored service may look like another one. Only a person can tell them apart."""
+    """Add to every error that a restore may have lost the tenant. Only a person can tell that from a reinstall."""
     try:
         yield
     except DeviceError as error:
         error.advice = (
-            f"The device does not recognise this service. If it is the same tenant {tenant}, restored from a backup,"
-            " run this command again with --restored and the same code: the device then sends all its events there."
+            f"This service's tenant {tenant} is not the one that enrolled the device: it was created at another time."
+            " If it replaces that tenant because a restore has lost it, run this command again with --restored and the"
+            " same code: the device then sends all its events there."
             f" If it is another service: {error.advice or 'Fix the problem, and run this command again.'}"
         )
         error.args = (f"{error.problem}. {error.advice}",)
@@ -364,6 +364,7 @@ def _redeem(
     identity = Identity(
         url=url,
         tenant=tenant,
+        tenant_created_at_us=enrolment.tenant_created_at_us,
         device=device,
         keyid=key.keyid,
         credential=enrolment.credential,
@@ -413,36 +414,6 @@ def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) 
         f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",
         "Choose a name that no device or destination has, or ask an operator to check `postseal fleet-code list`.",
     )
-
-
-def _is_same_tenant(store: Store, keys: KeyStore, new: Identity) -> bool:
-    """Whether the stored identity belongs to the tenant of `new`. Raises Unreachable.
-
-    A trial and a production deployment may use the same tenant name. A service is the same deployment if it has a
-    signing key that this device trusts, or knows this device's credential or one of its keys. The same URL is enough
-    unless the signing keys differ.
-    """
-    old = read_identity(store)
-    if old.tenant != new.tenant:
-        return False
-    if not new.trusted.keys().isdisjoint(old.trusted):
-        return True
-    if old.url == new.url and not (old.trusted and new.trusted):
-        return True  # A backup from before the enrolment knows nothing of the device.
-
-    def knows_credential() -> bool:  # The private keys may be lost.
-        with closing(HttpClient(Session(old.url, old.credential))) as http, suppress(NotEnrolled):
-            return bool(http.get("/v1/device/kinds").read(Kinds))
-        return False
-
-    def knows_key(keyid: str) -> bool:
-        with closing(HttpClient(Session(new.url, new.credential))) as http, suppress(KeyUnusable):
-            return _is_key_known(http, keys.find(keyid))
-        return False
-
-    checks = [knows_credential] if old.url == new.url else []  # No other URL may see the credential.
-    # A restored service may know only an earlier key.
-    return try_each(call, [*checks, *(partial(knows_key, keyid) for keyid in (old.keyid, *earlier_keyids(store)))])
 
 
 def _is_key_known(http: HttpClient, key: SigningKey) -> bool:

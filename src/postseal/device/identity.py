@@ -138,6 +138,7 @@ class Identity:
 
     url: str
     tenant: str
+    tenant_created_at_us: int
     device: str
     keyid: str
     credential: str = field(repr=False)
@@ -162,12 +163,19 @@ class Identity:
         """Whether the credential was due for renewal at the last contact. After its expiry, only a recovery helps."""
         return abs(self.credential_renews_ms) <= (self.contact_ms or 0) < self.credential_expires_ms
 
+    def is_same_tenant(self, other: Self) -> bool:
+        """Whether both belong to one tenant.
+
+        Another deployment may have the same URL and tenant name, and a restored one may lack every key that the device
+        knows. The tenant's creation time tells them apart, because a restore and a move keep it.
+        """
+        return (self.tenant, self.tenant_created_at_us) == (other.tenant, other.tenant_created_at_us)
+
     def is_same_device(self, other: Self) -> bool:
-        """Whether both have the same name and service. A service keeps its signing keys when its URL changes."""
-        is_same_service = self.url == other.url or not self.trusted.keys().isdisjoint(other.trusted)
+        """Whether both have the same name and tenant, and the home has not been another device in between."""
         # Each enrolment has a new key. With the same key, another generation is only damage.
         is_replaced = self.generation != other.generation and self.keyid != other.keyid
-        return is_same_service and not is_replaced and (self.tenant, self.device) == (other.tenant, other.device)
+        return self.is_same_tenant(other) and self.device == other.device and not is_replaced
 
     def since_contact_ms(self) -> int | None:
         """Estimate the time since the last contact, for display only. None if the local clock was set back."""
@@ -224,10 +232,7 @@ class StoredSession(Session):
 
     def is_for(self, identity: Identity) -> bool:
         """Whether `identity` is the device of this session."""
-        if self._owner is None or not self._owner.is_same_device(identity):
-            return False
-        self._owner = identity  # The URL and the trusted keys may both change while a process runs.
-        return True
+        return self._owner is not None and self._owner.is_same_device(identity)
 
     def now_ms(self) -> int:
         """Return the local time, corrected to within ROUNDING_MS of the service's time at the last contact."""

@@ -59,9 +59,13 @@ class Enrolment(Struct, frozen=True, forbid_unknown_fields=True, rename="camel")
 
 
 class EnrolledDevice(Struct, frozen=True, rename="camel"):
-    """The identity of an enrolled device. The credential is shown only once."""
+    """The identity of an enrolled device. The credential is shown only once.
+
+    `tenantCreatedAtUs` tells the tenant from one with the same name in another deployment.
+    """
 
     tenant: str
+    tenant_created_at_us: int
     device: str
     projects: list[str]
     keyid: str
@@ -232,9 +236,14 @@ class DeviceEndpoints:
             raise
         if not enrolled.again:
             authenticator.refund(charged)
-        expires_at_ms = milliseconds(enrolled.expires_at)
         device = EnrolledDevice(
-            enrolled.tenant, enrolled.device, enrolled.projects, enrolled.keyid, enrolled.credential, expires_at_ms
+            tenant=enrolled.tenant,
+            tenant_created_at_us=enrolled.tenant_created_at_us,
+            device=enrolled.device,
+            projects=enrolled.projects,
+            keyid=enrolled.keyid,
+            credential=enrolled.credential,
+            expires_at_ms=milliseconds(enrolled.expires_at),
         )
         return json_response(device)
 

@@ -30,6 +30,7 @@ class Enrolled:
     """The result of an enrolment. The credential cannot be shown again."""
 
     tenant: str
+    tenant_created_at_us: int
     device: str
     projects: list[str]
     keyid: str
@@ -73,6 +74,9 @@ FOR NO KEY UPDATE
 """
 SPEND_INVITATION: LiteralString = """
 UPDATE invitations SET keyid = %s, proof_hash = %s, credential_id = %s WHERE code_hash = %s
+"""
+TENANT_CREATED_AT_US: LiteralString = """
+SELECT (extract(epoch FROM created_at) * 1000000)::bigint FROM tenants WHERE tenant = %s
 """
 INSERT_DEVICE: LiteralString = """
 INSERT INTO devices (tenant, device, account) VALUES (%s, %s, %s) ON CONFLICT DO NOTHING
@@ -158,7 +162,8 @@ async def enrol(
         await connection.execute(SPEND_INVITATION, (keyid, proof_hash, new_id, invitation_hash))
         detail = {"credentialId": new_id, "addsKey": invitation.adds_key, "again": is_repeat}
         await _audit(connection, identity, "device.enrol", keyid=keyid, projects=projects, **detail)
-        return Enrolled(tenant, device, projects, keyid, token.reveal(), expires_at, is_repeat)
+        [created_at_us] = await (await connection.execute(TENANT_CREATED_AT_US, [tenant])).fetchone() or _refuse()
+        return Enrolled(tenant, created_at_us, device, projects, keyid, token.reveal(), expires_at, is_repeat)
 
     return await database.transact(work, tenant=tenant)
 
