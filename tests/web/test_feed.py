@@ -160,7 +160,10 @@ def test_partitions_are_read_less_often_when_permits_are_scarce(
     assert pause_s in pauses
 
 
-def test_retention_skips_nothing_silently(project: Project):
+def test_retention_skips_nothing_silently(project: Project, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(feed, "FEEDS_PER_TRIM", 1)  # Regression: one sweep reached only the first feeds.
+    project.sql("INSERT INTO feeds (tenant, project, head) SELECT %s, 'a' || n, 0 FROM generate_series(1, 5) AS n")
+
     async def sweep() -> None:
         async with composed_sweep(Settings(), project.site.access) as sweeper:
             await sweeper.once()

@@ -242,11 +242,15 @@ class Sweeper:
             before = self.counts.swept
             has_more = await self._step()
             on_step(self.counts.swept - before)
-            if not has_more and self._failure:
-                raise self._failure
-            if not has_more and not self._has_skipped:
-                return self.counts
+            if not has_more and (self._failure or not self._has_skipped):
+                break
             await asyncio.sleep(self._pause_s)
+        self._after_feed = None  # A round over the tenants can end before a round over the feeds.
+        while not self._failure and (await self._trim() or self._after_feed):
+            await asyncio.sleep(self._pause_s)
+        if self._failure:
+            raise self._failure
+        return self.counts
 
     async def _step(self) -> bool:
         """Run one step. Returns False at the end of a round that changed nothing, or if nothing works."""
@@ -256,8 +260,7 @@ class Sweeper:
             "expire", self._admin, set_expiries, default_retention_s=self._default_retention_s
         )
         swept = await self._attempt("delete", self._sweep, delete_expired, after=self._after)
-        trimming = await self._attempt("trim", self._sweep, trim, after=self._after_feed)
-        trimmed, self._after_feed = trimming or (0, self._after_feed)
+        trimmed = await self._trim()
 
         self.counts.expiries_set += expiries or 0
         self._has_changed |= bool(expiries or trimmed)  # Expiries can belong to tenants that this round has passed.
@@ -268,6 +271,12 @@ class Sweeper:
         self._has_skipped |= swept.has_skipped
         self._after = swept.through
         return bool(self._after) or self._has_changed
+
+    async def _trim(self) -> int:
+        """Trim the next feeds, and return the number of removed ranges."""
+        result = await self._attempt("trim", self._sweep, trim, after=self._after_feed)
+        trimmed, self._after_feed = result or (0, self._after_feed)
+        return trimmed
 
     async def _attempt(
         self, part: str, database: Database, work: Callable[..., Awaitable[T]], **values: object
