@@ -204,9 +204,10 @@ def test_a_claim_for_several_projects_times_out_early(plane: Plane, device: Devi
 
 @pytest.mark.parametrize("ending", ["arrives", "arrives late", "breaks off", "shutdown"])
 def test_a_download_that_hangs_holds_up_only_its_project(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, ending: str
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, ending: str
 ):
     """After a lost claim, the other projects also waited for the timeout of its repeat."""
+    caplog.set_level("INFO", "postseal.device")
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(client, "MAX_WAIT_S", 0)
     for name in ("BUSY_POLL_S", "DOWNLOAD_POLL_S"):
@@ -241,6 +242,7 @@ def test_a_download_that_hangs_holds_up_only_its_project(
     assert handled == ["zeus", "zeus"] + ["apollo"] * ending.startswith("arrives")
     assert plane.query("SELECT DISTINCT attempt FROM settlements WHERE tenant = %s") == [(1,)]
     assert [each.code for each in device.status().conditions] == ["command_blocked"] * (ending == "breaks off")
+    assert "receiving works again" not in caplog.messages
 
 
 @pytest.mark.parametrize("fault", ["refused", "hangs"])

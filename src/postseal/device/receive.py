@@ -511,7 +511,7 @@ class Receiver:
         self._is_claim_lost &= uptime_s() < self._leases_end_s
         listing = repeat(self._describe_listing(self._claim_token), self._http)
         first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
-        if first:  # Each of the next requests may hang.
+        if first and not self._handlers.has_threads:  # Each download may hang. A thread reports its own failure.
             text = f"receiving: commands of {name_projects(first)} were lost in transit"
             advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
             self._conditions.report("receiving", "unreachable", text, advice)
