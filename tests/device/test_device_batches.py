@@ -100,10 +100,11 @@ def test_batches_shrink_on_a_slow_link(plane: Plane, device: Device, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("upload_s", "events", "left"), [(45, "L", 0), (45, "L.", 0), (45, "LL", 0), (600, "L.", 1), (600, "L..L..", 2)]
+    ("upload_s", "events", "left", "postponed_s"),
+    [(45, "L", 0, 0), (45, "L.", 0, 0), (45, "LL", 0, 0), (600, "L.", 1, 0), (600, "L..L..", 2, 0), (130, "L", 0, 60)],
 )
 def test_a_large_event_gets_more_time_after_a_timeout(
-    device: Device, monkeypatch: pytest.MonkeyPatch, upload_s: int, events: str, left: int
+    device: Device, monkeypatch: pytest.MonkeyPatch, upload_s: int, events: str, left: int, postponed_s: int
 ):
     """Regression: an event that took more than 30 s to upload never arrived. `L` is a large event."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
@@ -120,8 +121,8 @@ def test_a_large_event_gets_more_time_after_a_timeout(
     def time_out(timeout_s: float) -> object:
         if sizes[-1] > 60_000 and sizes.pop():
             timeouts_s.append(timeout_s)
-            clock.now_s += min(upload_s, timeout_s)
-            if upload_s > timeout_s:
+            clock.now_s += min(upload_s, timeout_s + postponed_s)
+            if upload_s > timeout_s + postponed_s:
                 raise TimeoutError
         return deadline(timeout_s)
 
@@ -133,6 +134,17 @@ def test_a_large_event_gets_more_time_after_a_timeout(
         device.sync(retry_for_s=0)
     assert timeouts_s[:2] == [30, pytest.approx(165, abs=5)]
     assert device.status().streams[0].pending == left
+
+
+def test_batches_shrink_after_an_upload_that_outlasts_the_timeout(device: Device):
+    send(device, *range(1, 61))
+    batcher = batches.Batcher(device.outbox, "apollo")
+    first = batcher.next()
+    batcher.on_delivered(first, 0.0)
+    grown = batcher.next()
+    assert len(grown) > len(first)
+    batcher.on_delivered(grown, 2 * http.RESPONSE_TIMEOUT_S)
+    assert batcher.next() == first
 
 
 def test_a_large_event_that_timed_out_waits_only_for_the_backlog(

@@ -24,6 +24,7 @@ from certificates import make_authority
 from postseal.consumer.transport import _Client
 from postseal.delivery.push.http import classify_response
 from postseal.device import Device, NotEnrolled, Unreachable, http, system
+from postseal.device.connection import Connection
 from postseal.device.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
 from until import WAIT_LIMIT_S, until
@@ -108,9 +109,64 @@ def test_the_body_of_a_foreign_response_is_not_awaited(client_class: type[HttpCl
         client.get("/")
 
 
-def test_a_problem_document_cannot_postpone_the_deadline(monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(
+    ("own_rate", "other_rate", "is_upload", "expected"),
+    [
+        pytest.param(100, 500, False, nullcontext(), id="shared download"),
+        pytest.param(100, 500, True, nullcontext(), id="shared upload"),
+        pytest.param(100, 0, False, pytest.raises(TimeoutError), id="slow link"),
+        pytest.param(0, 3_000, False, pytest.raises(TimeoutError), id="silent on a busy link"),
+        pytest.param(3_000, 0, False, pytest.raises(TimeoutError), id="endless head"),
+    ],
+)
+def test_parallel_requests_share_the_minimum_rate(
+    monkeypatch: pytest.MonkeyPatch, own_rate: int, other_rate: int, expected: Any, *, is_upload: bool
+):
+    """Regression: on a slow link no request completed a TLS record in time, and all timed out together."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("postseal.device.connection.time", clock)
+    monkeypatch.setattr("postseal.device.connection.WATCH_INTERVAL_S", 60)  # The test takes the watcher's samples.
+
+    def transfer(connection: Connection, peer: socket.socket, size: int) -> None:
+        assert connection._socket
+        total = sum(connection._count_bytes()) + size
+        sender, receiver = (connection._socket, peer) if is_upload else (peer, connection._socket)
+        sender.sendall(bytes(size))
+        receiver.recv(size, socket.MSG_WAITALL)
+        until(lambda: sum(connection._count_bytes()) >= total)
+
+    with socket.create_server(("127.0.0.1", 0)) as server, ExitStack() as stack:
+        own, other, peers = Connection(None), Connection(None), list[socket.socket]()
+        for connection in (own, other):
+            connection.open(f"http://127.0.0.1:{server.getsockname()[1]}")
+            stack.callback(connection.disconnect)
+            peers.append(stack.enter_context(server.accept()[0]))
+        on_other_progress = stack.enter_context(other.deadline(1_000))
+        with expected, own.deadline(30) as on_progress:
+            for clock.now_s in range(10, 70, 10):
+                transfer(other, peers[1], other_rate * 10)
+                on_other_progress(0 if is_upload else other_rate * 10)
+                transfer(own, peers[0], own_rate * 10)
+                on_progress(0)
+
+
+def test_bytes_that_the_request_has_not_read_count_as_progress(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.device.connection.WATCH_INTERVAL_S", 0.01)
+    connection, total = Connection(None), Connection._total_bytes + 1_000
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        closing(connection.open(f"http://127.0.0.1:{server.getsockname()[1]}")),
+        server.accept()[0] as peer,
+        connection.deadline(2 * WAIT_LIMIT_S),
+    ):
+        peer.sendall(bytes(1_000))
+        until(lambda: Connection._total_bytes >= total)
+
+
+def test_a_long_problem_document_cannot_postpone_the_deadline(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
     monkeypatch.setattr("postseal.device.connection.MIN_BYTES_PER_S", 1)
+    monkeypatch.setattr("postseal.device.connection.MAX_UNREPORTED_BYTES", 0)
     script = drip(b"HTTP/1.1 502 X\r\nContent-Type: application/problem+json\r\nContent-Length: 1000\r\n\r\n")
     with calling(script) as client, pytest.raises(RequestLost, match="timed out"):
         client.get("/")

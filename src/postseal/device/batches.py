@@ -109,7 +109,7 @@ class Batcher:
         self.evidence = Counter[int]()  # By event number, the losses that count towards MIN_LOSSES.
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
-        self.had_more_time = False  # Whether the last lost request had the extra time of `upload_s`.
+        self.had_more_time = False  # Whether the last lost request had extra time, from `upload_s` or for its progress.
         self._outbox = outbox
         self._lost_probes = 0
         self._repeats = 0  # Since the last batch that arrived.
@@ -188,6 +188,8 @@ class Batcher:
             grown_bytes = max(min(self._max_bytes * 2, self._threshold_bytes), self._max_bytes * 9 // 8)
             has_ceiling = time.monotonic() < self._ceiling_until_s
             self._max_bytes = min(grown_bytes, self._ceiling_bytes if has_ceiling else MAX_BATCH_BYTES)
+        if elapsed_s > RESPONSE_TIMEOUT_S:  # The link has become slow. Only its progress prevented a timeout.
+            self._max_bytes = min(self._max_bytes, FIRST_BATCH_BYTES)
         if elapsed_s < FAST_BATCH_S and self.may_time_out(events):
             self._timed_out_bytes = math.inf
         self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
@@ -207,6 +209,7 @@ class Batcher:
             self._timed_out_event = 0
         elif elapsed_s >= RESPONSE_TIMEOUT_S and self.upload_s(events):
             self._timed_out_event = events[0].number
+        self.had_more_time |= elapsed_s > 2 * RESPONSE_TIMEOUT_S
         if len(events) > 1:
             is_at_limit = self._threshold_bytes < MAX_BATCH_BYTES and _size_bytes(events) > self._worked_bytes
             if elapsed_s < FAST_BATCH_S and not is_at_limit and self._repeats < QUICK_REPEATS:

@@ -7,6 +7,7 @@ import os
 import selectors
 import socket
 import ssl
+import struct
 import sys
 import threading
 import time
@@ -25,6 +26,8 @@ from postseal.errors import RETRIES, RequestLost, Unreachable
 CONNECT_TIMEOUT_S: Final = 10.0
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within 30 s.
+MAX_UNREPORTED_BYTES: Final = 32_768  # A head and an incomplete TLS record. An endless head must time out.
+TCP_INFO: Final = struct.Struct("120xQQ")  # Linux's `tcpi_bytes_acked` and `tcpi_bytes_received`.
 HANDSHAKE_POLL_S: Final = 0.02
 WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
@@ -58,6 +61,8 @@ class Connection:
 
     Connections with the same `group` run their TLS handshakes one after another.
     """
+
+    _total_bytes = 0  # The progress of all connections of this process.
 
     def __init__(self, group: object) -> None:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
@@ -94,10 +99,14 @@ class Connection:
     def deadline(self, timeout_s: float) -> Generator[Callable[[int], None]]:
         """Abort the block after `timeout_s`. A socket timeout would restart with every byte.
 
-        The yielded function counts received bytes, which postpone the deadline while they arrive at MIN_BYTES_PER_S.
+        Parallel requests share the link. Whenever this request makes progress, the bytes of all requests postpone its
+        deadline, at MIN_BYTES_PER_S. A silent request therefore times out, however busy the others are.
+        The yielded function reports bytes of the body. The kernel also shows uploads and incomplete TLS records.
         A suspension during the block sets `was_suspended`.
         """
         deadline_s, has_ended, awake_s = time.monotonic() + timeout_s, threading.Event(), system.uptime_s()
+        start_sent, start_received = self._count_bytes()
+        body_bytes, own_bytes, credited_bytes, lock = 0, 0, Connection._total_bytes, threading.Lock()
 
         def detect_suspension() -> None:
             nonlocal awake_s
@@ -106,13 +115,22 @@ class Connection:
             awake_s = now_s
 
         def on_progress(count: int) -> None:
-            nonlocal deadline_s
-            if (now_s := time.monotonic()) < deadline_s:
-                deadline_s = min(deadline_s + count / MIN_BYTES_PER_S, now_s + timeout_s)
+            nonlocal deadline_s, body_bytes, own_bytes, credited_bytes
+            with lock:
+                body_bytes += count
+                sent, received = self._count_bytes()
+                received = min(max(received - start_received, body_bytes), body_bytes + MAX_UNREPORTED_BYTES)
+                new_bytes = sent - start_sent + received - own_bytes
+                if new_bytes > 0 and (now_s := time.monotonic()) < deadline_s:
+                    own_bytes += new_bytes
+                    Connection._total_bytes += new_bytes
+                    link_bytes, credited_bytes = Connection._total_bytes - credited_bytes, Connection._total_bytes
+                    deadline_s = min(deadline_s + link_bytes / MIN_BYTES_PER_S, now_s + timeout_s)
 
         def watch() -> None:
             while not has_ended.wait(min(deadline_s - time.monotonic(), WATCH_INTERVAL_S)):
                 detect_suspension()
+                on_progress(0)
                 if time.monotonic() >= deadline_s:
                     self._shut_down_socket()
                     return
@@ -130,6 +148,13 @@ class Connection:
                 watcher.join()  # The watcher must not shut down the socket of the next request.
         if time.monotonic() >= deadline_s:
             raise TimeoutError  # A truncated response can look complete.
+
+    def _count_bytes(self) -> tuple[int, int]:
+        """Return how many bytes the peer has acknowledged and sent, or zeros if the kernel does not tell."""
+        if sys.platform == "linux" and (sock := self._socket) is not None:
+            with suppress(OSError, struct.error):
+                return TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
+        return 0, 0
 
     def open(self, url: str) -> http.client.HTTPConnection:
         """Reuse the connection to `url`, or open one. Raises OSError, or Unreachable for a proxy or a TLS setting."""
