@@ -72,8 +72,11 @@ def tail(
         await print_from(FeedReader(database, feed, Selection(device, kind)).read)
 
     async def read_remotely(position: int, check: str, limit: int) -> FeedPage:
+        from postseal.consumer.transport import run_in_thread  # noqa: PLC0415 - local commands start faster without it
+
         query = {"after": position, "check": check, "device": device, "kind": kind}
-        page: FeedPage = service.send("GET", "/events", FeedPage, query=query, limit=limit)
+        # On the event loop, a request that hangs would delay Ctrl-C.
+        page: FeedPage = await run_in_thread(lambda: service.send("GET", "/events", FeedPage, query=query, limit=limit))
         if (page.items[0].position - 1 if page.items else page.next) < position:
             fail(REPEATED_PAGE)
         return page

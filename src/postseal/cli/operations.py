@@ -448,7 +448,8 @@ class RemoteService:
                 if "idempotency_key" in operation.fields:  # The service's default would differ if a proxy retried.
                     key = values.setdefault(operation.fields["idempotency_key"].json_name, str(uuid4()))
                     arguments["if_unknown"] = f"The outcome is unknown: repeat it only with --idempotency-key {key}"
-            pager.add(self.send(operation.method, path, operation.result_type, work_s=BULK_WORK_S, **arguments))
+            work_s = 0 if operation.method == "GET" and operation.atomic else BULK_WORK_S
+            pager.add(self.send(operation.method, path, operation.result_type, work_s=work_s, **arguments))
         return pager.result
 
     def send(self, method: str, path: str, result_type: Any, **arguments: Any) -> Any:
