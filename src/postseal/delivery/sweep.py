@@ -246,7 +246,7 @@ class Sweeper:
                 break
             await asyncio.sleep(self._pause_s)
         self._after_feed = None  # A round over the tenants can end before a round over the feeds.
-        while not self._failure and (await self._trim() or self._after_feed):
+        while not self._failure and (await self._trim() or self._after_feed):  # noqa: ASYNC110 - each pass does work
             await asyncio.sleep(self._pause_s)
         if self._failure:
             raise self._failure
