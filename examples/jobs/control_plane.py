@@ -29,7 +29,7 @@ with (
                 if data["memoryGb"] > LIMIT_GB:  # The key makes a repeat after a crash harmless.
                     try:
                         commands.send(agent, "job.cancel", {"job": job}, idempotency_key=event.event_id)
-                    except Refused as error:  # A retired agent must not stop the feed for all others.
+                    except Refused as error:  # A retired agent or a full queue must not stop the feed.
                         print(agent, "cannot cancel job", job, error, flush=True)
             elif event.kind == "command-result":
                 print(agent, data["status"], data.get("value") or data.get("text"))

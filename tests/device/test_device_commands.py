@@ -38,11 +38,12 @@ from postseal.device.events import Event
 from postseal.device.home import Home
 from postseal.device.identity import read_identity
 from postseal.device.store import Store
-from postseal.errors import AdminError, PostsealError
+from postseal.errors import AdminError
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
 from postseal.registry.operation import Operator, Request
 from postseal.wire.payload import MAX_VALUE_BYTES
+from until import until
 
 
 def credential(plane: Plane, role: str = "sender", project: str = PROJECT) -> str:
@@ -637,13 +638,12 @@ def test_full_destination_accepts_only_replacements(plane: Plane, device: Device
     send(commands, replace_key="settled")
     device.receive(echo)
     plane.query("UPDATE destinations SET max_pending = 1 WHERE tenant = %s")
-    with Commands(plane.url, credential(plane), PROJECT, retry_for_s=0) as impatient:
-        send(impatient, replace_key="config")
-        impatient.send_all("heartbeat", beat(1), replace_key="config")
-        send(impatient, replace_key="config")
-        for key in (None, "new", "settled"):
-            with pytest.raises(PostsealError, match="destination_full"):
-                send(impatient, replace_key=key)
+    send(commands, replace_key="config")
+    commands.send_all("heartbeat", beat(1), replace_key="config")
+    send(commands, replace_key="config")
+    for key in (None, "new", "settled"):
+        with pytest.raises(Refused, match="destination_full"):  # Unavailable would stop the caller for all devices.
+            send(commands, replace_key=key)
     assert states(plane) == ["succeeded", "replaced", "replaced", "pending"]
 
 
@@ -662,6 +662,22 @@ def test_async_calls_share_one_client(plane: Plane, device: Device):
 
     with device.connected(echo):
         assert asyncio.run(call_all()) == [{"number": n} for n in range(4)]
+
+
+@pytest.mark.usefixtures("device")
+def test_a_cancelled_async_wait_stops_polling(plane: Plane, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.consumer.commands.MAX_WAIT_S", 0)
+    monkeypatch.setattr("postseal.consumer.commands.MIN_POLL_S", 0.01)
+
+    async def cancel_wait() -> None:
+        async with AsyncCommands(plane.url, credential(plane), PROJECT) as commands:
+            command = await commands.send("sensor", "heartbeat", beat(1))
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(commands.result(command, wait_s=3_600), 0.05)
+            until(lambda: all(thread.name != "postseal" for thread in threading.enumerate()))
+            assert (await commands.status(command)).state == "pending"
+
+    asyncio.run(cancel_wait())
 
 
 def test_broadcasts_replace_and_return_results_by_device(plane: Plane, device: Device, commands: Commands):

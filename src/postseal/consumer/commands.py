@@ -4,6 +4,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 from uuid import uuid4
@@ -21,6 +22,8 @@ MIN_POLL_S: Final = 1.0  # A busy service ends long polls immediately.
 P = ParamSpec("P")
 T = TypeVar("T")
 Data = Mapping[str, Any] | None
+
+_cancelled = ContextVar[threading.Event | None]("cancelled", default=None)  # Of the asyncio call that a thread runs.
 
 
 class CommandOptions(TypedDict, total=False):
@@ -114,7 +117,8 @@ class CommandTimeout(CommandError, TimeoutError):
 class Commands:
     """Sends commands with a sender's credential. Threads and forked children may share it.
 
-    All methods raise Refused if a retry cannot help, and Unavailable after retrying for `retry_for_s` seconds.
+    All methods raise Refused if a retry cannot help or the device's queue is full (`destination_full`).
+    They raise Unavailable after retrying for `retry_for_s` seconds.
     That time begins at the first failure, so a request that hangs is retried.
     A malformed idempotency key raises ValueError.
 
@@ -261,6 +265,8 @@ class Commands:
 
     def _request(self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
         """Use an idle connection, so that a long poll does not delay other threads. A lock would not survive a fork."""
+        if (cancelled := _cancelled.get()) and cancelled.is_set():
+            raise Unavailable("The call was cancelled.")
         try:
             transport = self._idle.pop()
         except IndexError:
@@ -278,13 +284,25 @@ def _in_thread(
 ) -> Callable[Concatenate["AsyncCommands", P], Coroutine[Any, Any, T]]:
     @wraps(method)
     async def run(self: "AsyncCommands", /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await run_in_thread(lambda: method(self.blocking, *args, **kwargs))
+        cancelled = threading.Event()
+
+        def work() -> T:
+            _cancelled.set(cancelled)
+            return method(self.blocking, *args, **kwargs)
+
+        try:
+            return await run_in_thread(work)
+        finally:
+            cancelled.set()
 
     return run
 
 
 class AsyncCommands:
-    """`Commands` for asyncio. Each running call uses a thread. Cancelling a call does not cancel its command."""
+    """`Commands` for asyncio. Each running call uses a thread.
+
+    A cancelled call ends after its current request. That does not cancel its command.
+    """
 
     def __init__(
         self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False

@@ -96,7 +96,8 @@ class Transport:
         `work_s` extends the response's deadline.
         Without `retries`, the request is repeated only after the service's rate limit, which applies before any effect.
 
-        Raises Refused if a retry cannot help, and Unavailable once the request has failed for `retry_for_s` seconds.
+        Raises Refused if a retry cannot help or a destination is full.
+        Raises Unavailable once the request has failed for `retry_for_s` seconds.
         Their messages end with `if_unknown` if an attempt may have taken effect.
         """
         body, fields = None, {"Authorization": self._authorization, **(headers or {})}
@@ -118,7 +119,8 @@ class Transport:
                     if scaled:
                         self._scale, self._losses = min(self._scale * 9 / 8, 1.0), 0
                     return result
-                if not problem.retryable:
+                # A full queue empties only when its device returns. Waiting would delay the calls for other devices.
+                if not problem.retryable or problem.reason == Reason.DESTINATION_FULL:
                     raise _refusal(problem.reason, problem.detail, doubt)
                 reason, detail = problem.reason, problem.detail and f" ({problem.detail.rstrip('.')})"
                 raise Unreachable(f"the service responded with {reason}{detail}", response.retry_after_s)
