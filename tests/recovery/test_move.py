@@ -3,9 +3,11 @@
 import asyncio
 import json
 import signal
+import struct
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
@@ -33,7 +35,7 @@ from postseal.feed.events import FeedReader
 from postseal.ingest import commit, receive
 from postseal.recovery import move
 from postseal.recovery.backup import back_up, restore
-from postseal.recovery.cells import Cell, number_cell, open_cell
+from postseal.recovery.cells import Cell, number_cell, open_cell, wait_for_standbys
 from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.authentication import TokenVerifier
@@ -44,7 +46,7 @@ from postseal.service.compose import running_service
 from postseal.service.worker import composed_worker
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from until import until_async
+from until import until, until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -69,11 +71,12 @@ class Cells:
     source: Access
     target: Access
     settings: Settings
+    is_forced: bool = False
 
     async def move(self, on_step: Callable[[str], None] = lambda _: None, *, abort: bool = False) -> None:
         """Run or abort the move."""
         async with open_cell(self.source, "acme") as source, open_cell(self.target, "acme") as target:
-            moving = move.Move(source, target, self.settings, "os:ada", on_step=on_step)
+            moving = move.Move(source, target, self.settings, "os:ada", is_forced=self.is_forced, on_step=on_step)
             await (moving.abort() if abort else moving.run())
 
     async def stop_at(self, last: str, *, abort: bool = False) -> None:
@@ -204,23 +207,120 @@ async def test_the_copy_of_an_aborted_move_never_becomes_active(cells: Cells) ->
     assert rows_of(cells.target) == before
 
 
-async def test_the_source_keeps_its_rows_if_the_target_has_lost_the_copy(cells: Cells) -> None:
+@pytest.mark.parametrize("abort", [False, True])
+async def test_the_rows_in_the_source_can_be_used_if_the_target_has_lost_the_copy(cells: Cells, *, abort: bool) -> None:
     before = rows_of(cells.source)
     await cells.stop_at("switched")
     execute(cells.target, "UPDATE fences SET move = gen_random_uuid()")
-    with pytest.raises(AdminError, match="no copy"):
+    with pytest.raises(AdminError, match=r"no copy.*--force"):
+        await cells.move(abort=abort)
+    assert cells.active() == []
+    await replace(cells, is_forced=True).move(abort=abort)
+    [active] = cells.active()
+    assert active == (cells.source if abort else cells.target)
+    assert rows_of(active) == before
+    assert not execute(active, "SELECT FROM destinations WHERE tenant = 'acme' AND timeline > 0")  # They skip ahead.
+
+
+async def test_force_does_not_activate_a_second_cell_or_a_cell_without_rows(cells: Cells) -> None:
+    forced = replace(cells, is_forced=True)
+    await cells.stop_at("activated")
+    execute(cells.source, "UPDATE fences SET move = gen_random_uuid()")
+    for abort in (False, True):
+        with pytest.raises(AdminError, match="owns it too"):
+            await forced.move(abort=abort)
+    execute(cells.source, "DELETE FROM audit_events WHERE tenant = 'acme'")
+    for abort in (False, True):
+        with pytest.raises(AdminError, match="no data here"):
+            await forced.move(abort=abort)
+    assert cells.active() == [cells.target]
+
+
+async def test_a_source_that_is_restored_into_an_earlier_move_keeps_the_last_copy(cells: Cells) -> None:
+    before = rows_of(cells.source)
+    await cells.stop_at("activated")
+    with as_owner(cells.source) as owner:
+        [[earlier]] = owner.execute("SELECT move FROM fences")
+    await cells.reverse().move()
+    execute(cells.source, "INSERT INTO fences VALUES ('acme', 'moved', %s, 1)", earlier)
+    with pytest.raises(AdminError, match="moved again"):
         await cells.move()
+    await replace(cells, is_forced=True).move(abort=True)
+    assert cells.active() == [cells.source]
     assert rows_of(cells.source) == before
+
+
+@pytest.mark.parametrize("later", ["deleted", "moved on", "moved here"])
+async def test_the_copy_that_a_forced_abort_left_can_be_discarded(cells: Cells, later: str) -> None:
+    await cells.stop_at("verified")
+    async with open_cell(cells.source, "acme") as source:
+        await move.resume(source, "os:ada")
+    if later == "deleted":
+        execute(cells.source, "DELETE FROM holds")
+        await delete(cells.source)
+    elif later == "moved on":
+        execute(cells.source, "INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 2)")
+    else:
+        execute(cells.target, "UPDATE fences SET peer = 2, move = gen_random_uuid()")
+    before = rows_of(cells.source)
+    await cells.move(abort=True)
+    assert rows_of(cells.target).keys() <= set(move.KEPT_TABLES)
+    assert rows_of(cells.source) == before
+    assert cells.active() == ([cells.source] if later == "moved here" else [])
+
+
+async def test_an_abort_does_not_discard_a_copy_that_may_be_the_last(cells: Cells) -> None:
+    execute(cells.source, "DELETE FROM holds")
+    before = rows_of(cells.source)
+    await cells.stop_at("switched")
+    await delete(cells.source, is_forced=True)
+    with pytest.raises(AdminError, match=r"tenant delete --force"):
+        await cells.move(abort=True)
+    assert rows_of(cells.target) == before
+    await delete(cells.target, is_forced=True)
+    assert rows_of(cells.target).keys() == {"tenants"}
+
+
+async def test_a_move_waits_for_the_asynchronous_standbys_of_both_cells(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def report(position: int) -> None:
+        standby.pgconn.put_copy_data(struct.pack("!cqqqqb", b"r", position, position, position, 0, 0))
+        standby.pgconn.flush()
+        query = "SELECT FROM pg_stat_replication WHERE flush_lsn - '0/0' = %s"
+        until(lambda: execute(server.access, query, position))
+
+    monkeypatch.setattr("postseal.recovery.cells.STANDBY_WAIT_S", 0)
+    with own_server() as server, closing(psycopg.connect(server.access.owner, replication="true")) as standby:
+        await number_cell(server.access, 1)
+        position = standby.pgconn.exec_(b"IDENTIFY_SYSTEM").get_value(0, 2)
+        standby.pgconn.exec_(b"START_REPLICATION %s" % position)
+        cells = replace(cells, target=server.access)
+        for way, step, active in (
+            (cells, "paused", []),
+            (cells, "switched", [cells.target]),
+            (cells.reverse(), "switched", []),
+        ):
+            report(2**62)
+            with pytest.raises(AdminError, match=r"standby .* of cell 1.*repeat"):
+                await way.move(lambda done, step=step: done == step and report(1))
+            assert cells.active() == active
+            assert "payloads" in rows_of(way.source)
+        report(2**62)
+        await cells.reverse().move()
+        assert cells.active() == [cells.source]
+
+        warnings: list[str] = []
+        async with open_cell(server.access, "acme") as cell:
+            await cell.query("SET SESSION AUTHORIZATION postseal_owner")  # This role cannot see a standby's progress.
+            await wait_for_standbys(cell, warnings.append)
+        assert "pg_read_all_stats" in warnings[0]
 
 
 @pytest.mark.parametrize("abort", [False, True])
 async def test_a_source_that_lost_the_switch_in_a_failover_finishes_the_move(cells: Cells, *, abort: bool) -> None:
     await cells.stop_at("activated")
     execute(cells.source, "UPDATE fences SET state = 'leaving'")
-    execute(cells.target, "INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 2)")
-    with pytest.raises(AdminError, match="moved again"):
-        await cells.move(abort=abort)
-    execute(cells.target, "DELETE FROM fences")
     await cells.move(abort=abort)
     assert cells.active() == [cells.target]
 
@@ -452,9 +552,9 @@ def test_a_backup_keeps_the_number_of_its_cell(access: Access, target: Access, a
     assert enrol(target).stream >> 40 == 4095
 
 
-async def delete(access: Access) -> None:
+async def delete(access: Access, *, is_forced: bool = False) -> None:
     async with open_cell(access, "acme") as cell:
-        await move.delete_tenant(cell, "os:ada", "contract ended")
+        await move.delete_tenant(cell, "os:ada", "contract ended", is_forced=is_forced)
 
 
 def audited_deletion(access: Access) -> list[tuple[str, str | None]]:
@@ -523,11 +623,12 @@ async def test_a_tenant_is_deleted_in_each_cell_once_its_move_has_finished(cells
     for step, unfinished in (("verified", [cells.source, cells.target]), ("activated", [cells.source])):
         await cells.stop_at(step)
         for cell in unfinished:
-            with pytest.raises(AdminError, match="in a move"):
+            with pytest.raises(AdminError, match=r"in a move.*--force"):
                 await delete(cell)
     await delete(cells.target)
-    await cells.move()
-    await delete(cells.source)
+    with pytest.raises(AdminError, match="tenant delete --force"):
+        await cells.move()
+    await delete(cells.source, is_forced=True)
     assert rows_of(cells.source).keys() == rows_of(cells.target).keys() == {"tenants"}
     assert cells.active() == []
 

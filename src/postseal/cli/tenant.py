@@ -2,6 +2,7 @@
 
 # ruff: noqa: PLC0415 - the other `tenant` commands start faster without these imports
 
+from functools import cache
 from pathlib import Path
 from typing import Annotated
 
@@ -28,37 +29,46 @@ def move_tenant(
     *,
     to: Annotated[Path | None, Option(metavar="FILE", help="The settings of the target cell, in TOML.")] = None,
     abort: Annotated[bool, Option("--abort", help="Resume the tenant here, unless it has already switched.")] = False,
-    force: Annotated[bool, Option("--force", help="Abort without --to. Risks a tenant active in two cells.")] = False,
+    force: Annotated[bool, Option("--force", help="Use the rows here. Risks a tenant active in two cells.")] = False,
     key_store: Annotated[bool, Option("--key-store", help="Signing keys are not in files. Skip their check.")] = False,
 ) -> None:
     """Pause a tenant and move it to another cell. Repeat the command if it is interrupted."""
     from postseal.recovery.cells import conflict, open_cell
-    from postseal.recovery.move import Move, resume
+    from postseal.recovery.move import Move, read_fence, resume
+
+    say_once = cache(say)
 
     async def resume_here(here: Access) -> int:
         async with open_cell(here, tenant) as source:
             await resume(source, session.account)
             return source.number
 
-    async def run(here: Access, there: Access, settings: Settings) -> int:
+    async def run(here: Access, there: Access, settings: Settings) -> int | None:
         async with open_cell(here, "") as source:
             number = source.number
         async with open_cell(there, "") as target:
             if target.number == number:
                 raise conflict(f"Both ends are cell {number}. Check --to, or number it with `postseal migrate --cell`.")
         async with open_cell(here, tenant) as source, open_cell(there, tenant) as target:
-            move = Move(source, target, settings, session.account, has_key_store=key_store, on_step=say)
+            move = Move(
+                source,
+                target,
+                settings,
+                session.account,
+                has_key_store=key_store,
+                is_forced=force,
+                on_step=say,
+                on_warning=say_once,
+            )
             if not abort:
                 await move.run()
             elif await move.abort():
-                return source.number
+                return None if await read_fence(source) else source.number
             else:
                 say("The tenant had already switched, so the move was finished instead.")
             say(f"Point the tenant's host name and its applications at cell {target.number}.")
             return target.number
 
-    if force and (to or not abort):
-        raise BadParameter("Use --force only with --abort and without --to.")
     if to is None and not abort:
         raise BadParameter("Name the target cell with --to.")
     if to is None and not force:
@@ -83,6 +93,7 @@ def delete_tenant(
     *,
     reason: Annotated[str, Option(metavar="TEXT", help="The reason, for the platform's audit log.")],
     yes: Annotated[bool, Option("--yes", help="Do not ask for confirmation.")] = False,
+    force: Annotated[bool, Option("--force", help="Delete the rows here even in an unfinished move.")] = False,
 ) -> None:
     """Delete a tenant and all its data. This includes its audit events, and cannot be undone."""
     from postseal.recovery import move
@@ -91,7 +102,7 @@ def delete_tenant(
 
     async def run(access: Access) -> list[str]:
         async with open_cell(access, tenant) as cell:
-            return await move.delete_tenant(cell, session.account, reason)
+            return await move.delete_tenant(cell, session.account, reason, is_forced=force)
 
     if not reason.strip() or not reason.isprintable():
         raise BadParameter("Give --reason as one line of text.")

@@ -7,7 +7,7 @@ are unique across cells, and a backup includes the number.
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, LiteralString
@@ -18,7 +18,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
 from postseal.database.access import Access, connect_at_startup
-from postseal.database.migrate import check_durability, require_current_schema
+from postseal.database.migrate import check_durability, find_failover_risk, require_current_schema
 from postseal.database.pool import connect
 from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
 from postseal.errors import AdminError, Reason
@@ -27,6 +27,8 @@ from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
 CELL_BITS = 40
 LOCK_WAIT_MS = 15_000
 HEARTBEAT_S = 2.0
+STANDBY_WAIT_S = 60.0
+STANDBY_POLL_S = 0.1
 
 # The work may take long, but the session and its locks must end soon after the client freezes or is killed.
 SESSION_SETTINGS: LiteralString = """
@@ -123,6 +125,48 @@ async def _lock_tenant(connection: Connection, tenant: str, owner: str) -> None:
             problem = f"Another command is moving, archiving or deleting tenant {tenant}. Wait until it ends."
             raise TenantLocked(Reason.CONFLICT, problem)
         await asyncio.sleep(secrets.randbelow(200) / 1000)  # Two sessions that saw each other must not meet again.
+
+
+# The standbys that lack a position, or whose progress is hidden (NULL). Only members of pg_read_all_stats see `state`
+# and the positions, but every role sees a replication slot. A backup tool replays nothing.
+STANDBYS_BEHIND: LiteralString = """
+SELECT r.application_name, coalesce(r.flush_lsn, s.restart_lsn) < %(position)s::pg_lsn
+FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid) LEFT JOIN pg_replication_slots s ON s.active_pid = r.pid
+WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
+  AND (r.state IS NULL OR r.replay_lsn IS NOT NULL)
+  AND (coalesce(r.flush_lsn, s.restart_lsn) >= %(position)s::pg_lsn) IS NOT TRUE
+"""
+
+
+async def wait_for_standbys(cell: Cell, on_warning: Callable[[str], None]) -> None:
+    """Wait until the connected standbys have stored the cell's commits, unless commits already wait for a standby.
+
+    Raises AdminError after STANDBY_WAIT_S. Warns of a standby whose progress the login cannot see.
+    """
+    [(position, may_look)] = await cell.query(
+        "SELECT pg_current_wal_flush_lsn()::text, has_table_privilege('pg_stat_replication', 'SELECT')"
+    )
+    if not (may_look and await find_failover_risk(cell.connection)):
+        return
+    give_up_s = time.monotonic() + STANDBY_WAIT_S
+    while True:
+        async with cell.transaction():
+            await cell.query("SET LOCAL ROLE NONE")  # The login may see more than the owner role.
+            standbys = await cell.query(STANDBYS_BEHIND, position=position)
+        if not (behind := [name for name, is_behind in standbys if is_behind]):
+            break
+        if time.monotonic() > give_up_s:
+            raise conflict(
+                f"The standby {behind[0]!r} of cell {cell.number} lags, so a failover could undo the last step. "
+                "The tenant may be paused. Let the standby catch up or stop it, then repeat the command."
+            )
+        await asyncio.sleep(STANDBY_POLL_S)
+    if standbys:
+        on_warning(
+            f"Warning: cell {cell.number} has an asynchronous standby whose progress is hidden, so a failover could "
+            "undo this move and lose data. Do not fail over until the standby has caught up. "
+            "Grant pg_read_all_stats to the owner's login, so that a move can wait for the standby."
+        )
 
 
 async def number_cell(access: Access, number: int) -> None:

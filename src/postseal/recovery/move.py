@@ -10,7 +10,9 @@ A tenant is active in a cell that has its row in `tenants` and none in `fences`.
     delete      moved      active
 
 The switch decides the move. Before it, a repeated command copies again and an abort resumes the source. After it, the
-move can only be finished. Tables and sequences come from the catalogue, so a new table needs no change here.
+move can only be finished. Standbys store each step before the other cell relies on it. A restore can still undo steps,
+and docs/growing.md lists the pairs of states that result. If the two cells cannot prove that a step is safe, the
+operator must force it. Tables and sequences come from the catalogue, so a new table needs no change here.
 
 A deleted tenant keeps its row in `tenants` and a fence. Its name is never reused, so no cache, archive or key file of
 the old tenant can serve a new one.
@@ -30,7 +32,7 @@ from postseal.delivery.failover import READ_TIMELINE, check_timeline
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import sort_tables
-from postseal.recovery.cells import CELL_BITS, Cell, conflict
+from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
 from postseal.recovery.watchdog import reporting_slow_commit
 from postseal.registry.operation import record_event
 from postseal.registry.retention import is_on_hold
@@ -40,6 +42,7 @@ from postseal.settings import Settings
 DRAIN_S = 30.0
 DRAIN_POLL_S = 0.02
 COPY_CHUNK_BYTES = 1024 * 1024
+IF_LOST = "If no cell has it, restore the cell that lost it from a backup."
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
 """These rows stay in the old cell, so that it tells the tenant's callers to retry instead of refusing them."""
 
@@ -67,14 +70,18 @@ class Move:
     account: str
     has_key_store: bool = False
     """Whether signing keys are in a custom store, and so cannot be checked."""
+    is_forced: bool = False
+    """Whether the operator has confirmed that no third cell has the tenant."""
     on_step: Callable[[str], None] = lambda _step: None
+    on_warning: Callable[[str], None] = lambda _warning: None
 
     async def run(self) -> None:
         """Start or continue the move. After any error or crash, run it again or abort it."""
         source, target = self.source, self.target
-        fence = await self._read_own_fence()
+        has_switched = await self._has_switched()
+        fence = await read_fence(source)
         move = (fence and fence.move) or uuid4()
-        if not await self._has_switched(fence):
+        if not has_switched:
             await _check_cells(source, target)
             await _check_logins(source, target)
             await _check_credentials(source, target)
@@ -87,19 +94,21 @@ class Move:
             await source.query(END_SESSIONS)
             await self._copy(move)
             self.on_step("verified")
+            await wait_for_standbys(source, self.on_warning)
+            await wait_for_standbys(target, self.on_warning)
 
         is_arriving = await read_fence(target) == ("arriving", move, source.number)
-        if not (is_arriving or await target.query(FIND_ACTIVATION, move=str(move))):
-            raise conflict(f"The target has no copy of tenant {source.tenant} from this move. Check --to.")
         # A repeated command writes in both cells again, because the earlier commits may not have reached a standby.
         async with source.transaction():
             await _set_fence(source, self.account, Fence("moved", move, target.number))
         self.on_step("switched")
+        await wait_for_standbys(source, self.on_warning)
         async with target.transaction():
             if is_arriving:
                 await target.query(DELETE_FENCE)
             await _audit(target, self.account, Fence("active", move, source.number))
         self.on_step("activated")
+        await wait_for_standbys(target, self.on_warning)
         async with source.transaction():
             await _delete_rows(source, keep=KEPT_TABLES)
         self.on_step("deleted")
@@ -111,50 +120,85 @@ class Move:
 
     async def abort(self) -> bool:
         """Resume the tenant in the source and discard the copy. After the switch, finish instead and return False."""
-        if await self._has_switched(await self._read_own_fence()):
-            await self.run()
-            return False
-        copy = await read_fence(self.target)
-        is_same_tenant = await _find_tenant(self.source) == await self.target.query(FIND_TENANT)
-        if is_same_tenant and (copy is None or copy.state == "leaving"):
-            raise conflict(
-                f"The rows of tenant {self.source.tenant} may be outdated here: cell {self.target.number} owns it too. "
-                "One cell went back in time. Restore that cell from a backup taken after the last move."
-            )
-        await resume(self.source, self.account)
-        self.on_step("resumed")
-        if copy and (copy.state, copy.peer) == ("arriving", self.source.number):
-            await _check_cells(self.source, self.target)
-            async with self.target.transaction():
-                await _delete_rows(self.target, keep=KEPT_TABLES)
-                await _set_fence(self.target, self.account, copy._replace(state="moved", move=uuid4()))
+        source, target = self.source, self.target
+        fence, copy = await read_fence(source), await read_fence(target)
+        is_elsewhere = fence is not None and fence.peer != target.number
+        # If the tenant has since moved on or was deleted, only the record of an abort proves that the copy is outdated.
+        if not (is_elsewhere and copy and await _has_recorded(source, copy, "aborted")):
+            if await self._has_switched():
+                await self.run()
+                return False
+            await resume(source, self.account)
+            self.on_step("resumed")
+        if copy and copy.state == "arriving" and await self._is_same_tenant():
+            async with target.transaction():
+                await _delete_rows(target, keep=KEPT_TABLES)
+                await _set_fence(target, self.account, Fence("moved", uuid4(), source.number))
+            self.on_step("discarded")
         return True
 
     async def _read_own_fence(self) -> Fence | None:
         """Return the source's fence. Raises AdminError unless it belongs to a move to this target."""
         fence = await read_fence(self.source)
         if fence and fence.is_deletion:
-            raise conflict(f"Tenant {self.source.tenant} is in state {fence.state} here, so it cannot move.")
+            raise conflict(
+                f"Tenant {self.source.tenant} is in state {fence.state} here, so it cannot move. "
+                "To delete it in another cell too, run `postseal tenant delete --force` there."
+            )
         if fence and (fence.state == "arriving" or fence.peer != self.target.number):
             raise conflict(
                 f"Tenant {self.source.tenant} is in state {fence.state} here, in a move with cell {fence.peer}. "
-                "Repeat or abort that move, or start from the cell where the tenant is active."
+                f"Repeat or abort that move, or start from the cell where the tenant is active. {IF_LOST}"
             )
         return fence
 
-    async def _has_switched(self, fence: Fence | None) -> bool:
-        """Whether the move is decided. A failover or a restore can undo the source's record, so ask the target too."""
-        if fence is None:
-            return False
-        if fence.state == "moved":
+    async def _has_switched(self) -> bool:
+        """Whether the move is decided. A failover or a restore can undo either cell's record, so ask both.
+
+        Raises AdminError if neither finishing nor starting again is safe. A forced move may start again instead.
+        """
+        source, target = self.source, self.target
+        fence, copy = await self._read_own_fence(), await read_fence(target)
+        has_data = await source.query(HAS_DATA)
+        was_activated = fence is not None and await _has_recorded(target, fence, "active")
+        is_in_target = not (copy and copy.state == "arriving") and await target.query(HAS_DATA)
+        if was_activated and (is_in_target or not has_data):
             return True
-        was_activated = bool(await self.target.query(FIND_ACTIVATION, move=str(fence.move)))
-        if was_activated and await read_fence(self.target):
+        if fence and fence.state == "moved":
+            if copy == ("arriving", fence.move, source.number):
+                return True
+            if not has_data:
+                raise conflict(
+                    f"Tenant {source.tenant} has no data here, and the target has no copy from this move. "
+                    f"Start from the cell where `postseal tenant list` shows it active. {IF_LOST}"
+                )
+        if (copy is None or copy.state == "leaving") and await self._is_same_tenant():
             raise conflict(
-                f"The rows of tenant {self.source.tenant} are outdated here: it reached the target and moved again. "
-                "Only if no other cell has the tenant, resume it with --abort --force."
+                f"The rows of tenant {source.tenant} may be outdated here: cell {target.number} owns it too. "
+                "If that cell was moving it here, repeat that move. Otherwise one cell went back in time. Restore that "
+                "cell from a backup taken after the last move, or run `postseal tenant delete --force` there."
             )
-        return was_activated
+        if fence and (was_activated or fence.state == "moved"):
+            await self._undo_switch(was_activated=was_activated)
+        return False
+
+    async def _undo_switch(self, *, was_activated: bool) -> None:
+        """Return to the pause, because the source's rows may be the last copy. Raises AdminError unless forced."""
+        source = self.source
+        if not self.is_forced:
+            problem = "reached the target, and moved again or was deleted" if was_activated else "has no copy there"
+            raise conflict(
+                f"Tenant {source.tenant} was switched to cell {self.target.number}, but {problem}. Check --to, and run "
+                "`postseal tenant list` in every other cell. If none has the tenant, add --force to use the rows here. "
+                "To delete these rows instead, run `postseal tenant delete --force`."
+            )
+        async with source.transaction():
+            await _set_fence(source, self.account, Fence("leaving", uuid4(), self.target.number))
+            # The target may have assigned sequences that receivers remember, so each destination must skip ahead.
+            await source.query("UPDATE destinations SET timeline = 0 WHERE tenant = %(tenant)s")
+
+    async def _is_same_tenant(self) -> bool:
+        return await _find_tenant(self.source) == await self.target.query(FIND_TENANT)
 
     async def _check_keys(self) -> None:
         """Require that the target can sign the tenant's deliveries and decrypt its webhook secrets."""
@@ -201,10 +245,10 @@ class Move:
                 await target.query(advance, sequence=sequence)
 
 
-async def delete_tenant(cell: Cell, account: str, reason: str) -> list[str]:
+async def delete_tenant(cell: Cell, account: str, reason: str, *, is_forced: bool = False) -> list[str]:
     """Pause a tenant and delete its rows in one cell. Returns its logins. After any error or crash, run it again.
 
-    Raises AdminError if the tenant has a legal hold, or is in an unfinished move.
+    Raises AdminError if the tenant has a legal hold, or is in an unfinished move and the deletion is not forced.
     """
     deleting, deleted = Fence("deleting", None, None), Fence("deleted", None, None)
 
@@ -219,8 +263,11 @@ async def delete_tenant(cell: Cell, account: str, reason: str) -> list[str]:
     if (fence := await read_fence(cell)) is None:
         async with cell.transaction():
             await _set_fence(cell, account, deleting, reason=reason)
-    elif not fence.is_deletion and (fence.state != "moved" or await cell.query(HAS_DATA)):
-        raise conflict(f"Tenant {cell.tenant} is in a move with cell {fence.peer}. Finish or abort that move first.")
+    elif not (is_forced or fence.is_deletion) and (fence.state != "moved" or await cell.query(HAS_DATA)):
+        raise conflict(
+            f"Tenant {cell.tenant} is in a move with cell {fence.peer}. Finish or abort that move first. "
+            "To delete the rows here although they may be the last copy, add --force."
+        )
     await _drain(cell)
     await refuse_legal_hold()  # A transaction that missed the fence may have placed one.
     await cell.query(END_SESSIONS)  # Every sign-in deletes the expired sessions, and must not wait for our locks.
@@ -241,9 +288,9 @@ DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
 # Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.
 END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
 FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
-FIND_ACTIVATION: LiteralString = """
+FIND_STEP: LiteralString = """
 SELECT 1 FROM platform_audit_events
-WHERE action = 'tenant.move' AND detail->>'move' = %(move)s AND detail->>'state' = 'active'
+WHERE action = 'tenant.move' AND detail->>'move' = %(move)s AND detail->>'state' = %(state)s
 """
 PRIVATE_KEYS: LiteralString = """
 SELECT keyid FROM signing_keys
@@ -276,6 +323,11 @@ async def read_fence(cell: Cell) -> Fence | None:
     return Fence(*rows[0]) if rows else None
 
 
+async def _has_recorded(cell: Cell, fence: Fence, state: str) -> bool:
+    """Whether the cell's audit log shows that the fence's move reached a state there."""
+    return bool(await cell.query(FIND_STEP, move=str(fence.move), state=state))
+
+
 async def resume(source: Cell, account: str) -> None:
     """Abort an interrupted deletion, or a move without its target, where a copy may remain but stays fenced.
 
@@ -287,7 +339,9 @@ async def resume(source: Cell, account: str) -> None:
     if fence.state == "deleted":
         raise conflict(f"Tenant {source.tenant} was deleted. Only a backup still has its data.")
     if fence.state not in ("leaving", "deleting"):
-        raise conflict(f"Tenant {source.tenant} belongs to cell {fence.peer}. Repeat the move with --to to finish it.")
+        raise conflict(
+            f"Tenant {source.tenant} belongs to cell {fence.peer}. Repeat or abort the move in its source, with --to."
+        )
     async with source.transaction():
         await source.query(DELETE_FENCE)
         await _audit(source, account, fence._replace(state="aborted"))
@@ -338,7 +392,10 @@ async def _check_cells(source: Cell, target: Cell) -> None:
         raise conflict("The cells share a range of stream ids. Number each new cell with `postseal migrate --cell`.")
     fence = await read_fence(target)
     if theirs and (theirs != ours or fence is None or fence.state not in ("arriving", "moved")):
-        raise conflict(f"Cell {target.number} has or had its own tenant {source.tenant}. Choose another cell.")
+        raise conflict(
+            f"Cell {target.number} has or had its own tenant {source.tenant}. "
+            "Choose another cell. If the tenant is paused, abort this move first."
+        )
 
 
 async def _check_logins(source: Cell, target: Cell) -> None:
