@@ -1,6 +1,7 @@
 """A full or read-only disk is reported in one line, and the pending events still leave it."""
 
 import errno
+import os
 import shutil
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
@@ -54,6 +55,32 @@ def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: 
         assert plane.cursor("sensor") == (300, 300)
         (disk / "others").unlink(missing_ok=True)
         with Device(disk / "home") as device:
+            assert device.sync().pending == 0
+            require_once(plane, device, "sensor", sent)
+
+
+@pytest.mark.parametrize("left", ["no WAL", "WAL", "WAL without index"])
+def test_events_leave_a_read_only_disk_that_claims_to_be_writable(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: str
+):
+    """After a fault, ext4 refuses writes (`emergency_ro`), but neither `statvfs` nor `access` shows that."""
+    if in_own_namespace(f"{__file__}::test_events_leave_a_read_only_disk_that_claims_to_be_writable"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(disk / "first", "sensor")
+        with Device(disk / "first") as device:
+            sent = send(device, 1, 2)
+            home = disk / "first" if left == "no WAL" else shutil.copytree(disk / "first", disk / "killed")
+        if left == "WAL without index":
+            (home / "device.db-shm").unlink()
+        with read_only(disk), monkeypatch.context() as patch:
+            patch.setattr(os, "ST_RDONLY", 0)
+            patch.setattr(os, "access", lambda *_: True)
+            with Device(home) as device, pytest.raises(HomeUnusable, match=r"received 2 events.*Mount this disk"):
+                device.sync()
+            assert Home(home).is_read_only()
+        with Device(home) as device:
+            sent |= send(device, 3)
             assert device.sync().pending == 0
             require_once(plane, device, "sensor", sent)
 

@@ -202,10 +202,8 @@ class Home:
             raise file_error(self.root, "read", error) from None
 
     def is_read_only(self) -> bool:
-        """Whether the directory's disk is known to be mounted read-only."""
-        with suppress(OSError):
-            return system.is_read_only(self.root)
-        return False
+        """Whether the directory's disk is known to be read-only."""
+        return system.is_read_only(self.root)
 
     def can_store_file(self) -> bool:
         """Whether a new file takes one block. The free space shows neither a lack of inodes nor an exhausted quota."""

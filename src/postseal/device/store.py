@@ -454,7 +454,7 @@ class Store:
                 self._note_write_error(error)
                 if isinstance(error, Damaged) or is_damage(error, self._connection):
                     raise Damaged(self.inode) from None
-                if result_code(error) == sqlite3.SQLITE_READONLY and os.access(self._file, os.W_OK):
+                if result_code(error) == sqlite3.SQLITE_READONLY and self._is_writable():
                     if repair.has_unknown_write_version(self._file):
                         raise Damaged(self.inode) from None
                     self._disconnect()  # Reading the header has released SQLite's lock.
@@ -487,6 +487,10 @@ class Store:
         if self._pid != os.getpid():
             problem = "this process was forked inside a transaction, or without Python's fork hooks"
             raise HomeUnusable(problem, "Exit it, and open the Device only after the fork. In uWSGI, set `lazy-apps`.")
+
+    def _is_writable(self) -> bool:
+        """The database is not opened for this check, because closing it would release SQLite's locks."""
+        return os.access(self._file, os.W_OK) and not system.is_read_only(self._folder)
 
     def _is_replaced(self) -> bool:
         return (_inode(self._file), _inode(self._wal)) != (self.inode, self._wal_inode)
@@ -532,13 +536,16 @@ class Store:
         lacks_wal = _inode(self._wal) is None and system.lacks_inodes(self._folder)
         if lacks_wal and not is_immutable:
             raise disk_full(self._file)
-        if os.access(self._file, os.W_OK) and not lacks_wal:
+        if self._is_writable() and not lacks_wal:
             connection = connect(self._file)
-            connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # Keeps the WAL index in memory.
-            return connection
-        if _size(self._wal):
+        elif not _size(self._wal):
+            return connect(self._file, mode="rw&immutable=1")  # This mode would ignore a WAL.
+        elif system.is_read_only(self._folder):
+            connection = connect(self._file, mode="ro&vfs=unix-none")  # The disk offers no write lock, and needs none.
+        else:
             raise database_error(self._file, sqlite3.SQLITE_CANTOPEN)
-        return connect(self._file, mode="rw&immutable=1")
+        connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # Keeps the WAL index in memory.
+        return connection
 
     def _disconnect(self) -> None:
         if self._connection is not None and self._pid == os.getpid():

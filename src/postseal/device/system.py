@@ -1,10 +1,12 @@
 """The device client's clocks, threads, processes, locks and disks, on POSIX and Windows. See also `private_files`."""
 
+import errno
 import os
 import shutil
 import signal
 import struct
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping
@@ -164,8 +166,13 @@ def disk_bytes(folder: Path) -> tuple[int, int]:
 
 
 def is_read_only(folder: Path) -> bool:
-    """Whether a folder's disk is known to be mounted read-only. Raises OSError."""
-    return sys.platform != "win32" and bool(os.statvfs(folder).f_flag & os.ST_RDONLY)
+    """Whether a folder's disk is known to be read-only. After a fault of ext4, only an attempt to write shows that."""
+    if sys.platform != "win32":
+        try:
+            tempfile.TemporaryFile(dir=folder).close()
+        except OSError as error:
+            return error.errno == errno.EROFS
+    return False
 
 
 def lacks_inodes(folder: Path) -> bool:
@@ -173,5 +180,5 @@ def lacks_inodes(folder: Path) -> bool:
     if sys.platform != "win32":
         with suppress(OSError):
             disk = os.statvfs(folder)
-            return disk.f_files > 0 and disk.f_favail == 0 and not disk.f_flag & os.ST_RDONLY
+            return disk.f_files > 0 and disk.f_favail == 0 and not is_read_only(folder)
     return False
