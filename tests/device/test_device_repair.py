@@ -1,5 +1,6 @@
 """A damaged database is repaired, and loses only the events that cannot be read."""
 
+import logging
 import os
 import shutil
 import sqlite3
@@ -14,6 +15,7 @@ from plane import Opened, Plane, beat, pending, run_program, send
 from disks import in_own_namespace, mounted, with_bad_blocks
 from postseal.device import Device, DeviceError, Event, repair
 from postseal.device.database import create
+from postseal.device.store import WAL_FAILED
 
 DIES = "device = Device(home)\nfor number in range(1, 61): send(device, number)\nos._exit(0)"
 
@@ -123,6 +125,32 @@ def test_a_repair_after_a_shrink_restores_no_dropped_event_and_loses_none(
         [last] = database.execute("SELECT max(sequence) FROM events").fetchone()
     assert (rejected - {30}, last == 60) == (set(range(25, 30)), wal == "cut")
     assert wal != "intact" or 30 not in rejected
+
+
+@pytest.mark.parametrize("cause", ["was damaged", "a write failed", "a condition"])
+def test_a_log_handler_can_send_what_the_store_logs(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, cause: str
+):
+    """Regression: the store logged under its lock, while another thread's handler waited for that lock."""
+    forwarded = list[str]()
+
+    class Forward(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            send(device, 2)
+            forwarded.append(record.getMessage())
+            raise DeviceError("a failing handler must not fail a committed transaction")
+
+    send(device, 1)
+    monkeypatch.setattr(logging.getLogger("postseal.device"), "handlers", [Forward()])
+    if cause == "was damaged":
+        (home / "device.db-shm").unlink()
+    elif cause == "a write failed":
+        os.truncate(home / "writing", WAL_FAILED)
+    else:
+        with device._store.transaction():
+            device._home.conditions.report("test", "test", cause)
+    assert device.send("heartbeat", beat(3)).sequence in (2, 3)
+    assert ([cause in line for line in forwarded], sorted(pending(device))) == ([True], [1, 2, 3])
 
 
 def test_garbage_in_the_log_is_not_taken_for_pages(home: Path, monkeypatch: pytest.MonkeyPatch):

@@ -47,7 +47,15 @@ from postseal.device.database import (
     result_code,
     translate_errors,
 )
-from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error, interruptible, translate_disk_errors
+from postseal.device.home import (
+    DISK_ADVICE,
+    NO_SPACE,
+    FileLock,
+    condition_log,
+    file_error,
+    interruptible,
+    translate_disk_errors,
+)
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, rewrite_in_place
 
@@ -60,6 +68,20 @@ WAL_SAFE, WAL_IN_DOUBT, WAL_FAILED = range(3)
 WAL_INDEX_ERRORS: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY}
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_log: Final = logging.getLogger("postseal.device")
+_deferred: Final = threading.local()  # While a thread uses a store, `records` collects its log records.
+
+
+def _is_logged_now(record: logging.LogRecord) -> bool:
+    """Defer a record until the store's locks are free. An application's log handler may block, or call `send`."""
+    if (records := getattr(_deferred, "records", None)) is not None:
+        records.append(record)
+    return records is None
+
+
+_log.addFilter(_is_logged_now)
+condition_log.addFilter(_is_logged_now)
 
 
 def retry_repaired(function: Callable[P, T]) -> Callable[P, T]:
@@ -350,7 +372,7 @@ class Store:
             repair.delete_unfinished(self._file)
         self._set_wal_state(WAL_SAFE)
         self._disconnect()
-        logging.getLogger("postseal.device").warning("%s was copied to a new file, because a write failed", self._file)
+        _log.warning("%s was copied to a new file, because a write failed", self._file)
         return self._connect()
 
     def _rewrite_files(self, connection: sqlite3.Connection) -> None:
@@ -567,12 +589,14 @@ class Store:
 
     @interruptible
     def _repair_on_damage(self) -> Generator[None]:
+        """Enclose an operation and its locks. The operation's log records appear afterwards."""
         self._require_usable()
         if getattr(self._thread, "is_inside", False):
             problem = "a signal handler interrupted another call of this device, so nothing was done"
             raise DeviceError(problem, "Set a flag in the signal handler, and make the call after it returns.")
+        outer_records, records = getattr(_deferred, "records", None), list[logging.LogRecord]()
         try:
-            self._thread.is_inside = True
+            self._thread.is_inside, _deferred.records = True, records
             yield
         except Damaged as damaged:
             with self._write_lock(), self._lock, translate_disk_errors(self._file), translate_errors(self._file):
@@ -583,7 +607,10 @@ class Store:
                     self._disconnect()
             raise Repaired(f"{self._file} was damaged and is repaired", "Try again.") from None
         finally:
-            self._thread.is_inside = False
+            self._thread.is_inside, _deferred.records = False, outer_records
+            for record in records:
+                with suppress(Exception):  # A committed transaction must not appear to have failed.
+                    logging.getLogger(record.name).handle(record)
 
     def _repair(self) -> None:
         if not repair.can_repair(self._file):
@@ -597,7 +624,7 @@ class Store:
             with self._translate_repair_errors():
                 result = repair.rebuild(self._file, create, keeps_acknowledged=False)
         self._set_wal_state(WAL_SAFE)
-        logging.getLogger("postseal.device").error("%s", result)
+        _log.error("%s", result)
 
     @contextmanager
     def _translate_repair_errors(self) -> Generator[None]:
