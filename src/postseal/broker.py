@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from postseal import names
+from postseal.urls import split_server_url
 
 if TYPE_CHECKING:
     from nats.aio.client import Client
@@ -28,10 +29,11 @@ def check_url(url: str) -> None:
     if find_spec("nats") is None:
         raise ValueError("the NATS client is missing: run `pip install '.[nats]'` in postseal's repository")
     with suppress(ValueError):
-        parts = urlsplit(url)
-        if parts.scheme in ("nats", "tls") and parts.hostname and parts.port != 0:
+        if split_server_url(url).scheme in ("nats", "tls"):
             return
-    raise ValueError("write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT")
+    raise ValueError(
+        "write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT, with no further / ? or #"
+    )
 
 
 async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client":

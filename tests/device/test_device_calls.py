@@ -558,7 +558,7 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
     monkeypatch.delenv("no_proxy", raising=False)
     with listening(responding(answer("200 OK", b"{}")), authority.serving("IP:127.0.0.1")) as port:
         with listening(forwarding(requests)) as proxy, closing(client_of(port, "https")) as client:
-            monkeypatch.setenv("https_proxy", f"http://user:pa%3Ass@127.0.0.1:{proxy}")
+            monkeypatch.setenv("https_proxy", f"http://user:pa%3Ass@127.0.0.1:{proxy}/")
             assert client.get("/").read(dict[str, int]) == {}
         with listening(forwarding(requests)) as proxy, closing(client_of(port, "https")) as client:
             monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy}")
@@ -569,6 +569,8 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
                 "http://",
                 "http://127.0.0.1:0",
                 "socks5://a:1",
+                "http://a..b:1",
+                *(f"http://u:se@127.0.0.1{mark}cret@127.0.0.1:{proxy}" for mark in "/?#"),
                 f"https://u:p@127.0.0.1:{proxy}",
             ):
                 monkeypatch.setenv("https_proxy", wrong)
@@ -582,14 +584,17 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
     assert SECRET.encode() not in b"".join(requests)
 
 
-def test_proxy_gets_an_ipv6_address_in_brackets(monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(
+    ("host", "sent"), [("[2001:db8::1]", b"[2001:db8::1]"), ("bücher.test", b"xn--bcher-kva.test")]
+)
+def test_proxy_gets_the_host_in_the_form_of_http(monkeypatch: pytest.MonkeyPatch, host: str, sent: bytes):
     requests = list[bytes]()
     monkeypatch.setenv("no_proxy", "other.example")
     with listening(recording(requests, answer("403 X"))) as proxy:
         monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy}")
-        with closing(HttpClient(Session("https://[2001:db8::1]"))) as client, pytest.raises(Unreachable):
+        with closing(HttpClient(Session(f"https://{host}"))) as client, pytest.raises(Unreachable):
             client.get("/")
-    assert requests[0].startswith(b"CONNECT [2001:db8::1]:443 ")
+    assert requests[0].startswith(b"CONNECT %b:443 " % sent)
 
 
 @pytest.mark.parametrize(

@@ -39,6 +39,7 @@ class Receiver:
     """The address and the traffic of a server."""
 
     port: int = 0
+    origin: str = ""  # The URL of a proxy has no path.
     url: str = ""
     connections: int = 0
     closed: int = 0
@@ -98,7 +99,8 @@ async def receiving(
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls) as server:
         receiver.port = server.sockets[0].getsockname()[1]
-        receiver.url = f"http://127.0.0.1:{receiver.port}/hook"
+        receiver.origin = f"http://127.0.0.1:{receiver.port}"
+        receiver.url = f"{receiver.origin}/hook"
         try:
             yield receiver
         finally:

@@ -89,7 +89,9 @@ async def test_the_settings_reach_the_sender():
     async with receiving(NO_CONTENT) as receiver:
         assert await send(receiver.url) == DELIVERED
         assert (await send(receiver.url, denied_cidrs=("127.0.0.1/32",))).code is Code.ADDRESS_REFUSED
-        assert await send("http://unknown.example/", egress_proxy=receiver.url, egress_proxy_resolves=True) == DELIVERED
+        assert (
+            await send("http://unknown.example/", egress_proxy=receiver.origin, egress_proxy_resolves=True) == DELIVERED
+        )
 
 
 async def test_refused_and_unreadable_addresses_are_dropped(resolver: Resolver, dns: dict[str, Any]):
@@ -197,7 +199,7 @@ async def test_slow_lookup_does_not_use_up_the_receivers_time(by_proxy: bool, mo
 
     monkeypatch.setattr(addresses, "_getaddrinfo", look_up_slowly)
     async with receiving(NO_CONTENT) as receiver:
-        options = {"proxy": receiver.url if by_proxy else None, "timeout_s": 70, "connect_timeout_s": 70}
+        options = {"proxy": receiver.origin if by_proxy else None, "timeout_s": 70, "connect_timeout_s": 70}
         assert await push(f"http://a.example:{receiver.port}/", **options) == DELIVERED
 
 

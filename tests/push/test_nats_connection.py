@@ -57,3 +57,12 @@ async def test_each_new_cause_of_an_outage_is_logged_in_words(monkeypatch: pytes
                 await until_async(lambda: "Connection refused" in logged[-1]["why"])
     assert ["password" in entry["why"] for entry in logged[:3]] == [True, True, False]
     assert "hush" not in str(logged)
+
+
+@pytest.mark.parametrize(
+    "url", ["nats://u:se@cret/x@host", "nats://u:1?cret@host", "tls://u:1#cret@host", "nats://a..b"]
+)
+def test_a_url_whose_host_may_be_part_of_the_password_or_is_invalid_is_refused(url: str):
+    with pytest.raises(ValueError, match="write the NATS URL") as raised:
+        broker.check_url(url)
+    assert "cret" not in str(raised.value)

@@ -71,7 +71,7 @@ async def test_certificate_must_match_the_host_of_the_url(authority: Authority, 
     async with (
         receiving(NO_CONTENT, tls=tls) as receiver,
         receiving(tunnel(receiver.port)) as proxy,
-        local_sender(ca_file=authority.file, proxy=proxy.url if by_proxy else None) as sender,
+        local_sender(ca_file=authority.file, proxy=proxy.origin if by_proxy else None) as sender,
     ):
         for host in ("a.example", "127.0.0.1", "b.example") * 2:
             result = await sender.send(to(f"https://{host}:{receiver.port}/"))
@@ -130,7 +130,7 @@ async def test_flood_of_hello_requests_fails_the_handshake(size: int, records: i
     """OpenSSL skips any number of these messages, which are all zeros. A flood of them froze the event loop."""
     flood = (b"\x16\x03\x03" + size.to_bytes(2) + bytes(size)) * records
     async with receiving(flood, parse=False) as receiver, receiving(tunnel(receiver.port)) as proxy:
-        result = await push(f"https://a.example:{receiver.port}/", proxy=proxy.url if by_proxy else None)
+        result = await push(f"https://a.example:{receiver.port}/", proxy=proxy.origin if by_proxy else None)
     assert (result.code, result.ours) == (Code.TLS_FAILED, False)
     assert "too many TLS records" in str(result.advice)
 
@@ -423,7 +423,8 @@ def test_invalid_settings_fail_at_startup(tmp_path: Path):
     for file in (tmp_path / "missing.pem", Path(__file__)):
         with pytest.raises(StartupError, match="cannot use the ca_file"):
             local_sender(ca_file=file)
-    for proxy in ("user:word@proxy:3128", "socks5://user:word@proxy:1080", "http://", "", "http://user:word@[::1"):
+    misread = ("http://user:pass@word/x@proxy", "http://user:1?word@proxy", "http://user:1#word@proxy", "http://a..b")
+    for proxy in ("user:word@proxy:3128", "socks5://user:word@proxy", "http://", "", "http://user:word@[::1", *misread):
         with pytest.raises(StartupError, match="egress_proxy must be a URL") as raised:
             local_sender(proxy=proxy)
         assert "word" not in str(raised.value)
@@ -451,7 +452,7 @@ async def test_proxy_gets_the_target_and_its_credentials(authority: Authority, r
 async def test_proxy_does_not_bypass_vetting(resolves: bool):
     async with (
         receiving(NO_CONTENT) as proxy,
-        local_sender(allowed=(), proxy=proxy.url, proxy_resolves=resolves) as sender,
+        local_sender(allowed=(), proxy=proxy.origin, proxy_resolves=resolves) as sender,
     ):
         for host in ["127.0.0.1", "[::1]", "2130706433"] + ([] if resolves else ["a.example"]):
             assert (await sender.send(to(f"https://{host}/"))).code is Code.ADDRESS_REFUSED
@@ -460,8 +461,8 @@ async def test_proxy_does_not_bypass_vetting(resolves: bool):
 
 async def test_name_that_only_the_proxy_resolves():
     async with receiving(NO_CONTENT) as proxy:
-        assert await push("http://unknown.example/", proxy=proxy.url, proxy_resolves=True, allowed=()) == DELIVERED
-        result = await push("http://unknown.example/", proxy=proxy.url)
+        assert await push("http://unknown.example/", proxy=proxy.origin, proxy_resolves=True, allowed=()) == DELIVERED
+        result = await push("http://unknown.example/", proxy=proxy.origin)
     assert (result.code, result.ours) == (Code.DNS_FAILED, True)
     assert "set egress_proxy_resolves" in str(result.advice)
 
@@ -475,21 +476,21 @@ async def test_slow_lookup_of_the_proxy_is_no_connect_timeout(authority: Authori
     clock = LoopClock(monkeypatch)
     async with receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver, receiving(look_up) as proxy:
         connect: Any = tunnel(receiver.port)
-        result = await push("https://a.example/", proxy=proxy.url, proxy_resolves=True, ca_file=authority.file)
+        result = await push("https://a.example/", proxy=proxy.origin, proxy_resolves=True, ca_file=authority.file)
     assert result == DELIVERED
 
 
 @pytest.mark.parametrize(("resolves", "code"), [(True, Code.DNS_FAILED), (False, Code.CONNECT_FAILED)])
 async def test_squid_without_a_destination_for_a_name_costs_no_attempt(resolves: bool, code: Code):
     async with receiving(response(500, "X-Squid-Error: ERR_CANNOT_FORWARD 0")) as proxy:
-        result = await push("https://a.example/", proxy=proxy.url, proxy_resolves=resolves)
+        result = await push("https://a.example/", proxy=proxy.origin, proxy_resolves=resolves)
     assert (result.code, result.ours) == (code, resolves)
 
 
 @pytest.mark.parametrize("dns_rotates", [False, True])
 async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any], dns_rotates: bool):
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
-    async with receiving(NO_CONTENT) as proxy, local_sender(proxy=proxy.url) as sender:
+    async with receiving(NO_CONTENT) as proxy, local_sender(proxy=proxy.origin) as sender:
         for number in (1, 2, 3):
             await sender.send(to("http://a.example/", attempt=number))
             if dns_rotates:
@@ -515,7 +516,7 @@ async def test_proxy_gets_the_second_address_while_the_first_is_down(
     async with (
         receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
         receiving(failure, tunnel(receiver.port) if scheme == "https" else NO_CONTENT) as proxy,
-        local_sender(proxy=proxy.url, ca_file=authority.file) as sender,
+        local_sender(proxy=proxy.origin, ca_file=authority.file) as sender,
     ):
         assert [(await sender.send(to(f"{scheme}://a.example/"))).code for _ in range(3)] == [first_code, None, None]
     assert ["127.0.0.2" in each.line for each in proxy.requests].count(True) == 1
@@ -534,7 +535,7 @@ async def test_proxy_gets_the_second_address_while_the_first_hangs(
     async with (
         receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
         receiving(time_out, tunnel(receiver.port)) as proxy,
-        local_sender(proxy=proxy.url, ca_file=authority.file, connect_timeout_s=30) as sender,
+        local_sender(proxy=proxy.origin, ca_file=authority.file, connect_timeout_s=30) as sender,
     ):
         assert [await sender.send(to("https://a.example/")) for _ in range(3)] == [DELIVERED] * 3
     assert ["127.0.0.2" in each.line for each in proxy.requests].count(True) == 1
@@ -543,7 +544,7 @@ async def test_proxy_gets_the_second_address_while_the_first_hangs(
 async def test_an_attempt_gives_the_proxy_a_limited_number_of_addresses(dns: dict[str, Any]):
     dns["a.example"] = [f"127.0.0.{n}" for n in range(1, 100)]
     async with receiving(response(503)) as proxy:
-        result = await push("https://a.example/", proxy=proxy.url)
+        result = await push("https://a.example/", proxy=proxy.origin)
     assert (result.code, result.ours, len(proxy.requests)) == (Code.CONNECT_FAILED, False, 8)
 
 
@@ -582,7 +583,7 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
 )
 async def test_only_a_fault_of_the_proxy_is_our_fault(scheme: str, script: Script, advice: str):
     async with receiving(script) as proxy:
-        result = await push(f"{scheme}://a.example/", proxy=proxy.url)
+        result = await push(f"{scheme}://a.example/", proxy=proxy.origin)
     assert result.ours == bool(advice)
     assert advice in str(result.advice)
     assert not (await attempt(script)).ours
@@ -594,18 +595,18 @@ async def test_only_a_fault_of_the_proxy_is_our_fault(scheme: str, script: Scrip
 @pytest.mark.parametrize("status", [403, 429, 503])
 async def test_retry_after_of_the_receivers_own_proxy_is_honoured(status: int):
     async with receiving(response(status, "Retry-After: 120", "Proxy-Status: cdn; error=http_request_error")) as proxy:
-        result = await push("http://a.example/", proxy=proxy.url)
+        result = await push("http://a.example/", proxy=proxy.origin)
     assert (result.retry_after_s, result.ours) == (120, False)
 
 
 async def test_closed_connection_costs_no_attempt_only_if_the_proxy_fails_too():
     for then, ours in ((response(400), False), (close_after(), True)):
         async with receiving(close_after(), then) as proxy:
-            assert (await push("http://a.example/", proxy=proxy.url)).ours == ours
+            assert (await push("http://a.example/", proxy=proxy.origin)).ours == ours
 
 
 async def test_proxy_that_fails_on_a_reused_connection_costs_no_attempt():
-    async with receiving(NO_CONTENT, close_after(), response(407)) as proxy, local_sender(proxy=proxy.url) as sender:
+    async with receiving(NO_CONTENT, close_after(), response(407)) as proxy, local_sender(proxy=proxy.origin) as sender:
         assert await sender.send(to("http://a.example/")) == DELIVERED
         assert (await sender.send(to("http://a.example/"))).ours
 
@@ -620,9 +621,9 @@ async def test_hanging_or_absent_proxy_is_our_fault_but_a_hanging_receiver_is_no
 
     monkeypatch.setattr(connections, "PROXY_CHECK_TIMEOUT_S", 30)
     async with receiving(working) as proxy:
-        assert not (await push(url, proxy=proxy.url, timeout_s=0.3)).ours
+        assert not (await push(url, proxy=proxy.origin, timeout_s=0.3)).ours
     async with receiving(hang) as proxy:
-        assert (await push(url, proxy=proxy.url, timeout_s=0.3, connect_timeout_s=0.2)).ours
+        assert (await push(url, proxy=proxy.origin, timeout_s=0.3, connect_timeout_s=0.2)).ours
     assert (await push(url, proxy="http://127.0.0.1:9")).ours
 
 

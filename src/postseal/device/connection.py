@@ -22,6 +22,7 @@ from urllib.request import getproxies, proxy_bypass
 
 from postseal.device import system
 from postseal.errors import RETRIES, RequestLost, Unreachable
+from postseal.urls import split_server_url
 
 CONNECT_TIMEOUT_S: Final = 10.0
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
@@ -170,6 +171,7 @@ class Connection:
             proxy, context = _proxy_for(host, address), _create_tls_context()
             with self._queue_handshake(url):
                 if proxy:
+                    address = address.replace(host, host.encode("idna").decode(), 1)
                     sock = self._start_tls(self._open_tunnel(proxy, address), host, context)
                 else:
                     sock = self._open_socket(host, port, context)
@@ -318,10 +320,11 @@ def _proxy_for(host: str, address: str) -> SplitResult | None:
     if not setting or proxy_bypass(host) or proxy_bypass(address):
         return None
     with suppress(ValueError):
-        proxy = urlsplit(setting if "//" in setting else f"//{setting}")
-        if proxy.hostname and proxy.port != 0 and proxy.scheme in ("", "http"):
+        proxy = split_server_url(setting if "//" in setting else f"//{setting}")
+        if proxy.scheme in ("", "http"):
             return proxy
-    raise _proxy_error("HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128 (only http:// is supported)")
+    rules = "use http:// and no path, and percent-encode the login"
+    raise _proxy_error(f"HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128 ({rules})")
 
 
 def _proxy_error(problem: str) -> Unreachable:

@@ -28,6 +28,7 @@ from postseal.delivery.push.addresses import alternate_families
 from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
 from postseal.errors import StartupError
 from postseal.limits import Cache, paused, read_in_slice
+from postseal.urls import split_server_url
 
 NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
 MAX_HEAD_BYTES = 32_768
@@ -519,9 +520,10 @@ def check_proxy_response(response: Response, origin: Origin, target: str) -> Non
 def _parse_proxy(url: str) -> tuple[Origin, str]:
     """Return the proxy's origin and its authorization header line, which may be empty."""
     try:
-        origin, parts = Origin.parse(url), urlsplit(url)
+        origin, parts = Origin.parse(url), split_server_url(url)
     except ValueError:  # The value may contain a password, so the message does not quote it.
-        raise StartupError("egress_proxy must be a URL such as http://proxy.example.net:3128") from None
+        fix = "Omit any path, and percent-encode the login."
+        raise StartupError(f"egress_proxy must be a URL such as http://proxy.example.net:3128. {fix}") from None
     if parts.username is None:
         return origin, ""
     credentials = base64.b64encode(unquote(f"{parts.username}:{parts.password or ''}").encode())

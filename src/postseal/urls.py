@@ -1,0 +1,16 @@
+"""The URLs of proxies and brokers, which may contain a password."""
+
+from urllib.parse import SplitResult, urlsplit
+
+
+def split_server_url(url: str) -> SplitResult:
+    """Split a URL that has at most a scheme, a login, a host and a port. Raises ValueError, which may quote the URL.
+
+    An unescaped `/`, `?` or `#` in a password ends the host early. A part of the login would then pass for the host,
+    and reach name servers and error messages.
+    """
+    parts = urlsplit(url)
+    if not parts.hostname or parts.port == 0 or parts.path not in ("", "/") or parts.query or parts.fragment:
+        raise ValueError("the URL must end with a host and an optional port")
+    parts.hostname.encode("idna")  # A lookup would raise the same UnicodeError for an invalid name.
+    return parts
