@@ -5,8 +5,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from hostile import answer, listening, responding
 from plane import Opened, Plane, program, run_program, send
 
+from certificates import make_authority
 from postseal.device import Device, DeviceError
 
 FORKS_WHILE_IT_WRITES = """
@@ -234,3 +236,113 @@ for chosen in itertools.count():
 print(chosen)"""
     assert int(run_program(home, code)) > 100
     assert not list(home.glob("*damaged*"))
+
+
+INTERRUPTS_THE_FORK_HOOKS = """
+import itertools, threading
+from postseal.device import store, system
+device, sys.unraisablehook = Device(home), id
+def interrupt(frame, event, _):
+    if event in ("call", "c_return") and frame.f_code.co_name.endswith("_fork") and next(points) == chosen:
+        raise KeyboardInterrupt
+def use():
+    with store._stores_lock, system._fork_gate:
+        results.append(device._store.query("SELECT 1"))
+signal.alarm(60)
+for chosen in itertools.count():
+    points, results = itertools.count(), []
+    sys.setprofile(interrupt)
+    child = os.fork()
+    sys.setprofile(None)
+    (thread := threading.Thread(target=use, daemon=True)).start()
+    thread.join(20)
+    if not child:
+        os._exit(not results)
+    assert results and not os.wait()[1], chosen
+    if next(points) <= chosen:
+        break
+print(chosen)"""
+
+
+def test_an_interrupt_at_any_point_of_the_fork_hooks_leaves_both_processes_usable(home: Path):
+    """Python ignores the exception and forks. The hooks left a lock held, or the child with a connection."""
+    assert int(run_program(home, INTERRUPTS_THE_FORK_HOOKS)) > 20
+
+
+FORKS_DURING_A_REQUEST = """
+import threading
+from postseal.device.http import HttpClient, Session
+calls, inside = set(), []
+is_inside, forking, forked = (threading.Semaphore(0) for _ in range(3))
+os.register_at_fork(before=forking.release)
+def pause_in_openssl(frame, event, function):
+    if event == "c_call" and frame.f_code.co_filename.endswith("/ssl.py") and function.__name__ in names:
+        calls.add(function.__name__)
+        inside.append(function.__name__)
+        is_inside.release()
+        forking.acquire()
+        forked.acquire(timeout=0.02)  # A fork that does not wait happens now.
+        inside.clear()
+def request():
+    sys.setprofile(pause_in_openssl)
+    HttpClient(Session(url)).get("/")
+names = {"set_default_verify_paths", "_wrap_socket", "do_handshake", "write", "read"}
+signal.alarm(60)
+(thread := threading.Thread(target=request, daemon=True)).start()
+while thread.is_alive():
+    if is_inside.acquire(timeout=0.01):
+        if os.fork() == 0:
+            os._exit(len(inside))
+        forked.release()
+        assert not os.wait()[1], calls
+        forked.acquire(blocking=False)
+assert calls == names, calls"""
+
+
+def test_a_fork_waits_for_calls_into_openssl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """The child inherited a lock of OpenSSL, and hung in its first request."""
+    authority = make_authority(tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    with listening(responding(answer("200 OK", b"{}")), authority.serving("IP:127.0.0.1")) as port:
+        run_program(tmp_path, f"url = 'https://127.0.0.1:{port}'{FORKS_DURING_A_REQUEST}")
+
+
+FORKS_WHILE_THE_PEER_IS_SILENT = """
+import socket, threading
+from postseal.device import connection, system
+system.FORK_WAIT_S = connection.HANDSHAKE_TIMEOUT_S = 3600
+signal.alarm(60)
+server = socket.create_server(("127.0.0.1", 0))
+url = f"https://127.0.0.1:{server.getsockname()[1]}"
+threading.Thread(target=connection.Connection(None).open, args=[url], daemon=True).start()
+(peer := server.accept()[0]).recv(1)
+if os.fork():
+    os.wait()
+os._exit(0)"""
+
+
+def test_a_fork_does_not_wait_for_the_network(tmp_path: Path):
+    run_program(tmp_path, FORKS_WHILE_THE_PEER_IS_SILENT)
+
+
+FORKS_WHILE_A_HANDLER_RUNS = """
+import threading
+device, started, forked = Device(home), threading.Event(), threading.Event()
+with device.connected(lambda _: started.set() or forked.wait() and None):
+    started.wait(60)
+    if os.fork() == 0:
+        signal.alarm(60)
+        receiver, is_claiming = device._workers.receiver, threading.Event()
+        receiver._claim_and_handle = lambda *_: is_claiming.set()
+        with device.connected(print):
+            is_claiming.wait()
+            print(receiver.is_handling, flush=True)
+        os._exit(0)
+    forked.set()
+os.wait()"""
+
+
+def test_a_child_does_not_wait_for_its_parents_handler(plane: Plane, home: Path):
+    """Leaving `connected` lasted until the child's long poll ended."""
+    plane.deliver("sensor")
+    assert run_program(home, FORKS_WHILE_A_HANDLER_RUNS) == "False\n"

@@ -16,7 +16,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
@@ -45,6 +45,34 @@ class _FinalResponse(http.client.HTTPResponse):
                 return
             self.headers = None  # pyright: ignore[reportAttributeAccessIssue] - makes `begin` read the next head
             super().begin()
+
+
+class _TlsSocket(ssl.SSLSocket):
+    """Waits for the network outside OpenSSL, so that a fork can wait for each call into OpenSSL."""
+
+    def do_handshake(self, *arguments: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        self._call(super().do_handshake, *arguments)
+
+    def read(self, *arguments: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return self._call(super().read, *arguments)  # pyright: ignore[reportDeprecated] - `recv` calls it
+
+    def send(self, *arguments: Any) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return self._call(super().send, *arguments)
+
+    def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        timeout_s = self.gettimeout()
+        while True:
+            try:
+                self.settimeout(0)
+                return system.delay_forks(method, *arguments)
+            except ssl.SSLWantReadError:
+                event = selectors.EVENT_READ
+            except ssl.SSLWantWriteError:
+                event = selectors.EVENT_WRITE
+            finally:
+                self.settimeout(timeout_s)
+            if not _is_ready(self, timeout_s, event):
+                raise TimeoutError
 
 
 @dataclass(eq=False, slots=True)
@@ -160,7 +188,7 @@ class Connection:
     def open(self, url: str) -> http.client.HTTPConnection:
         """Reuse the connection to `url`, or open one. Raises OSError, or Unreachable for a proxy or a TLS setting."""
         # An idle connection is readable only if the peer has closed it.
-        if self._connection is not None and self._url == url and not _is_readable(self._connection.sock, 0):
+        if self._connection is not None and self._url == url and not _is_ready(self._connection.sock, 0):
             return self._connection
         self.disconnect()
         target = urlsplit(url)
@@ -256,14 +284,15 @@ class Connection:
     ) -> socket.socket:
         """Complete the handshake. Unless the address is the last, the peer must respond within CONNECT_TIMEOUT_S."""
         with self.deadline(HANDSHAKE_TIMEOUT_S):
-            self._socket = sock = context.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
+            sock = system.delay_forks(context.wrap_socket, sock, server_hostname=host, do_handshake_on_connect=False)
+            self._socket = sock
             timeout_s = sock.gettimeout()
             sock.settimeout(timeout_s if is_last else 0)
             try:
                 sock.do_handshake()
-            except ssl.SSLWantReadError:
-                if not _is_readable(sock, CONNECT_TIMEOUT_S):
-                    raise TimeoutError from None
+            except TimeoutError:
+                if is_last or not _is_ready(sock, CONNECT_TIMEOUT_S):
+                    raise
             sock.settimeout(timeout_s)
             sock.do_handshake()
         return sock
@@ -299,20 +328,23 @@ class Connection:
 _handshakes: Final = list[_Handshake]()  # Oldest first.
 
 
-def _is_readable(sock: socket.socket, timeout_s: float) -> bool:
-    with selectors.DefaultSelector() as selector:
-        selector.register(sock, selectors.EVENT_READ)
+def _is_ready(sock: socket.socket, timeout_s: float | None, event: int = selectors.EVENT_READ) -> bool:
+    # The default selector would need a descriptor of its own.
+    with getattr(selectors, "PollSelector", selectors.SelectSelector)() as selector:
+        selector.register(sock, event)
         return bool(selector.select(timeout_s))
 
 
 def _create_tls_context() -> ssl.SSLContext:
     try:
-        return ssl.create_default_context()
+        context = system.delay_forks(ssl.create_default_context)
     except OSError as error:
         if error.errno == errno.EMFILE:
             raise
         problem = f"TLS cannot use {error.filename or 'a local file'}: {_describe(error)}"
         raise Unreachable(problem, advice="Check SSLKEYLOGFILE, SSL_CERT_FILE and SSL_CERT_DIR.") from None
+    context.sslsocket_class = _TlsSocket
+    return context
 
 
 def _proxy_for(host: str, address: str) -> SplitResult | None:

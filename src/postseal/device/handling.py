@@ -65,6 +65,7 @@ class Watcher:
 
     def resume(self) -> None:
         """Learn how earlier receivers have ended."""
+        self.running.clear()  # A forked child inherits this set, but not the handlers.
         matches = map(CRASH_SUBJECT.fullmatch, _report_crashes(self._home))
         self._crashed = {match[0]: match[2] for match in matches if match}
 

@@ -19,7 +19,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager, nullcontext, suppress
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final, ParamSpec, TypeVar
@@ -144,26 +144,22 @@ class Store:
     @staticmethod
     def before_fork() -> None:
         """Close all connections. A child that inherited one would write to a WAL that the parent deletes."""
-        _stores_lock.acquire()
+        system.hold_during_fork(_stores_lock)
         for self in _stores:
             self._rescue_wal()
         for self in _stores:
-            self._lock.acquire()
+            system.hold_during_fork(self._lock)
             if self._connection is not None and not self._connection.in_transaction:
                 self._disconnect()
 
     @staticmethod
-    def after_fork(*, in_child: bool) -> None:
-        """Let threads continue. Each process opens its own connection."""
+    def after_fork() -> None:
+        """Let a forked child open its own connections."""
         for self in _stores:
-            if in_child:
-                self._lock = threading.RLock()
-                self._writers.clear()
-                if self._connection is None:  # Otherwise the forking thread was inside a transaction.
-                    self._pid = os.getpid()
-            else:
-                self._lock.release()
-        _stores_lock.release()
+            self._lock = threading.RLock()
+            self._writers.clear()
+            if self._connection is None:  # Otherwise the forking thread was inside a transaction.
+                self._pid = os.getpid()
 
     @interruptible
     def transaction(self, *, durable: bool = True, ignores_shutdown: bool = False) -> Generator[sqlite3.Connection]:
@@ -646,11 +642,7 @@ _stores: Final = WeakSet[Store]()
 _connected_stores: Final = set[Store]()
 # Closing any descriptor of a database would release the locks that SQLite holds on it in this process.
 _kept_descriptors: Final[dict[Inode, int]] = {}
-system.register_at_fork(
-    before=Store.before_fork,
-    after_in_parent=partial(Store.after_fork, in_child=False),
-    after_in_child=partial(Store.after_fork, in_child=True),
-)
+system.register_at_fork(before=Store.before_fork, after_in_child=Store.after_fork)
 
 
 @atexit.register

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, ParamSpec, TypeVar
 
 from postseal.errors import RETRIES, Unreachable
 from postseal.private_files import open_private
@@ -35,6 +35,13 @@ LOCKED_BYTE = 1024  # Windows refuses to read a locked range, so the lock lies b
 LINUX_FLOCK = "hhqqi0q"  # The C structure: type, whence, start, length and process id.
 FIRST_FREE_DESCRIPTOR = 100  # Shell scripts use low numbers for their own redirections.
 FIRST_NON_POSIX_DESCRIPTOR = 10  # A portable script cannot name this descriptor or a higher one.
+FORK_WAIT_S = 10.0  # A call of `delay_forks` that takes longer probably hangs.
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_forking: Final = threading.local()  # `holders` keeps the locks that this thread's fork has acquired.
+_fork_gate: Final = threading.RLock()
+_delaying_threads: Final = dict[object, int]()  # The thread of each running call of `delay_forks`.
 
 
 def state_folder(environment: Mapping[str, str]) -> Path:
@@ -52,9 +59,53 @@ def uptime_s() -> float:
 
 
 def register_at_fork(**hooks: Callable[[], object]) -> None:
-    """Call `os.register_at_fork` if the system can fork."""
+    """Call `os.register_at_fork` if the system can fork. The hooks must be safe to repeat.
+
+    If a signal handler raises inside a hook, Python ignores the exception and continues. So each hook runs twice.
+    """
     if sys.platform != "win32":
         os.register_at_fork(**hooks)
+        os.register_at_fork(**hooks)
+
+
+def hold_during_fork(lock: threading.RLock) -> None:
+    """Acquire a lock in a `before` hook. Both processes release it after the fork."""
+
+    def hold() -> Generator[None]:
+        with lock:  # Dropping the generator releases the lock if it was acquired. No signal handler can prevent that.
+            yield
+
+    vars(_forking).setdefault("holders", []).append(holder := hold())
+    next(holder)
+
+
+def delay_forks(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function while no other thread forks, because a child would inherit the locks of a C library as held.
+
+    Several threads may do so at once. The function must not wait for the network.
+    """
+    call, thread = object(), threading.get_ident()
+    try:
+        with _fork_gate:
+            _delaying_threads[call] = thread
+        return function(*args, **kwargs)
+    finally:
+        _delaying_threads.pop(call, None)
+
+
+def _before_fork() -> None:
+    hold_during_fork(_fork_gate)
+    deadline_s = time.monotonic() + FORK_WAIT_S
+    while set(_delaying_threads.copy().values()) - {threading.get_ident()} and time.monotonic() < deadline_s:
+        time.sleep(0.001)
+
+
+def _after_fork() -> None:
+    vars(_forking).clear()
+
+
+register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork)
+register_at_fork(after_in_child=_delaying_threads.clear)
 
 
 def start_timer(delay_s: float, function: Callable[..., object], *arguments: object) -> threading.Timer:
