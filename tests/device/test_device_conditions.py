@@ -13,6 +13,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
+from http.client import HTTPConnection
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -29,7 +30,7 @@ from postseal.device.home import Conditions, FileLock
 from postseal.device.receive import Receiver
 from postseal.device.sync import SyncReport
 from postseal.errors import Busy
-from until import until
+from until import WAIT_LIMIT_S, until
 
 
 def problems(device: Device) -> dict[str, str]:
@@ -183,6 +184,50 @@ def test_a_lock_holder_is_stuck_only_if_no_sync_progresses_while_the_machine_run
         assert f"process {other.pid} " in device.status().conditions[0].text
         device._workers.syncer._show_progress(SyncReport(), is_delivering=True)
         assert problems(device) == {}
+
+
+@pytest.mark.parametrize("call", ["socket.getaddrinfo", "postseal.device.sync.post_batch"])
+def test_a_job_that_hangs_is_a_condition(device: Device, monkeypatch: pytest.MonkeyPatch, call: str):
+    """The sync gives up only if the job has no connection yet. Any other job may still change the outbox."""
+    may_return = threading.Event()
+
+    def hang(*_: object, **__: object) -> None:
+        monkeypatch.setattr("postseal.device.sync.HANG_S", 0.5)
+        may_return.wait(WAIT_LIMIT_S)
+        raise Unreachable("the call has returned")
+
+    send(device, 1)
+    monkeypatch.setattr("postseal.device.sync.POLL_S", 0.01)
+    monkeypatch.setattr("postseal.device.sync.ROUND_S", 0.1)
+    monkeypatch.setattr(call, hang)
+    with ThreadPoolExecutor() as pool:
+        try:
+            sync = pool.submit(device._workers.syncer.sync, retry_for_s=0, stop=threading.Event(), upkeep=bool)
+            until(lambda: problems(device) == {"sending": "sync_hangs"})
+            assert f"process {os.getpid()} hangs" in device.status().conditions[0].text
+            if call == "socket.getaddrinfo":
+                assert isinstance(sync.exception(WAIT_LIMIT_S), Unreachable)
+            assert FileLock(device._home.root / "syncing").is_held() == (call != "socket.getaddrinfo")
+        finally:
+            may_return.set()
+
+
+def test_a_request_within_its_deadline_is_no_hang(device: Device, monkeypatch: pytest.MonkeyPatch):
+    rounds, getresponse = threading.Semaphore(0), HTTPConnection.getresponse
+
+    def respond_late(connection: HTTPConnection) -> object:
+        with monkeypatch.context() as patch:
+            patch.setattr("postseal.device.sync.HANG_S", 0.1)
+            while rounds.acquire(blocking=False):
+                pass
+            assert all(rounds.acquire(timeout=WAIT_LIMIT_S) for _ in range(20))
+        return getresponse(connection)
+
+    send(device, 1)
+    monkeypatch.setattr("postseal.device.sync.POLL_S", 0.01)
+    monkeypatch.setattr("postseal.device.sync.ROUND_S", 0)
+    monkeypatch.setattr(HTTPConnection, "getresponse", respond_late)
+    assert device._workers.syncer.sync(retry_for_s=0, stop=threading.Event(), upkeep=rounds.release).acknowledged == 1
 
 
 def test_a_handler_that_freezes_its_process_is_a_condition(

@@ -79,6 +79,7 @@ class _TlsSocket(ssl.SSLSocket):
 class _Handshake:
     """A connection that runs a TLS handshake, or waits to do so."""
 
+    connection: "Connection"
     key: tuple[int, str]  # The group and the URL.
     aborted: threading.Event
     addresses: deque[str]
@@ -94,8 +95,9 @@ class Connection:
     _total_bytes = 0  # The progress of all connections of this process.
 
     def __init__(self, group: object) -> None:
-        self.is_connecting = False  # Name resolution and connect() cannot be aborted.
+        self.is_connecting = False  # Creating a TLS context, name resolution and connect() cannot be aborted.
         self.is_queued = False  # The connection waits for the TLS handshake of another one.
+        self.busy_until_s = 0.0  # The running deadline, or the time of the last step. A thread far beyond it hangs.
         self.is_closed = self.was_suspended = False
         self.aborted = threading.Event()  # Each request has its own.
         self._group = group
@@ -134,6 +136,7 @@ class Connection:
         A suspension during the block sets `was_suspended`.
         """
         deadline_s, has_ended, awake_s = time.monotonic() + timeout_s, threading.Event(), system.uptime_s()
+        self.busy_until_s = deadline_s
         start_sent, start_received = self._count_bytes()
         body_bytes, own_bytes, credited_bytes, lock = 0, 0, Connection._total_bytes, threading.Lock()
 
@@ -154,7 +157,7 @@ class Connection:
                     own_bytes += new_bytes
                     Connection._total_bytes += new_bytes
                     link_bytes, credited_bytes = Connection._total_bytes - credited_bytes, Connection._total_bytes
-                    deadline_s = min(deadline_s + link_bytes / MIN_BYTES_PER_S, now_s + timeout_s)
+                    self.busy_until_s = deadline_s = min(deadline_s + link_bytes / MIN_BYTES_PER_S, now_s + timeout_s)
 
         def watch() -> None:
             while not has_ended.wait(min(deadline_s - time.monotonic(), WATCH_INTERVAL_S)):
@@ -172,6 +175,7 @@ class Connection:
                 raise
         finally:
             has_ended.set()
+            self.busy_until_s = time.monotonic()
             detect_suspension()  # This thread may resume before the watcher.
             if time.monotonic() >= deadline_s:
                 watcher.join()  # The watcher must not shut down the socket of the next request.
@@ -196,7 +200,8 @@ class Connection:
         port = target.port or (http.client.HTTPS_PORT if is_https else http.client.HTTP_PORT)
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         if is_https:
-            proxy, context = _proxy_for(host, address), _create_tls_context()
+            with self._connecting():
+                proxy, context = _proxy_for(host, address), _create_tls_context()
             with self._queue_handshake(url):
                 if proxy:
                     address = address.replace(host, host.encode("idna").decode(), 1)
@@ -222,11 +227,12 @@ class Connection:
         def queue() -> list[_Handshake]:  # An aborted connection may hang in a lookup.
             return [each for each in _handshakes.copy() if each.key == own.key and not each.aborted.is_set()]
 
-        own = _Handshake((id(self._group), url), self.aborted, self._addresses)
+        own = _Handshake(self, (id(self._group), url), self.aborted, self._addresses)
         try:
             _handshakes.append(own)
-            while queue()[:1] != [own] and not own.error:
+            while (first := queue()[:1]) != [own] and not own.error:
                 self.is_queued = True
+                self.busy_until_s = first[0].connection.busy_until_s if first else self.busy_until_s
                 if self.aborted.wait(HANDSHAKE_POLL_S):
                     raise ConnectionAbortedError
             self.is_queued, self._addresses = False, own.addresses
@@ -273,7 +279,7 @@ class Connection:
 
     @contextmanager
     def _connecting(self) -> Generator[None]:
-        self.is_connecting = True
+        self.is_connecting, self.busy_until_s = True, time.monotonic()
         try:
             yield
         finally:

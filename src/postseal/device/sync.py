@@ -14,6 +14,7 @@ One process syncs at a time. It may crash at any point: events without a recorde
 """
 
 import math
+import os
 import random
 import re
 import threading
@@ -61,6 +62,7 @@ MAX_GAP_S: Final = 3_600.0  # How long an event that never gets through may hold
 MIN_LOSSES: Final = 5  # Losses that must depend on the event itself before it is rejected.
 MAX_CONTROLS: Final = 16  # The most control requests before each of these losses.
 TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
+HANG_S: Final = 300.0  # A job hangs if it is inactive for this long beyond its pause or its request's deadline.
 RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
@@ -185,13 +187,22 @@ class _Job:
     def idle_s(self) -> float:
         return time.monotonic() - self.progress_s
 
+    @property
+    def is_hanging(self) -> bool:
+        return time.monotonic() - max(self.progress_s, self.http.connection.busy_until_s) > HANG_S
+
+    def wait(self, pause_s: float) -> bool:
+        """Pause, and return whether the job must stop."""
+        self.http.connection.busy_until_s = time.monotonic() + pause_s
+        return self.stop.wait(pause_s)
+
     @contextmanager
     def take_turn(self) -> Generator[None]:
         """Wait for the jobs ahead. Stop waiting if no job in the queue makes progress, or timeouts would add up."""
         self.queue.append(self)
         try:
             while self.queue[0] is not self and any(job.idle_s < TIMEOUTS_S for job in self.queue):
-                if self.stop.wait(POLL_S):
+                if self.wait(POLL_S):
                     raise Unreachable("the request was aborted")
             yield
         finally:
@@ -221,6 +232,19 @@ def _abandon(jobs: Collection[_Job]) -> None:
         while job.thread and job.thread.is_alive() and not job.http.connection.is_connecting:
             job.http.abort()  # The thread may have a new socket by now.
             job.thread.join(POLL_S)
+
+
+def _check_hangs(jobs: dict["Sender", _Job]) -> None:
+    """Give the projects of hanging jobs an error. Raise it unless one of these jobs could still change the outbox."""
+    if hanging := {sender: job.http.connection for sender, job in jobs.items() if job.is_hanging}:
+        problem = f"an upload of process {os.getpid()} hangs: it has been inactive for 5 minutes"
+        advice = "If this persists, restart the process. If it is a forked child, use the `spawn` start method."
+        error = Unreachable(problem, advice=advice, code="sync_hangs")
+        for sender in hanging:
+            sender.pause = pause = Pause(error, Backoff())
+            pause.restart()  # Another process can take the lock meanwhile.
+        if all(connection.is_connecting or connection.is_queued for connection in hanging.values()):
+            raise error
 
 
 class Sender:
@@ -298,7 +322,7 @@ class Sender:
         backoff, pause_s = Backoff(), 0.0  # These apply while only single events are paused.
         while True:
             pause_s = self.pause.until_s - time.monotonic() if self.pause else pause_s
-            if pause_s > 0 and (job.idle_s + pause_s >= retry_for_s or job.stop.wait(pause_s)):
+            if pause_s > 0 and (job.idle_s + pause_s >= retry_for_s or job.wait(pause_s)):
                 return
             try:
                 self._attempt(job, retry_for_s, newest)
@@ -650,6 +674,7 @@ class Syncer:
         waiting = [sender for sender, stream in streams if sender.needs_sync(stream)]
         awaited, jobs, ended = set(waiting), dict[Sender, _Job](), SimpleQueue[Sender]()
         started_s, round_ends_s, queue = time.monotonic(), time.monotonic() + ROUND_S, list[_Job]()
+        watched_s = resumed_s = started_s
 
         def has_room() -> bool:
             # While handshakes queue up, a job's connection becomes free sooner than a new one opens.
@@ -676,6 +701,10 @@ class Syncer:
                         is_free = sender not in jobs and sender not in awaited
                         if is_free and sender.has_due(stream) and has_room():
                             start(sender)
+                if (now_s := time.monotonic()) - watched_s > HANG_S / 2:  # The jobs were suspended with this thread.
+                    resumed_s = now_s
+                if (watched_s := now_s) - resumed_s > HANG_S / 2:
+                    _check_hangs(jobs)
                 if on_round and awaited and time.monotonic() >= round_ends_s:
                     on_round(awaited, not waiting and all(job.has_delivered for job in jobs.values()))
                     round_ends_s = time.monotonic() + ROUND_S
