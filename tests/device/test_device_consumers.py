@@ -71,7 +71,7 @@ from postseal.consumer import Commands
 commands = Commands({plane.url!r}, {credential(plane, "sender")!r}, "apollo", retry_for_s=0)
 def port():
     commands.send("sensor", "heartbeat", {beat(1)})
-    return commands._transports[0]._client._socket.getsockname()[1]
+    return commands._transports[0]._client.connection._socket.getsockname()[1]
 parents = port()
 if not os.fork():
     print(port() != parents, flush=True)
