@@ -433,6 +433,19 @@ def test_waiting_result_does_not_follow_the_device(plane: Plane, home: Path, dev
     assert [each.code for each in device.status().conditions] == ["route_mismatch"] * is_kept
 
 
+def test_a_running_handler_survives_an_enrolment_at_a_tenant_that_was_created_again(
+    plane: Plane, home: Path, device: Device, commands: Commands
+):
+    def handle(_command: Command) -> None:
+        plane.query("UPDATE tenants SET created_at = now() WHERE tenant = %s")
+        code = plane.invite("sensor", adds_key=True)
+        enrolment.enrol(Home(home), url=plane.url, tenant=plane.tenant, device="sensor", code=code, restored=True)
+
+    send(commands)
+    device.receive(handle)
+    assert plane.states("sensor") == ["delivered"]
+
+
 @pytest.mark.parametrize("change", ["tenant", "name", "service"])
 def test_home_does_not_become_another_device_while_a_handler_runs(
     plane: Plane, home: Path, device: Device, commands: Commands, change: str

@@ -149,6 +149,7 @@ class Identity:
     contact_ms: int | None  # The last response from the service.
     skew_ms: int | None = None  # How far the local clock was ahead at that time.
     rotating: str | None = None  # The new key of an interrupted rotation. The service may have accepted it.
+    keyid_before: str | None = None  # See `earlier_keyids`.
     generation: int = 1  # Increases when the home becomes another device.
 
     @classmethod
@@ -172,10 +173,12 @@ class Identity:
         return (self.tenant, self.tenant_created_at_us) == (other.tenant, other.tenant_created_at_us)
 
     def is_same_device(self, other: Self) -> bool:
-        """Whether both have the same name and tenant, and the home has not been another device in between."""
+        """Whether the later identity `other` has the same name and tenant, with no other device in between."""
         # Each enrolment has a new key. With the same key, another generation is only damage.
         is_replaced = self.generation != other.generation and self.keyid != other.keyid
-        return self.is_same_tenant(other) and self.device == other.device and not is_replaced
+        # `init --restored` accepts a tenant that was created again, and then keeps the earlier keys.
+        is_same_tenant = self.is_same_tenant(other) or self.keyid in (other.keyid_before or "").split()
+        return is_same_tenant and self.device == other.device and not is_replaced
 
     def since_contact_ms(self) -> int | None:
         """Estimate the time since the last contact, for display only. None if the local clock was set back."""
