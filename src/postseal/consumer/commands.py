@@ -4,14 +4,13 @@ import math
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 from uuid import uuid4
 
 from msgspec import Struct
 
-from postseal.consumer.transport import Transport, run_in_thread
+from postseal.consumer.transport import Transport, cancellation, run_in_thread
 from postseal.errors import PATTERNS, PostsealError, Refused, Unavailable
 from postseal.wire.payload import IDEMPOTENCY_KEY
 
@@ -22,8 +21,6 @@ MIN_POLL_S: Final = 1.0  # A busy service ends long polls immediately.
 P = ParamSpec("P")
 T = TypeVar("T")
 Data = Mapping[str, Any] | None
-
-_cancelled = ContextVar[threading.Event | None]("cancelled", default=None)  # Of the asyncio call that a thread runs.
 
 
 class CommandOptions(TypedDict, total=False):
@@ -265,8 +262,6 @@ class Commands:
 
     def _request(self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
         """Use an idle connection, so that a long poll does not delay other threads. A lock would not survive a fork."""
-        if (cancelled := _cancelled.get()) and cancelled.is_set():
-            raise Unavailable("The call was cancelled.")
         try:
             transport = self._idle.pop()
         except IndexError:
@@ -287,7 +282,7 @@ def _in_thread(
         cancelled = threading.Event()
 
         def work() -> T:
-            _cancelled.set(cancelled)
+            cancellation.set(cancelled)
             return method(self.blocking, *args, **kwargs)
 
         try:

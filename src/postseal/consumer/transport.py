@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from http import HTTPStatus
 from http.client import HTTPMessage
 from typing import Final, TypeVar
@@ -29,6 +29,8 @@ QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run
 QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses are blamed on the size.
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
 log: Final = logging.getLogger("postseal.consumer")
+cancellation: Final = ContextVar[threading.Event | None]("cancellation", default=None)
+"""If a thread serves an asyncio call, this event is set when that call is cancelled."""
 
 
 class _Client(HttpClient):
@@ -105,7 +107,8 @@ class Transport:
             body, fields["Content-Type"] = msgspec.json.encode(document), "application/json"
 
         backoff, deadline_s, doubt = Backoff(), None, ""
-        while not self.closed.is_set():
+        cancelled = cancellation.get() or self.closed
+        while not (self.closed.is_set() or cancelled.is_set()):
             scaled = {
                 name: math.ceil(most * self._scale) for name, most in (("limit", limit), ("wait", wait_s)) if most
             }
