@@ -52,7 +52,7 @@ PROXY_MAX_STALE_S = 600.0
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
-_CONTENT_LENGTH = re.compile(rb"\r?\ncontent-length: (\d{1,9})(?=\r?\n)", re.IGNORECASE)
+_CONTENT_LENGTH = re.compile(rb"\r?\ncontent-length:[ \t]*+(\d{1,9})[ \t]*+(?=\r?\n)", re.IGNORECASE)
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
     403: "If it allows names only, set egress_proxy_resolves.",
     429: "Raise its rate limit.",
@@ -150,7 +150,7 @@ class Connection(asyncio.Protocol):
         finally:
             if reader.head.cancelled():  # Once the head has arrived, the next request may own the connection.
                 # After a normal close, the kernel would keep sending the request, even after a later delivery.
-                with suppress(OSError):  # The socket may be closed already.
+                with suppress(OSError, ValueError):  # The socket may be closed already.
                     self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
                 self.close()
             del reader  # Its exception would form a reference cycle with this frame, and keep the request.
