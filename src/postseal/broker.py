@@ -32,7 +32,7 @@ def check_url(url: str) -> None:
         if split_server_url(url).scheme in ("nats", "tls"):
             return
     raise ValueError(
-        "write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT, with no further / ? or #"
+        "write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT, and use a password without / ? or #"
     )
 
 

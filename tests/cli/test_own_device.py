@@ -370,7 +370,7 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
         (SyncReport(lost=1, pending=1), "requeued 1 that the service had lost; sent 0; pending 1\n"),
         (
             SyncReport(acknowledged=3, filled=2),
-            "sent 3; pending 0\npostseal: events that neither the service nor this device has: 2. ",
+            "sent 3; pending 0\npostseal: events missing from both the service and this device: 2. ",
         ),
     ],
     ids=["again", "not yet", "gone"],

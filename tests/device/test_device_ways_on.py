@@ -120,13 +120,19 @@ def test_a_failure_is_shown_before_a_long_round_ends(plane: Plane, device: Devic
     assert codes(device) == []
 
 
-@pytest.mark.parametrize(("path", "code"), [("report", "report_failed"), ("credential", "not_the_service")])
-@pytest.mark.parametrize(("slow_s", "is_repeated"), [(600, True), (0, False)])
+@pytest.mark.parametrize(
+    ("path", "code", "slow_s", "is_repeated"),
+    [
+        ("report", "report_failed", 600, True),
+        ("report", "report_failed", 0, False),
+        ("credential", "not_the_service", 600, True),  # A renewal always pauses for RENEWAL_RETRY_S.
+    ],
+)
 def test_failing_upkeep_is_shown_and_pauses_if_it_is_slow(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: str, code: str, slow_s: int, is_repeated: bool
 ):
     monkeypatch.setattr(report, "REPORT_INTERVAL_S", 0.0)
-    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0 if is_repeated else 600.0)
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
     monkeypatch.setattr(http, "SLOW_UPKEEP_S", slow_s)
     monkeypatch.setattr(http, "UPKEEP_PAUSE_S", 1e6)
     device._store.write("UPDATE device SET credential_renews_ms = 0")

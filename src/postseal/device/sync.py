@@ -72,8 +72,8 @@ MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothi
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
 EVENTS_LOST: Final = (
-    "events that neither the service nor this device has: %d. Heartbeats fill the gaps."
-    " These events are lost, except for command results that the device has replaced with newer ones"
+    "events missing from both the service and this device: %d. They are lost, unless they were command results"
+    " that newer results replaced. Heartbeats fill the gaps"
 )
 BLOCKED: Final = {
     "sequence_conflict": (
