@@ -178,7 +178,7 @@ def head(raw: bytes) -> None:
     fields = _fields(raw)
     if fields is None:
         return
-    scope = {"type": "http", "headers": fields, "client": ("10.1.1.1", 4711)}
+    scope = {"type": "http", "headers": fields, "query_string": b"", "client": ("10.1.1.1", 4711)}
     found = Request(scope, asyncio.Future, PROXIES, BodyBudget(0), None)
     values = {name: [value for other, value in fields if other == name] for name, _ in fields}
     if found.credential is not None:
