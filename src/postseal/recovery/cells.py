@@ -141,12 +141,19 @@ WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receiv
 async def wait_for_standbys(cell: Cell, on_warning: Callable[[str], None]) -> None:
     """Wait until the connected standbys have stored the cell's commits, unless commits already wait for a standby.
 
-    Raises AdminError after STANDBY_WAIT_S. Warns of a standby whose progress the login cannot see.
+    Raises AdminError after STANDBY_WAIT_S. Warns if the standbys or their progress are hidden.
     """
     [(position, may_look)] = await cell.query(
         "SELECT pg_current_wal_flush_lsn()::text, has_table_privilege('pg_stat_replication', 'SELECT')"
     )
-    if not (may_look and await find_failover_risk(cell.connection)):
+    if not may_look:
+        on_warning(
+            f"Warning: the standbys of cell {cell.number} are hidden, so a failover could undo this move and lose "
+            "data. Do not fail over until they have caught up. "
+            f"Grant SELECT on pg_stat_replication to {cell.prefix}_owner."
+        )
+        return
+    if not await find_failover_risk(cell.connection):
         return
     give_up_s = time.monotonic() + STANDBY_WAIT_S
     while True:
