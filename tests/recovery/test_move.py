@@ -72,11 +72,13 @@ class Cells:
     target: Access
     settings: Settings
     is_forced: bool = False
+    is_source_outdated: bool = False
 
     async def move(self, on_step: Callable[[str], None] = lambda _: None, *, abort: bool = False) -> None:
         """Run or abort the move."""
         async with open_cell(self.source, "acme") as source, open_cell(self.target, "acme") as target:
-            moving = move.Move(source, target, self.settings, "os:ada", is_forced=self.is_forced, on_step=on_step)
+            moving = move.Move(source, target, self.settings, "os:ada", on_step=on_step)
+            moving = replace(moving, is_forced=self.is_forced, is_source_outdated=self.is_source_outdated)
             await (moving.abort() if abort else moving.run())
 
     async def stop_at(self, last: str, *, abort: bool = False) -> None:
@@ -111,6 +113,20 @@ def rows_of(access: Access, tenant: str = "acme") -> dict[str, list[str]]:
     # The last column, the timeline, belongs to the cell.
     found["destinations"] = [row.rpartition(",")[0] for row in found["destinations"]]
     return {name: rows for name, rows in found.items() if rows}
+
+
+def target_options(cells: Cells, folder: Path) -> list[str]:
+    file = folder / "target.toml"
+    values = {"database_url": cells.target.owner, "signing_keys_dir": cells.settings.signing_keys_dir}
+    file.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in values.items()))
+    return ["--to", str(file)]
+
+
+async def run_command(access: Access, verb: str, *options: str) -> subprocess.CompletedProcess[str]:
+    command = [Path(sys.executable).with_name("postseal"), "tenant", verb, "acme", "--database-url", access.owner]
+    return await asyncio.to_thread(
+        lambda: subprocess.run([*command, *options], input="y\n", capture_output=True, text=True, check=False)
+    )
 
 
 @pytest.fixture
@@ -165,10 +181,16 @@ async def test_the_command_continues_after_it_is_killed(
     cells: Cells, healthy: Healthy, tmp_path: Path, steps: tuple[str, ...]
 ) -> None:
     """A neighbour sends events throughout, and none is refused."""
-    before, file = rows_of(cells.source), tmp_path / "target.toml"
-    values = {"database_url": cells.target.owner, "signing_keys_dir": cells.settings.signing_keys_dir}
-    file.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in values.items()))
-    arguments = ["tenant", "move", "acme", "--to", str(file), "--database-url", cells.source.owner, "--json"]
+    before = rows_of(cells.source)
+    arguments = [
+        "tenant",
+        "move",
+        "acme",
+        *target_options(cells, tmp_path),
+        "--database-url",
+        cells.source.owner,
+        "--json",
+    ]
 
     neighbour, sequences = healthy.foreign, count(4)
 
@@ -208,14 +230,21 @@ async def test_the_copy_of_an_aborted_move_never_becomes_active(cells: Cells) ->
 
 
 @pytest.mark.parametrize("abort", [False, True])
-async def test_the_rows_in_the_source_can_be_used_if_the_target_has_lost_the_copy(cells: Cells, *, abort: bool) -> None:
+async def test_the_rows_in_the_source_can_be_used_if_the_target_has_lost_the_copy(
+    cells: Cells, tmp_path: Path, *, abort: bool
+) -> None:
     before = rows_of(cells.source)
     await cells.stop_at("switched")
     execute(cells.target, "UPDATE fences SET move = gen_random_uuid()")
-    with pytest.raises(AdminError, match=r"no copy.*--force"):
-        await cells.move(abort=abort)
+    for way in (cells, replace(cells, is_source_outdated=True)):
+        with pytest.raises(AdminError, match=r"no copy.*--force"):
+            await way.move(abort=abort)
     assert cells.active() == []
-    await replace(cells, is_forced=True).move(abort=abort)
+    if abort:
+        await replace(cells, is_forced=True).move(abort=True)
+    else:
+        forced = await run_command(cells.source, "move", "--force", *target_options(cells, tmp_path))
+        assert forced.returncode == 0, forced.stderr
     [active] = cells.active()
     assert active == (cells.source if abort else cells.target)
     assert rows_of(active) == before
@@ -227,7 +256,7 @@ async def test_force_does_not_activate_a_second_cell_or_a_cell_without_rows(cell
     await cells.stop_at("activated")
     execute(cells.source, "UPDATE fences SET move = gen_random_uuid()")
     for abort in (False, True):
-        with pytest.raises(AdminError, match="owns it too"):
+        with pytest.raises(AdminError, match=r"Cells 0 and 1 both own.*Cell 0 has had it since 2.* cell 1 since 2"):
             await forced.move(abort=abort)
     execute(cells.source, "DELETE FROM audit_events WHERE tenant = 'acme'")
     for abort in (False, True):
@@ -243,11 +272,29 @@ async def test_a_source_that_is_restored_into_an_earlier_move_keeps_the_last_cop
         [[earlier]] = owner.execute("SELECT move FROM fences")
     await cells.reverse().move()
     execute(cells.source, "INSERT INTO fences VALUES ('acme', 'moved', %s, 1)", earlier)
-    with pytest.raises(AdminError, match="moved again"):
+    with pytest.raises(AdminError, match="moved it to cell 0"):
         await cells.move()
     await replace(cells, is_forced=True).move(abort=True)
     assert cells.active() == [cells.source]
     assert rows_of(cells.source) == before
+
+
+async def test_the_rows_in_the_source_can_be_discarded_after_the_tenant_has_left_the_target(
+    cells: Cells, tmp_path: Path
+) -> None:
+    execute(cells.source, "INSERT INTO holds (tenant, hold, reason, account) VALUES ('acme', 'h', 'r', 'a')")
+    await cells.stop_at("activated")
+    async with open_cell(cells.target, "acme") as target, target.transaction():
+        await move._set_fence(target, "os:ada", move.Fence("moved", uuid4(), 2))
+        await move._delete_rows(target, keep=move.KEPT_TABLES)
+    with pytest.raises(AdminError, match=r"moved it to cell 2.*--discard-source"):
+        await cells.move()
+    done = await run_command(cells.source, "move", "--discard-source", "--json", *target_options(cells, tmp_path))
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {"tenant": "acme", "cell": None}
+    assert rows_of(cells.source).keys() <= set(move.KEPT_TABLES)
+    assert execute(cells.source, "SELECT FROM fences WHERE state = 'moved'")
+    assert cells.active() == []
 
 
 @pytest.mark.parametrize("later", ["deleted", "moved on", "moved here"])
@@ -277,7 +324,8 @@ async def test_an_abort_does_not_discard_a_copy_that_may_be_the_last(cells: Cell
     with pytest.raises(AdminError, match=r"tenant delete --force"):
         await cells.move(abort=True)
     assert rows_of(cells.target) == before
-    await delete(cells.target, is_forced=True)
+    deleted = await run_command(cells.target, "delete", "--force", "--reason", "outdated")
+    assert "If no other cell has the tenant, remove its signing keys" in deleted.stderr
     assert rows_of(cells.target).keys() == {"tenants"}
 
 
@@ -317,6 +365,16 @@ async def test_a_move_waits_for_the_asynchronous_standbys_of_both_cells(
         assert "pg_read_all_stats" in warnings[0]
 
 
+async def test_a_move_warns_if_it_cannot_look_for_standbys(access: Access) -> None:
+    warnings: list[str] = []
+    async with open_cell(access, "acme") as cell, cell.transaction():
+        await cell.query("SET LOCAL ROLE NONE; REVOKE SELECT ON pg_stat_replication FROM PUBLIC")
+        await cell.query(f"SET LOCAL ROLE {access.prefix}_owner")
+        await wait_for_standbys(cell, warnings.append)
+        await cell.query("SET LOCAL ROLE NONE; GRANT SELECT ON pg_stat_replication TO PUBLIC")
+    assert "pg_stat_replication" in warnings[0]
+
+
 @pytest.mark.parametrize("abort", [False, True])
 async def test_a_source_that_lost_the_switch_in_a_failover_finishes_the_move(cells: Cells, *, abort: bool) -> None:
     await cells.stop_at("activated")
@@ -334,16 +392,16 @@ async def test_an_abort_needs_the_evidence_of_the_right_target(cells: Cells, tar
         await replace(cells, target=target).move(abort=True)
     # A restore can also bring back the fence of an earlier move that was aborted.
     execute(cells.source, "UPDATE fences SET move = gen_random_uuid()")
-    with pytest.raises(AdminError, match="outdated here"):
+    with pytest.raises(AdminError, match="both own"):
         await cells.move(abort=True)
     assert cells.active() == [cells.target]
 
 
 async def test_an_abort_without_the_target_must_be_forced(cells: Cells) -> None:
     await cells.stop_at("paused")
-    abort = [Path(sys.executable).with_name("postseal"), "tenant", "move", "acme", "--abort"]
     for options, active in (([], []), (["--force"], [cells.source])):
-        subprocess.run([*abort, *options, "--database-url", cells.source.owner], check=bool(active))
+        aborted = await run_command(cells.source, "move", "--abort", *options)
+        assert (aborted.returncode == 0) == bool(active), aborted.stderr
         assert cells.active() == active
 
 
@@ -566,9 +624,7 @@ def audited_deletion(access: Access) -> list[tuple[str, str | None]]:
 async def test_a_deleted_tenant_leaves_only_its_name_and_cannot_move(cells: Cells, copy: Access) -> None:
     execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
     device, neighbour = enrol(copy, "late"), rows_of(copy, "umbra")
-    command = [Path(sys.executable).with_name("postseal"), "tenant", "delete", "acme", "--reason", "contract ended"]
-    command += ["--database-url", copy.owner]
-    await asyncio.to_thread(subprocess.run, command, input=b"y\n", capture_output=True, check=True)
+    (await run_command(copy, "delete", "--reason", "contract ended")).check_returncode()
     await delete(copy)
     assert rows_of(copy).keys() == {"tenants"}
     assert rows_of(copy, "umbra") == neighbour
@@ -626,9 +682,13 @@ async def test_a_tenant_is_deleted_in_each_cell_once_its_move_has_finished(cells
             with pytest.raises(AdminError, match=r"in a move.*--force"):
                 await delete(cell)
     await delete(cells.target)
-    with pytest.raises(AdminError, match="tenant delete --force"):
-        await cells.move()
-    await delete(cells.source, is_forced=True)
+    with pytest.raises(AdminError, match="has or had its own tenant"):
+        await replace(cells, is_forced=True).move()
+    for abort in (True, False):  # The refused command must not have undone the switch.
+        with pytest.raises(AdminError, match="has since deleted it"):
+            await cells.move(abort=abort)
+    await replace(cells, is_source_outdated=True).move()
+    await delete(cells.source)
     assert rows_of(cells.source).keys() == rows_of(cells.target).keys() == {"tenants"}
     assert cells.active() == []
 

@@ -18,6 +18,8 @@ MOVE_INTERRUPTED = (
     "The move was interrupted, and the outcome of its last step is unknown. The tenant may be paused. "
     "Repeat the command, or abort the move with --abort."
 )
+FORCE_HELP = "Treat this cell's rows as current, although another cell may have the tenant."
+DISCARD_HELP = "Delete this cell's rows, although the target has since moved or deleted the tenant."
 
 app = Typer()
 
@@ -29,7 +31,8 @@ def move_tenant(
     *,
     to: Annotated[Path | None, Option(metavar="FILE", help="The settings of the target cell, in TOML.")] = None,
     abort: Annotated[bool, Option("--abort", help="Resume the tenant here, unless it has already switched.")] = False,
-    force: Annotated[bool, Option("--force", help="Use the rows here. Risks a tenant active in two cells.")] = False,
+    force: Annotated[bool, Option("--force", help=FORCE_HELP)] = False,
+    discard_source: Annotated[bool, Option("--discard-source", help=DISCARD_HELP)] = False,
     key_store: Annotated[bool, Option("--key-store", help="Signing keys are not in files. Skip their check.")] = False,
 ) -> None:
     """Pause a tenant and move it to another cell. Repeat the command if it is interrupted."""
@@ -57,6 +60,7 @@ def move_tenant(
                 session.account,
                 has_key_store=key_store,
                 is_forced=force,
+                is_source_outdated=discard_source,
                 on_step=say,
                 on_warning=say_once,
             )
@@ -66,9 +70,13 @@ def move_tenant(
                 return None if await read_fence(source) else source.number
             else:
                 say("The tenant had already switched, so the move was finished instead.")
+            if await read_fence(target):
+                return None
             say(f"Point the tenant's host name and its applications at cell {target.number}.")
             return target.number
 
+    if discard_source and (abort or force):
+        raise BadParameter("--discard-source deletes this cell's rows. Use it without --abort and --force.")
     if to is None and not abort:
         raise BadParameter("Name the target cell with --to.")
     if to is None and not force:
@@ -112,5 +120,8 @@ def delete_tenant(
         logins = run_until_signal(run(access))
     if logins:
         say(f"Drop these database logins, unless another tenant uses them: {', '.join(logins)}.")
-    say(f"Remove the tenant's signing keys from {folder_of(session.settings)} on every machine, and its archive files.")
+    say(
+        f"If no other cell has the tenant, remove its signing keys from {folder_of(session.settings)} on every "
+        "machine, and its archive files. Otherwise keep them."
+    )
     session.print({"tenant": tenant, "state": "deleted"})

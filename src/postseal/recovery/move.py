@@ -11,8 +11,8 @@ A tenant is active in a cell that has its row in `tenants` and none in `fences`.
 
 The switch decides the move. Before it, a repeated command copies again and an abort resumes the source. After it, the
 move can only be finished. Standbys store each step before the other cell relies on it. A restore can still undo steps,
-and docs/growing.md lists the pairs of states that result. If the two cells cannot prove that a step is safe, the
-operator must force it. Tables and sequences come from the catalogue, so a new table needs no change here.
+and docs/growing.md lists the cases that result. If the two cells cannot prove that a step is safe, the operator must
+decide. Tables and sequences come from the catalogue, so a new table needs no change here.
 
 A deleted tenant keeps its row in `tenants` and a fence. Its name is never reused, so no cache, archive or key file of
 the old tenant can serve a new one.
@@ -72,6 +72,8 @@ class Move:
     """Whether signing keys are in a custom store, and so cannot be checked."""
     is_forced: bool = False
     """Whether the operator has confirmed that no third cell has the tenant."""
+    is_source_outdated: bool = False
+    """Whether the operator has confirmed that the tenant moved on from the target, or was deleted on purpose."""
     on_step: Callable[[str], None] = lambda _step: None
     on_warning: Callable[[str], None] = lambda _warning: None
 
@@ -79,13 +81,15 @@ class Move:
         """Start or continue the move. After any error or crash, run it again or abort it."""
         source, target = self.source, self.target
         has_switched = await self._has_switched()
-        fence = await read_fence(source)
-        move = (fence and fence.move) or uuid4()
         if not has_switched:
             await _check_cells(source, target)
             await _check_logins(source, target)
             await _check_credentials(source, target)
             await self._check_keys()
+            await self._undo_switch()
+        fence = await read_fence(source)
+        move = (fence and fence.move) or uuid4()
+        if not has_switched:
             async with source.transaction():
                 await _set_fence(source, self.account, Fence("leaving", move, target.number))
             self.on_step("paused")
@@ -112,7 +116,7 @@ class Move:
         async with source.transaction():
             await _delete_rows(source, keep=KEPT_TABLES)
         self.on_step("deleted")
-        if (later := await read_fence(target)) and not later.is_deletion:
+        if (later := await read_fence(target)) and not (later.is_deletion or self.is_source_outdated):
             raise conflict(
                 f"This move is complete, but the target is in a later move with cell {later.peer}. "
                 "Find the tenant's cell with `postseal tenant list`."
@@ -128,6 +132,7 @@ class Move:
             if await self._has_switched():
                 await self.run()
                 return False
+            await self._undo_switch()
             await resume(source, self.account)
             self.on_step("resumed")
         if copy and copy.state == "arriving" and await self._is_same_tenant():
@@ -162,7 +167,7 @@ class Move:
         has_data = await source.query(HAS_DATA)
         was_activated = fence is not None and await _has_recorded(target, fence, "active")
         is_in_target = not (copy and copy.state == "arriving") and await target.query(HAS_DATA)
-        if was_activated and (is_in_target or not has_data):
+        if was_activated and (is_in_target or not has_data or self.is_source_outdated):
             return True
         if fence and fence.state == "moved":
             if copy == ("arriving", fence.move, source.number):
@@ -173,25 +178,41 @@ class Move:
                     f"Start from the cell where `postseal tenant list` shows it active. {IF_LOST}"
                 )
         if (copy is None or copy.state == "leaving") and await self._is_same_tenant():
+            [(here,)], [(there,)] = await source.query(ARRIVED_AT), await target.query(ARRIVED_AT)
             raise conflict(
-                f"The rows of tenant {source.tenant} may be outdated here: cell {target.number} owns it too. "
-                "If that cell was moving it here, repeat that move. Otherwise one cell went back in time. Restore that "
-                "cell from a backup taken after the last move, or run `postseal tenant delete --force` there."
+                f"Cells {source.number} and {target.number} both own tenant {source.tenant}. "
+                f"If cell {target.number} was moving it here, repeat that move. Otherwise one cell is outdated, "
+                f"usually the cell that had the tenant first. Cell {source.number} has had it since {here}, and cell "
+                f"{target.number} since {there}. Check which cell had a restore or a failover. Restore only the "
+                "outdated cell from a backup taken after the last move, or run `postseal tenant delete --force` in it."
             )
-        if fence and (was_activated or fence.state == "moved"):
-            await self._undo_switch(was_activated=was_activated)
+        if self.is_forced:
+            return False
+        if was_activated:
+            fate = "lost it" if copy is None else "deleted it" if copy.is_deletion else "moved it away"
+            if copy and copy.state == "moved":
+                fate = f"moved it to cell {copy.peer}"
+            raise conflict(
+                f"Cell {target.number} received tenant {source.tenant}, and has since {fate}. "
+                "Run `postseal tenant list` in every other cell. If one has the tenant, or the tenant was deleted on "
+                "purpose, add --discard-source. Otherwise add --abort --force to resume the tenant from the rows here."
+            )
+        if fence and fence.state == "moved":
+            raise conflict(
+                f"Tenant {source.tenant} was switched to cell {target.number}, but that cell has no copy from this "
+                "move. Check --to, and run `postseal tenant list` in every other cell. If none has the tenant, add "
+                "--force to use the rows here. Otherwise delete them with `postseal tenant delete --force`."
+            )
         return False
 
-    async def _undo_switch(self, *, was_activated: bool) -> None:
-        """Return to the pause, because the source's rows may be the last copy. Raises AdminError unless forced."""
+    async def _undo_switch(self) -> None:
+        """Return a forced move to the pause if it had switched, because the source's rows may be the last copy."""
         source = self.source
-        if not self.is_forced:
-            problem = "reached the target, and moved again or was deleted" if was_activated else "has no copy there"
-            raise conflict(
-                f"Tenant {source.tenant} was switched to cell {self.target.number}, but {problem}. Check --to, and run "
-                "`postseal tenant list` in every other cell. If none has the tenant, add --force to use the rows here. "
-                "To delete these rows instead, run `postseal tenant delete --force`."
-            )
+        fence = await read_fence(source)
+        if not (self.is_forced and fence):
+            return
+        if fence.state != "moved" and not await _has_recorded(self.target, fence, "active"):
+            return
         async with source.transaction():
             await _set_fence(source, self.account, Fence("leaving", uuid4(), self.target.number))
             # The target may have assigned sequences that receivers remember, so each destination must skip ahead.
@@ -291,6 +312,13 @@ FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(te
 FIND_STEP: LiteralString = """
 SELECT 1 FROM platform_audit_events
 WHERE action = 'tenant.move' AND detail->>'move' = %(move)s AND detail->>'state' = %(state)s
+"""
+ARRIVED_AT: LiteralString = """
+SELECT to_char(greatest(created_at, (
+    SELECT max(at) FROM platform_audit_events
+    WHERE action = 'tenant.move' AND detail->>'tenant' = %(tenant)s AND detail->>'state' = 'active'
+)) AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS "UTC"')
+FROM tenants WHERE tenant = %(tenant)s
 """
 PRIVATE_KEYS: LiteralString = """
 SELECT keyid FROM signing_keys
