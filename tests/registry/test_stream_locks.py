@@ -19,7 +19,6 @@ from postseal.registry.streams import NewFloor, Range, StreamName, raise_floor, 
 from postseal.rules.stream import bitmap_to_bytes
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire.envelope import MAX_INTEGER
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
@@ -114,7 +113,7 @@ async def test_raising_the_floor_closes_gaps_and_advances_the_cursor(operator: O
         (4, "lost", "the floor is at 4 and only rises"),
         (3, "lost", "the floor is at 4 and only rises"),
         (10, "lost", "10 is above the highest sequence, 9: "),
-        (MAX_INTEGER + 1, "lost", "floor: expected"),
+        (2**52 + 1, "lost", "floor: expected"),
         (5, " ", "reason: expected"),
         (5, "two\nlines", "reason: expected"),
         (5, "x" * 501, "reason: expected"),

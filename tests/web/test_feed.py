@@ -68,9 +68,9 @@ def test_events_behind_a_gap_appear_when_it_is_filled_closed_or_retired(project:
     project.operate("projects/apollo/streams/a/raise-floor", floor=7, reason="lost")
     assert project.read()[2:] == ["3:a2", "4:a3", "5:a4 closed 5", "6:a6", "7:a7 closed 7"]
     project.operate("devices/a/retire")
-    for floor in (9, 2**53 - 1):
+    for floor in (9, 2**52):
         project.operate("projects/apollo/streams/a/raise-floor", floor=floor, reason="lost", force=True)
-    assert project.read("limit=1")[7:] == ["8:a8 closed 9", "9:a10", f"10:a11 closed {2**53 - 1}"]
+    assert project.read("limit=1")[7:] == ["8:a8 closed 9", "9:a10", f"10:a11 closed {2**52}"]
 
 
 @pytest.mark.parametrize(

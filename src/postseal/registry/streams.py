@@ -26,7 +26,6 @@ from postseal.registry.operation import (
     operation,
 )
 from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
-from postseal.wire.envelope import MAX_INTEGER
 
 MAX_RANGES_IN_LISTS: Final = 100
 MAX_RANGES_OF_A_PAGE: Final = 2000
@@ -199,10 +198,14 @@ async def show_stream(operator: Operator, request: StreamName) -> StreamStatus:
     return stream.status()
 
 
+MAX_FLOOR: Final = 2**52
+"""Half of all sequences stay above any floor, so that no floor ends a stream."""
+
+
 class NewFloor(StreamName):
     """A new replay floor."""
 
-    floor: Annotated[int, Meta(ge=1, le=MAX_INTEGER), doc("The new floor.", metavar="SEQUENCE")]
+    floor: Annotated[int, Meta(ge=1, le=MAX_FLOOR), doc("The new floor.", metavar="SEQUENCE")]
     reason: AuditReason
     force: Annotated[bool, doc("Allow a floor above the highest sequence.")] = False
 
