@@ -19,7 +19,7 @@ from inspection import contents
 from msgspec import structs
 from structlog.testing import capture_logs
 
-from fleet import as_owner, enrol, local_operator
+from fleet import Device, as_owner, enrol, local_operator
 from healthy import Healthy
 from outgoing import delivery_request, insert_intent, new_tenant, register
 from own_server import own_server
@@ -28,9 +28,10 @@ from postseal.database.access import Access
 from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.delivery import queue
 from postseal.delivery.enqueue import Enqueued
+from postseal.delivery.failover import begin_timeline
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.delivery.sweep import composed_sweep
-from postseal.errors import AdminError, Reason, Receipt, Refusal, Unavailable
+from postseal.errors import AdminError, Reason, Receipt, Refusal, Refused, Unavailable
 from postseal.feed.events import FeedReader
 from postseal.ingest import commit, receive
 from postseal.recovery import move
@@ -39,7 +40,7 @@ from postseal.recovery.cells import Cell, number_cell, open_cell, wait_for_stand
 from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.authentication import TokenVerifier
-from postseal.registry.enrolment import find_proven_key
+from postseal.registry.enrolment import find_proven_key, recover_credential
 from postseal.registry.feed import FeedKey
 from postseal.registry.tenants import NewProject, create_project
 from postseal.service.compose import running_service
@@ -111,8 +112,25 @@ def rows_of(access: Access, tenant: str = "acme") -> dict[str, list[str]]:
     del tables["fences"], tables["platform_audit_events"]
     found = {name: [row for row in rows if tenant in row[1:].split(",")] for name, rows in tables.items()}
     # The last column, the timeline, belongs to the cell.
-    found["destinations"] = [row.rpartition(",")[0] for row in found["destinations"]]
+    for name in ("credentials", "destinations"):
+        found[name] = [row.rpartition(",")[0] for row in found[name]]
     return {name: rows for name, rows in found.items() if rows}
+
+
+async def recovers(access: Access, device: Device) -> bool:
+    """Whether the device's key alone gets a new credential."""
+    new = {"new_id": uuid4(), "secret_hash": bytes(32), "lifetime_s": 3600}
+    async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
+        try:
+            await recover_credential(admin, tenant=device.tenant, device=device.name, keyid=device.keyid, **new)
+        except Refused:
+            return False
+    return True
+
+
+async def record_restore(access: Access) -> None:
+    async with open_cell(access, "acme") as cell:
+        await begin_timeline(cell.connection)
 
 
 def target_options(cells: Cells, folder: Path) -> list[str]:
@@ -160,6 +178,25 @@ async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(
             assert (await verify(cell.owner)).violations == []
     assert rows_of(cells.source, "umbra") == neighbour
     assert not rows_of(cells.target, "umbra")
+
+
+async def test_the_one_credential_recovery_after_a_restore_follows_the_tenant(cells: Cells) -> None:
+    early, late = enrol(cells.source, "early"), enrol(cells.source, "late")
+    await record_restore(cells.source)
+    assert await recovers(cells.source, early)
+    # The source's clock is ahead of the target's.
+    execute(cells.source, "UPDATE credentials SET created_at = created_at + interval '1 hour'")
+    await cells.move()
+    assert [await recovers(cells.target, device) for device in (early, late, late)] == [False, True, False]
+
+
+async def test_only_a_restore_of_the_target_after_the_move_allows_a_credential_recovery(cells: Cells) -> None:
+    device = enrol(cells.source, "sensor")
+    await record_restore(cells.target)
+    await cells.move()
+    assert not await recovers(cells.target, device)
+    await record_restore(cells.target)
+    assert await recovers(cells.target, device)
 
 
 @pytest.mark.parametrize("abort", [False, True])
@@ -233,6 +270,7 @@ async def test_the_copy_of_an_aborted_move_never_becomes_active(cells: Cells) ->
 async def test_the_rows_in_the_source_can_be_used_if_the_target_has_lost_the_copy(
     cells: Cells, tmp_path: Path, *, abort: bool
 ) -> None:
+    device = enrol(cells.source, "sensor")
     before = rows_of(cells.source)
     await cells.stop_at("switched")
     execute(cells.target, "UPDATE fences SET move = gen_random_uuid()")
@@ -249,6 +287,7 @@ async def test_the_rows_in_the_source_can_be_used_if_the_target_has_lost_the_cop
     assert active == (cells.source if abort else cells.target)
     assert rows_of(active) == before
     assert not execute(active, "SELECT FROM destinations WHERE tenant = 'acme' AND timeline > 0")  # They skip ahead.
+    assert [await recovers(active, device) for _ in range(2)] == [True, False]  # The target may have renewed it.
 
 
 async def test_force_does_not_activate_a_second_cell_or_a_cell_without_rows(cells: Cells) -> None:

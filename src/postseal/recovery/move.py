@@ -45,6 +45,8 @@ COPY_CHUNK_BYTES = 1024 * 1024
 IF_LOST = "If no cell has it, restore the cell that lost it from a backup."
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
 """These rows stay in the old cell, so that it tells the tenant's callers to retry instead of refusing them."""
+TIMELINE_TABLES = ("credentials", "destinations")
+"""The tables with a column `timeline`. A row of an earlier timeline may have lost its latest changes."""
 
 
 class Fence(NamedTuple):
@@ -215,8 +217,9 @@ class Move:
             return
         async with source.transaction():
             await _set_fence(source, self.account, Fence("leaving", uuid4(), self.target.number))
-            # The target may have assigned sequences that receivers remember, so each destination must skip ahead.
-            await source.query("UPDATE destinations SET timeline = 0 WHERE tenant = %(tenant)s")
+            # The target may have assigned sequences and renewed credentials. They are lost, as after a restore.
+            for table in TIMELINE_TABLES:
+                await source.query(sql.SQL(END_TIMELINE).format(sql.Identifier(table)))
 
     async def _is_same_tenant(self) -> bool:
         return await _find_tenant(self.source) == await self.target.query(FIND_TENANT)
@@ -260,7 +263,9 @@ class Move:
                 digest = sql.SQL(DIGEST).format(sql.Identifier(table))
                 if await source.query(digest) != await target.query(digest):
                     raise conflict(f"The table {table} differs from its copy. Repeat the move, or abort it.")
-            await target.query(MAP_TIMELINE, old=old_timeline, new=new_timeline)
+            for table in TIMELINE_TABLES:
+                mapping = sql.SQL(MAP_TIMELINE).format(sql.Identifier(table))
+                await target.query(mapping, old=old_timeline, new=new_timeline)
             for table, column, sequence in await target.query(IDENTITY_COLUMNS, tables=tables):
                 advance = sql.SQL(ADVANCE_SEQUENCE).format(sql.Identifier(column), sql.Identifier(table))
                 await target.query(advance, sequence=sequence)
@@ -329,10 +334,11 @@ DIGEST: LiteralString = """
 SELECT count(*), sum(('x' || encode(substr(sha256(convert_to(t::text, 'UTF8')), 1, 8), 'hex'))::bit(64)::bigint)
 FROM {} AS t WHERE tenant = %(tenant)s
 """
-# Each cell counts its own timelines. Only a destination that had to skip ahead in the source does so in the target.
+# Each cell counts its own timelines. A row is behind in the target only if it was behind in the source.
 MAP_TIMELINE: LiteralString = """
-UPDATE destinations SET timeline = CASE WHEN timeline < %(old)s THEN 0 ELSE %(new)s END WHERE tenant = %(tenant)s
+UPDATE {} SET timeline = CASE WHEN timeline < %(old)s THEN 0 ELSE %(new)s END WHERE tenant = %(tenant)s
 """
+END_TIMELINE: LiteralString = "UPDATE {} SET timeline = 0 WHERE tenant = %(tenant)s"
 IDENTITY_COLUMNS: LiteralString = """
 SELECT relname, attname, pg_get_serial_sequence(relname::text, attname)
 FROM pg_class c JOIN pg_attribute ON attrelid = c.oid

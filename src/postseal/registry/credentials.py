@@ -38,10 +38,12 @@ MAX_EXPIRED: Final = 200
 """Expired credentials that a device keeps. Their ids stay taken, and they count towards `enrolment.MAX_REPEATS`."""
 
 INSERT: LiteralString = """
-INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at, chain)
+INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at, chain,
+                         timeline)
 VALUES (%(credential_id)s, %(secret_hash)s, %(tenant)s, %(account)s, %(device)s, %(role)s, %(projects)s,
         clock_timestamp() + make_interval(secs => %(lifetime_s)s),
-        coalesce((SELECT chain FROM credentials WHERE credential_id = %(renewed_from)s), gen_random_uuid()))
+        coalesce((SELECT chain FROM credentials WHERE credential_id = %(renewed_from)s), gen_random_uuid()),
+        coalesce((SELECT max(timeline) FROM timelines), 1))
 ON CONFLICT DO NOTHING
 RETURNING expires_at
 """

@@ -137,12 +137,14 @@ CREATE TABLE credentials (
     revoked_at    timestamptz,
     -- Shared by all credentials that a device got from one invitation, by repeats, renewals and recoveries.
     chain         uuid NOT NULL DEFAULT gen_random_uuid(),
+    -- If this is not the newest of `timelines`, the database may have lost the renewals of the credential.
+    timeline      bigint NOT NULL DEFAULT 1,
     CHECK ((role = 'device') = (device IS NOT NULL))
 );
 CREATE INDEX credentials_by_tenant ON credentials (tenant, created_at);
 CREATE INDEX credentials_by_device ON credentials (tenant, device, expires_at) WHERE device IS NOT NULL;
-GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at, chain),
-    INSERT, UPDATE (expires_at, revoked_at), DELETE ON credentials TO {prefix}_admin;
+GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at, chain,
+    timeline), INSERT, UPDATE (expires_at, revoked_at), DELETE ON credentials TO {prefix}_admin;
 GRANT SELECT ON credentials TO {prefix}_ingest;
 
 -- The activity of a device in each of its projects. No index contains a column that changes.
@@ -479,7 +481,8 @@ GRANT SELECT (tenant) ON holds TO {prefix}_ingest, {prefix}_delivery;
 
 -- A database loses commits when an asynchronous standby takes over or a backup is restored. Receivers remember the lost
 -- sequences, so they must not be assigned again. Each row is one history of this database and names the server on which
--- it began (compare PostgreSQL's timelines). The service writes the first row.
+-- it began (compare PostgreSQL's timelines). The service writes the first row. A tenant's rows must refer to a timeline
+-- by its number, which `postseal tenant move` translates. Times cannot be compared between cells.
 CREATE TABLE timelines (
     timeline bigint PRIMARY KEY,
     server   text NOT NULL,
