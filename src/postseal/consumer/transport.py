@@ -4,7 +4,6 @@ A success or a refusal counts only if it echoes the nonce of its request.
 """
 
 import asyncio
-import logging
 import math
 import threading
 import time
@@ -19,6 +18,7 @@ from urllib.parse import quote, urlencode, urlsplit
 import msgspec
 
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
+from postseal.device.logs import get_logger
 from postseal.device.responses import Response
 from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unavailable, Unreachable
 from postseal.wire.payload import ID
@@ -28,7 +28,7 @@ MIN_SCALE: Final = 0.001
 QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run into a timeout.
 QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses are blamed on the size.
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
-log: Final = logging.getLogger("postseal.consumer")
+log: Final = get_logger("postseal.consumer")
 cancellation: Final = ContextVar[threading.Event | None]("cancellation", default=None)
 """If a thread serves an asyncio call, this event is set when that call is cancelled."""
 

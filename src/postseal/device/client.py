@@ -1,7 +1,6 @@
 """`Device`, the API for applications, with its background threads and its status."""
 
 import codecs
-import logging
 import math
 import os
 import threading
@@ -21,6 +20,7 @@ from postseal.device.handling import check_handlers
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged, file_error
 from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
+from postseal.device.logs import get_logger
 from postseal.device.outbox import MAX_PENDING, Outbox, Stream
 from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
@@ -508,7 +508,7 @@ def _pause_after(error: BaseException, backoff: Backoff, failures: int) -> float
 
 def _log_internal(error: BaseException) -> None:
     if not isinstance(error, DeviceError):  # A DeviceError was already logged as a condition.
-        logging.getLogger("postseal.device").error("internal error in postseal", exc_info=error)
+        get_logger("postseal.device").error("internal error in postseal", exc_info=error)
 
 
 def _status_from_snapshot(home: Home, failure: DeviceError) -> Status:

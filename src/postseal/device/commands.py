@@ -1,7 +1,6 @@
 """Commands as the application sees them: the handler's argument, and the result that its return value becomes."""
 
 import hashlib
-import logging
 import os
 import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
@@ -12,10 +11,11 @@ from typing import Any, NoReturn
 import msgspec
 
 from postseal.device.events import Event
+from postseal.device.logs import get_logger
 from postseal.wire.envelope import canonical_json
 from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, RESULT_KEY_PREFIX, encode_value
 
-_log = logging.getLogger("postseal.device")
+_log = get_logger("postseal.device")
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,6 @@
 """Enrolment: exchanging a code and a new key for a credential (protocol section 8)."""
 
 import hashlib
-import logging
 import sqlite3
 import threading
 import time
@@ -30,6 +29,7 @@ from postseal.device.identity import (
     read_identity,
     renewal_time_ms,
 )
+from postseal.device.logs import get_logger
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.receive import confirm_settlements
 from postseal.device.repair import can_repair, discard_snapshot
@@ -45,7 +45,7 @@ from postseal.wire.keyset import KeysetRefused
 
 RATE_LIMIT_WAIT_S = 300.0
 
-_log = logging.getLogger("postseal.device")
+_log = get_logger("postseal.device")
 
 
 class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):

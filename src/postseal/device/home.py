@@ -1,7 +1,6 @@
 """The device's home directory: its files, the locks between its processes, and its current conditions."""
 
 import errno
-import logging
 import math
 import os
 import re
@@ -19,6 +18,7 @@ from typing import Any, Final, Literal, ParamSpec, TypeVar, cast
 import msgspec
 
 from postseal.device import system
+from postseal.device.logs import get_logger
 from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
 from postseal.pids import read_pid_namespace
 from postseal.private_files import close_to_group, make_private_folder, open_private
@@ -59,7 +59,7 @@ DISK_ADVICE: Final = {
     errno.EMFILE: "Close files in this process, or raise its limit: `ulimit -n`.",
 }
 
-condition_log: Final = logging.getLogger("postseal.device.conditions")
+condition_log: Final = get_logger("postseal.device.conditions")
 _attempts: Final = dict[Path, list[object]]()  # This process's attempts to lock each file. Only the first opens it.
 system.register_at_fork(after_in_child=_attempts.clear)
 

@@ -4,7 +4,6 @@
 # pyright: reportUnknownMemberType=false
 
 import asyncio
-import logging
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,6 +15,7 @@ from nacl.exceptions import CryptoError
 
 from postseal import broker
 from postseal.device.http import HttpClient, Session
+from postseal.device.logs import get_logger
 from postseal.device.responses import Response
 from postseal.errors import DeviceError, Reason, Unreachable
 from postseal.wire.envelope import from_base64url
@@ -28,7 +28,7 @@ POLL_S: Final = 0.1
 # that the tenant has left or never used.
 RETRIED_OVER_HTTP: Final = (Reason.PEER_RATE_LIMITED, Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
 
-_log: Final = logging.getLogger("postseal.device")
+_log: Final = get_logger("postseal.device")
 
 
 class NatsClient(HttpClient):

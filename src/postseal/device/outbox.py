@@ -4,7 +4,6 @@ Acknowledged events are retained for a while, so that they can be resent to a se
 This module selects events, sizes the transactions and manages the disk space. `events.py` builds and signs each event.
 """
 
-import logging
 import sqlite3
 import sys
 import time
@@ -20,6 +19,7 @@ from postseal.device.database import Damaged
 from postseal.device.events import Event, EventWriter, PendingEvent, Sent, read_member
 from postseal.device.home import interruptible
 from postseal.device.identity import KeyStore
+from postseal.device.logs import get_logger
 from postseal.device.repair import PAGE
 from postseal.device.store import RESERVE_BYTES, Store, retry_repaired
 from postseal.errors import DeviceError, EventInvalid, OutboxFull, Refused
@@ -45,7 +45,7 @@ T = TypeVar("T")
 State = Literal["pending", "acknowledged", "rejected"]
 Ranges = Sequence[tuple[int, int]]  # Inclusive ranges of sequences.
 
-_log = logging.getLogger("postseal.device")
+_log = get_logger("postseal.device")
 
 
 @dataclass(frozen=True, slots=True)

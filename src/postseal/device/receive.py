@@ -12,7 +12,6 @@ After a crash, any command that was running may be the cause. The affected proje
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
 """
 
-import logging
 import math
 import random
 import threading
@@ -34,6 +33,7 @@ from postseal.device.handling import Attempt, Watcher
 from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
+from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
 from postseal.device.responses import HiddenConflict, Response
 from postseal.device.results import Result, Results
@@ -75,7 +75,7 @@ DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored se
 
 _Settlements = list[tuple[float, dict[str, object]]]  # Each has the end of its lease.
 
-_log = logging.getLogger("postseal.device")
+_log = get_logger("postseal.device")
 
 
 @dataclass(slots=True)

@@ -11,7 +11,6 @@ Results fill the start of the file. Substitutes follow in slots of a fixed size,
 and one bad block does not destroy both lines. A handler starts only if a slot is free for it.
 """
 
-import logging
 import os
 import re
 import zlib
@@ -25,6 +24,7 @@ import msgspec
 from postseal.device.events import Event
 from postseal.device.home import MAX_BAD_BLOCKS, Home, measure_wait_s, read_file
 from postseal.device.identity import Identity
+from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
 from postseal.device.repair import POSTPONE_S
 from postseal.device.store import retry_repaired
@@ -39,7 +39,7 @@ RESERVED_VALUES: Final = 4  # Reserving room for every handler's value would let
 DAMAGE_SHOWN_S: Final = 86_400
 WAITING: Final = "results of commands wait outside the outbox"
 
-_log = logging.getLogger("postseal.device")
+_log = get_logger("postseal.device")
 
 
 class Result(msgspec.Struct, frozen=True):

@@ -8,7 +8,6 @@ The processes share the WAL's state as the size of the lock file, which needs no
 
 import atexit
 import errno
-import logging
 import math
 import os
 import random
@@ -51,11 +50,11 @@ from postseal.device.home import (
     DISK_ADVICE,
     NO_SPACE,
     FileLock,
-    condition_log,
     file_error,
     interruptible,
     translate_disk_errors,
 )
+from postseal.device.logs import defer_records, get_logger
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, rewrite_in_place
 
@@ -69,19 +68,8 @@ WAL_INDEX_ERRORS: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_log: Final = logging.getLogger("postseal.device")
-_deferred: Final = threading.local()  # While a thread uses a store, `records` collects its log records.
-
-
-def _is_logged_now(record: logging.LogRecord) -> bool:
-    """Defer a record until the store's locks are free. An application's log handler may block, or call `send`."""
-    if (records := getattr(_deferred, "records", None)) is not None:
-        records.append(record)
-    return records is None
-
-
-_log.addFilter(_is_logged_now)
-condition_log.addFilter(_is_logged_now)
+_log: Final = get_logger("postseal.device")
+_deferring_log: Final = interruptible(defer_records)
 
 
 def retry_repaired(function: Callable[P, T]) -> Callable[P, T]:
@@ -590,23 +578,20 @@ class Store:
         if getattr(self._thread, "is_inside", False):
             problem = "a signal handler interrupted another call of this device, so nothing was done"
             raise DeviceError(problem, "Set a flag in the signal handler, and make the call after it returns.")
-        outer_records, records = getattr(_deferred, "records", None), list[logging.LogRecord]()
-        try:
-            self._thread.is_inside, _deferred.records = True, records
-            yield
-        except Damaged as damaged:
-            with self._write_lock(), self._lock, translate_disk_errors(self._file), translate_errors(self._file):
-                try:
-                    if _inode(self._file) == damaged.inode:  # Otherwise another thread or process has repaired it.
-                        self._repair()
-                finally:
-                    self._disconnect()
-            raise Repaired(f"{self._file} was damaged and is repaired", "Try again.") from None
-        finally:
-            self._thread.is_inside, _deferred.records = False, outer_records
-            for record in records:
-                with suppress(Exception):  # A committed transaction must not appear to have failed.
-                    logging.getLogger(record.name).handle(record)
+        with _deferring_log():
+            try:
+                self._thread.is_inside = True
+                yield
+            except Damaged as damaged:
+                with self._write_lock(), self._lock, translate_disk_errors(self._file), translate_errors(self._file):
+                    try:
+                        if _inode(self._file) == damaged.inode:  # Otherwise another thread or process has repaired it.
+                            self._repair()
+                    finally:
+                        self._disconnect()
+                raise Repaired(f"{self._file} was damaged and is repaired", "Try again.") from None
+            finally:
+                self._thread.is_inside = False
 
     def _repair(self) -> None:
         if not repair.can_repair(self._file):
