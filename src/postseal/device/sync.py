@@ -66,6 +66,7 @@ HANG_S: Final = 300.0  # A job hangs if it is inactive for this long beyond its 
 RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
+REJECTED_LOG_INTERVAL_S: Final = 60.0  # The shortest time between two log lines about a project's rejected events.
 MAX_JOBS: Final = 200  # Each has a connection, and a process often has only 1,024 descriptors.
 MAX_SHOWN_PROJECTS: Final = 10
 MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothing.
@@ -262,6 +263,7 @@ class Sender:
         self._is_reconcile_due = False
         self._is_refused = False  # The last reconciliation found no access to the project, or a sequence conflict.
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
+        self._unlogged_rejections, self._rejections_logged_s = 0, -math.inf
         self.gap_cause = ""  # Why the service has a gap that only a write to the outbox can close.
         self.unrecorded_error: Unreachable | None = None  # What else stopped the events of an unwritable outbox.
 
@@ -482,7 +484,7 @@ class Sender:
         if Reason.BELOW_REPLAY_FLOOR in reasons:
             self._outbox.resume_at(project, highest + 1)
         actions = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
-        _count(actions, job.report)
+        self._count(actions, job.report)
         if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
             self._reconciled_inode = None  # The service has lost events. Find out which.
             return _Step.DEFER
@@ -554,10 +556,21 @@ class Sender:
         batcher.evidence[event.number] += 1
         if batcher.evidence[event.number] >= MIN_LOSSES:
             refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
-            _count(self._outbox.settle([(event, refused)], 0), report)
+            self._count(self._outbox.settle([(event, refused)], 0), report)
             batcher.forget([event])
             batcher.beyond_window = 0  # The filler goes next, and moves the window.
         return _Step.STUCK
+
+    def _count(self, actions: list[RefusalAction | None], report: SyncReport) -> None:
+        """Count the verdicts. Rejections are logged at a limited rate, because a log line may become the next event."""
+        rejected = actions.count(RefusalAction.REJECT)
+        report.acknowledged += actions.count(None) + actions.count(RefusalAction.ARRIVED)
+        report.rejected += rejected
+        self._unlogged_rejections += rejected
+        if rejected and time.monotonic() - self._rejections_logged_s >= REJECTED_LOG_INTERVAL_S:
+            condition = rejected_condition(self._unlogged_rejections)
+            self._unlogged_rejections, self._rejections_logged_s = 0, time.monotonic()
+            condition_log.warning("%s", condition)
 
 
 class Syncer:
@@ -842,10 +855,3 @@ def read_stream(response: Response, project: str, device: str) -> RemoteStream:
 
 def _deferred() -> Unreachable:
     return Unreachable("the service deferred some events", advice="The device resends them automatically.")
-
-
-def _count(actions: list[RefusalAction | None], report: SyncReport) -> None:
-    report.acknowledged += actions.count(None) + actions.count(RefusalAction.ARRIVED)
-    if rejected := actions.count(RefusalAction.REJECT):
-        report.rejected += rejected
-        condition_log.warning("%s", rejected_condition(rejected))

@@ -1,0 +1,71 @@
+"""An application's log handler can neither break the clients nor keep them busy."""
+
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
+
+import pytest
+from plane import PROJECT, Plane, beat
+
+from fleet import issue
+from postseal.consumer import Commands, transport
+from postseal.device import Device, OutboxFull, Reject, sync
+from postseal.device.home import condition_log
+
+
+def add_handler(monkeypatch: pytest.MonkeyPatch, emit: Mock) -> None:
+    handler = logging.Handler()
+    handler.emit = emit
+    monkeypatch.setattr(logging.getLogger("postseal"), "handlers", [handler])
+
+
+@pytest.mark.parametrize("outcome", [Reject("no"), object()], ids=["rejected", "invalid value"])
+def test_a_failing_log_handler_does_not_repeat_a_command(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, outcome: object
+):
+    add_handler(monkeypatch, emit := Mock(side_effect=OutboxFull("the disk is full")))
+    with Commands(plane.url, issue(plane.access, plane.tenant, None, [PROJECT], "sender").reveal(), PROJECT) as sender:
+        command = sender.send("sensor", "heartbeat", beat(1))
+        device.receive(Mock(side_effect=[outcome]))
+        assert sender.status(command).done
+    [record] = emit.call_args.args
+    assert (record.name, record.filename) == ("postseal.device", "commands.py")
+
+
+@pytest.mark.parametrize("log", [condition_log, transport.log], ids=lambda log: log.name)
+def test_errors_of_filters_and_handlers_go_to_stderr(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], log: logging.Logger
+):
+    add_handler(monkeypatch, Mock(side_effect=SystemExit))
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(log.warning, "line").exception() is None
+    with pytest.raises(SystemExit):  # In the main thread, a signal handler may be ending the program.
+        log.warning("line")
+    monkeypatch.setattr(log, "filters", [Mock(spec=[], side_effect=ValueError)])
+    log.warning("line")
+    monkeypatch.setattr(logging, "raiseExceptions", False)
+    log.warning("line")
+    assert capsys.readouterr().err.count("--- Logging error ---") == 2
+
+
+def test_a_log_handler_whose_call_logs_again_does_not_recurse_without_end(monkeypatch: pytest.MonkeyPatch):
+    """On a failing disk, each `send` may log that it has copied the database."""
+    add_handler(monkeypatch, emit := Mock(side_effect=lambda _: condition_log.warning("again")))
+    condition_log.warning("first")
+    assert emit.call_count == 2
+
+
+def test_a_forwarded_log_line_that_is_rejected_causes_no_further_line(
+    device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    lines = iter(range(5))  # The bound lets a failing test end.
+    add_handler(monkeypatch, Mock(side_effect=lambda _: next(lines, None) is None or device.send("acme.log", {})))
+    device.send("acme.thing", {})
+    device.sync()
+    device.sync()
+    assert device.status().rejected == 2
+    monkeypatch.setattr(logging.getLogger("postseal"), "handlers", [])
+    monkeypatch.setattr(sync, "REJECTED_LOG_INTERVAL_S", 0.0)
+    device.send("acme.thing", {})
+    device.sync()
+    assert [line.partition(".")[0] for line in caplog.messages] == ["rejected events: 1", "rejected events: 2"]
