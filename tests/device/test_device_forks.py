@@ -3,6 +3,7 @@
 import signal
 import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hostile import answer, listening, responding
@@ -236,6 +237,20 @@ for chosen in itertools.count():
 print(chosen)"""
     assert int(run_program(home, code)) > 100
     assert not list(home.glob("*damaged*"))
+
+
+@pytest.mark.parametrize(
+    "call", ["pathlib.Path.stat", "postseal.device.system.try_lock", "postseal.device.identity.read_private"]
+)
+def test_a_timeout_from_a_signal_handler_is_no_fault_of_the_home(
+    device: Device, monkeypatch: pytest.MonkeyPatch, call: str
+):
+    """TimeoutError is an OSError, so it was reported as an unreadable file, a held lock or an unusable key."""
+    with monkeypatch.context() as patched:
+        patched.setattr(call, Mock(side_effect=TimeoutError("alarm")))
+        with pytest.raises(TimeoutError, match="alarm"):
+            send(device, 1)
+    assert not device.status().conditions
 
 
 INTERRUPTS_THE_FORK_HOOKS = """

@@ -106,8 +106,15 @@ class _Block:
     __exit__ = property(partial(_bind, name="__exit__"))
 
 
+def reraise_interrupt(error: OSError) -> None:
+    """Raise the error again if it is a signal handler's TimeoutError. The system's own timeouts have a number."""
+    if isinstance(error, TimeoutError) and error.errno is None:
+        raise error
+
+
 def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
-    """Build the error "<file> cannot be <action>", with advice for the error number."""
+    """Build the error "<file> cannot be <action>", with advice for the error number. Calls `reraise_interrupt`."""
+    reraise_interrupt(error)
     advice = DISK_ADVICE.get(error.errno or 0, "Check this path, and move away what does not belong there.")
     if sys.platform == "win32" and error.errno == errno.EACCES:
         advice = "Stop other programs that have this file open, and check its permissions."
@@ -336,6 +343,7 @@ class FileLock:
                     descriptor = open_private(self._file) if attempts[0] is attempt else None
                     is_locked = descriptor is not None and self._try_lock(descriptor)
                 except OSError as error:
+                    reraise_interrupt(error)
                     raise self._explain(error) from None
                 if descriptor is not None and is_locked:
                     try:

@@ -15,7 +15,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error
+from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error, reraise_interrupt
 from postseal.device.http import NEW_CODE, HttpClient, Session
 from postseal.device.repair import Row, select_all
 from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, try_each
@@ -118,6 +118,7 @@ class KeyStore:
         except NotPrivate as error:
             raise KeyUnusable(f"the private key {source} is not used: {error}") from None
         except OSError as error:
+            reraise_interrupt(error)
             advice = OWNER_ADVICE if isinstance(error, PermissionError) else None  # The key may be intact.
             raise KeyUnusable(f"the private key {source} cannot be read: {error.strerror}", advice) from None
         except ValueError:

@@ -52,6 +52,7 @@ from postseal.device.home import (
     FileLock,
     file_error,
     interruptible,
+    reraise_interrupt,
     translate_disk_errors,
 )
 from postseal.device.logs import defer_records, get_logger
@@ -330,6 +331,7 @@ class Store:
             except OSError as error:
                 if error.errno == errno.EIO:
                     self._set_wal_state(WAL_FAILED)
+                reraise_interrupt(error)
                 raise self._explain_lock(error) from None
         self._set_wal_state(WAL_SAFE)
         self._has_secured_wal = True
@@ -370,6 +372,7 @@ class Store:
             rewrite_in_place(_kept_descriptors[self.inode])
             rewrite_in_place(self._wal)
         except OSError as error:
+            reraise_interrupt(error)
             raise self._explain_lock(error) from None
         self._set_wal_state(WAL_SAFE)
 
