@@ -1,6 +1,7 @@
 """An application's log handler can neither break the clients nor keep them busy."""
 
 import logging
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
@@ -13,10 +14,11 @@ from postseal.device import Device, OutboxFull, Reject, sync
 from postseal.device.home import condition_log
 
 
-def add_handler(monkeypatch: pytest.MonkeyPatch, emit: Mock) -> None:
+def add_handler(monkeypatch: pytest.MonkeyPatch, emit: Callable[[logging.LogRecord], object]) -> Mock:
     handler = logging.Handler()
-    handler.emit = emit
+    handler.emit = mock = Mock(side_effect=emit)
     monkeypatch.setattr(logging.getLogger("postseal"), "handlers", [handler])
+    return mock
 
 
 @pytest.mark.parametrize("outcome", [Reject("no"), object()], ids=["rejected", "invalid value"])
@@ -50,7 +52,7 @@ def test_errors_of_filters_and_handlers_go_to_stderr(
 
 def test_a_log_handler_whose_call_logs_again_does_not_recurse_without_end(monkeypatch: pytest.MonkeyPatch):
     """On a failing disk, each `send` may log that it has copied the database."""
-    add_handler(monkeypatch, emit := Mock(side_effect=lambda _: condition_log.warning("again")))
+    emit = add_handler(monkeypatch, lambda _: condition_log.warning("again"))
     condition_log.warning("first")
     assert emit.call_count == 2
 
@@ -59,7 +61,7 @@ def test_a_forwarded_log_line_that_is_rejected_causes_no_further_line(
     device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
     lines = iter(range(5))  # The bound lets a failing test end.
-    add_handler(monkeypatch, Mock(side_effect=lambda _: next(lines, None) is None or device.send("acme.log", {})))
+    add_handler(monkeypatch, lambda _: next(lines, None) is None or device.send("acme.log", {}))
     device.send("acme.thing", {})
     device.sync()
     device.sync()
