@@ -390,6 +390,46 @@ def test_the_handshakes_of_a_device_take_turns(two_addresses: ssl.SSLContext, ou
         assert (errors, len(accepted)) == (({Unreachable}, 1) if outcome == "fails" else ({type(None)}, 3))
 
 
+@pytest.mark.parametrize("is_trusted", [True, False])
+def test_a_replaced_tls_context_verifies_the_certificate(
+    two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, *, is_trusted: bool
+):
+    """The context acts like truststore's on Windows: it ignores `sslsocket_class`, and verifies in `wrap_socket`."""
+    requests: list[bytes] = []
+
+    class Replaced(SSLContext):
+        def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
+            sock = ssl._create_unverified_context().wrap_socket(*arguments, **options)  # noqa: S323 - as truststore
+            if is_trusted and sock.version():
+                return sock
+            sock.close()
+            raise ssl.SSLCertVerificationError("it has no `verify_message`")
+
+    monkeypatch.setattr(ssl, "create_default_context", lambda: Replaced(ssl.PROTOCOL_TLS_CLIENT))
+    with (
+        listening(recording(requests, answer("200 OK", b"{}")), two_addresses) as port,
+        closing(HttpClient(Session(f"https://two.example:{port}"))) as client,
+        nullcontext() if is_trusted else pytest.raises(Unreachable, match="certificate is not valid"),
+    ):
+        client.get("/")
+    assert len(requests) == is_trusted
+
+
+def test_the_handshake_of_a_replaced_tls_context_can_be_aborted(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(
+        ssl, "create_default_context", partial(type("Replaced", (SSLContext,), {}), ssl.PROTOCOL_TLS_CLIENT)
+    )
+    monkeypatch.setattr("postseal.device.connection.HANDSHAKE_TIMEOUT_S", 2 * WAIT_LIMIT_S)
+    started_s = time.monotonic()
+    with (
+        listening(lambda connection: connection.recv(1) and client.abort()) as port,
+        closing(client := client_of(port, "https")),
+        pytest.raises(Unreachable),
+    ):
+        client.get("/")
+    assert time.monotonic() - started_s < WAIT_LIMIT_S
+
+
 def test_a_file_that_tls_cannot_open_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("SSLKEYLOGFILE", str(tmp_path / "missing" / "keys"))
     with closing(client_of(1, "https")) as client, pytest.raises(Unreachable, match=r"missing/keys.*SSLKEYLOGFILE"):

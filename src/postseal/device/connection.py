@@ -290,6 +290,14 @@ class Connection:
     ) -> socket.socket:
         """Complete the handshake. Unless the address is the last, the peer must respond within CONNECT_TIMEOUT_S."""
         with self.deadline(HANDSHAKE_TIMEOUT_S):
+            if type(context).__module__ != "ssl":
+                # The application has replaced the class. The one from truststore verifies the certificate inside
+                # `wrap_socket`, so the handshake must happen there. Meanwhile, an abort needs a socket of its own.
+                with sock, sock.dup() as duplicate:
+                    self._socket = duplicate
+                    self._socket = secured = context.wrap_socket(sock, server_hostname=host)
+                return secured
+            context.sslsocket_class = _TlsSocket
             sock = system.delay_forks(context.wrap_socket, sock, server_hostname=host, do_handshake_on_connect=False)
             self._socket = sock
             timeout_s = sock.gettimeout()
@@ -343,14 +351,12 @@ def _is_ready(sock: socket.socket, timeout_s: float | None, event: int = selecto
 
 def _create_tls_context() -> ssl.SSLContext:
     try:
-        context = system.delay_forks(ssl.create_default_context)
+        return system.delay_forks(ssl.create_default_context)
     except OSError as error:
         if error.errno == errno.EMFILE:
             raise
         problem = f"TLS cannot use {error.filename or 'a local file'}: {_describe(error)}"
         raise Unreachable(problem, advice="Check SSLKEYLOGFILE, SSL_CERT_FILE and SSL_CERT_DIR.") from None
-    context.sslsocket_class = _TlsSocket
-    return context
 
 
 def _proxy_for(host: str, address: str) -> SplitResult | None:
@@ -377,7 +383,7 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
     elif isinstance(error, ssl.SSLCertVerificationError):
         remedy = "check this machine's clock and CA certificates"
     elif type(error) is ssl.SSLError and not is_connected:
-        cause = f"the TLS handshake failed ({error.reason})"
+        cause = f"the TLS handshake failed ({getattr(error, 'reason', error)})"
         remedy = "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
     failure = RequestLost if is_connected else Unreachable
     return failure(f"{host} cannot be reached: {cause}", advice=f"{RETRIES} {remedy}.")
@@ -386,5 +392,5 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
 def _describe(error: Exception) -> str:
     """Describe a network error without quoting any transmitted data."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not valid ({error.verify_message})"
+        return f"its certificate is not valid ({getattr(error, 'verify_message', error)})"
     return "timed out" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or type(error).__name__
