@@ -1,6 +1,7 @@
 """HTTP calls time out and fail uniformly, and only the service sees the credential."""
 
 import select
+import signal
 import socket
 import ssl
 import threading
@@ -18,7 +19,7 @@ from typing import Any
 
 import pytest
 from hostile import Script, answer, between, listening, problem, read_request, recording, responding
-from plane import Plane, set_url
+from plane import Plane, run_program, set_url
 
 from certificates import make_authority
 from postseal.consumer.transport import _Client
@@ -428,6 +429,26 @@ def test_the_handshake_of_a_replaced_tls_context_can_be_aborted(monkeypatch: pyt
     ):
         client.get("/")
     assert time.monotonic() - started_s < WAIT_LIMIT_S
+
+
+WRITES_AFTER_AN_ABORT = """
+import socket
+from postseal.device.connection import Connection
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+server, connection = socket.create_server(("127.0.0.1", 0)), Connection(None)
+opened = connection.open(f"http://127.0.0.1:{server.getsockname()[1]}")
+try:
+    with connection.deadline(60):
+        connection.abort()
+        opened.request("GET", "/")
+except BrokenPipeError:
+    print("survived", flush=True)
+opened.sock.send(b"The application's own writes still raise the signal.")"""
+
+
+def test_a_request_raises_no_sigpipe(tmp_path: Path):
+    """Regression: an application with the default action died at shutdown, when OpenSSL wrote an alert."""
+    assert run_program(tmp_path, WRITES_AFTER_AN_ABORT, -signal.SIGPIPE) == "survived\n"
 
 
 def test_a_file_that_tls_cannot_open_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -169,7 +169,8 @@ class Connection:
 
         watcher = system.start_timer(0, watch)
         try:
-            yield on_progress
+            with system.blocking_sigpipe():  # All reads and writes have a deadline.
+                yield on_progress
         except (OSError, http.client.HTTPException, RequestLost):
             if time.monotonic() < deadline_s:
                 raise

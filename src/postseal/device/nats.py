@@ -14,6 +14,7 @@ from typing import Final
 from nacl.exceptions import CryptoError
 
 from postseal import broker
+from postseal.device import system
 from postseal.device.http import HttpClient, Session
 from postseal.device.logs import get_logger
 from postseal.device.responses import Response
@@ -70,7 +71,8 @@ class NatsClient(HttpClient):
     def _send_batch(self, exchange: Exchange, authorization: str, body: bytes) -> Response | None:
         """Return the service's response, or None if only HTTP can take this batch."""
         message = exchange.encrypt_batch(authorization.encode(), body)
-        with ThreadPoolExecutor(1) as thread:  # The caller's thread may already run an event loop.
+        # The caller's thread may already run an event loop. The new thread inherits the blocked signal.
+        with system.blocking_sigpipe(), ThreadPoolExecutor(1) as thread:
             try:
                 reply = thread.submit(lambda: asyncio.run(self._publish(exchange, message))).result()
             except (KeyboardInterrupt, SystemExit):

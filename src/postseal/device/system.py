@@ -120,6 +120,27 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
     return timer
 
 
+@contextmanager
+def blocking_sigpipe() -> Generator[None]:
+    """Keep this thread's writes to a closed socket from killing an application that does not ignore SIGPIPE.
+
+    OpenSSL also writes during a read. Only Linux is covered: macOS sends the signal to the whole process.
+    """
+    if (
+        sys.platform != "linux"
+        or signal.getsignal(signal.SIGPIPE) == signal.SIG_IGN
+        or signal.SIGPIPE in signal.pthread_sigmask(signal.SIG_BLOCK, [])
+    ):
+        yield
+        return
+    try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])
+        yield
+    finally:
+        signal.sigtimedwait([signal.SIGPIPE], 0)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGPIPE])
+
+
 def try_lock(descriptor: int) -> bool:
     """Lock a file, or return False if another process has the lock. Raises OSError."""
     try:
