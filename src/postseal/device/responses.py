@@ -121,7 +121,7 @@ class HiddenConflict(HiddenRefusal):
     """The status is 409."""
 
 
-_LIMITS_HINT: Final = " Check its limits for requests and connections per address."
+_LIMITS_HINT: Final = " Check the gateway's limits for requests and connections per address."
 _STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
     401: (
         HiddenRefusal,
@@ -155,6 +155,8 @@ def _foreign_response(status: int) -> RequestLost:
         problem = "a proxy refuses a request of this size (status 413)"
         return RequestLost(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
     advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
+    if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT):
+        advice = f"The service may be down. {RETRIES} ask its operator to check the service and its gateway or proxy."
     failure, hint = _STATUS_HINTS.get(status, (ForeignResponse, ""))
     if status >= HTTPStatus.BAD_REQUEST:
         advice += f"{hint} A proxy must pass the service's error responses through unchanged."
