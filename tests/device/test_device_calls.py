@@ -164,6 +164,25 @@ def test_bytes_that_the_request_has_not_read_count_as_progress(monkeypatch: pyte
         until(lambda: Connection._total_bytes >= total)
 
 
+@pytest.mark.parametrize(
+    ("path", "has_nonce", "is_credited"), [("/", False, False), ("/", True, True), (http.CLAIM_PATH, False, True)]
+)
+def test_a_long_response_without_the_nonce_postpones_only_the_deadline_of_a_claim(
+    monkeypatch: pytest.MonkeyPatch, path: str, *, has_nonce: bool, is_credited: bool
+):
+    """Regression: a proxy's endless response blocked sending for 87 minutes, and the status showed nothing."""
+    body, progress = bytes(200_000), list[int]()
+
+    def respond(request: bytes) -> bytes:
+        nonces = [line for line in request.decode().splitlines() if line.startswith("Postseal-Nonce") and has_nonce]
+        return answer("200 OK", body, *nonces)
+
+    monkeypatch.setattr(Connection, "deadline", lambda *_: nullcontext(progress.append))
+    with calling(between("", respond)) as client:
+        assert client.post(path, {}).body == body
+    assert sum(progress) == len(body) if is_credited else sum(progress) < len(body) / 2
+
+
 def test_a_long_problem_document_cannot_postpone_the_deadline(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.15)
     monkeypatch.setattr("postseal.device.connection.MIN_BYTES_PER_S", 1)
@@ -237,8 +256,10 @@ def test_a_slow_response_may_take_as_long_as_it_makes_progress(monkeypatch: pyte
     with calling(script) as client:
         if missing_bytes:
             with pytest.raises(RequestLost, match=r"too slow.* 270 kB in 150 s.*faster link") as caught:
-                client.get("/")
+                client.get(http.CLAIM_PATH)
             assert caught.value.code == "link_too_slow"
+            with pytest.raises(RequestLost, match=r"not from the service \(status 200\)"):
+                client.get("/")
         else:
             assert len(client.get("/").read(str)) == 270_000
 

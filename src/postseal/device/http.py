@@ -33,6 +33,8 @@ from postseal.wire import identity
 
 RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
+CLAIM_PATH: Final = "/v1/deliveries/claim"  # Only its response can be much longer than the request.
+SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any other response normally is.
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
@@ -262,6 +264,8 @@ class HttpClient:
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
         opened, target, raw, arriving_s = None, urlsplit(url), bytearray(), 0.0
+        # Without the nonce, the body may be a proxy's endless stream. Only this much of it postpones the deadline.
+        credit_bytes = math.inf if path == CLAIM_PATH else len(body or b"") + SHORT_RESPONSE_BYTES
         nonce = echo = uuid4().hex
         # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
         headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
@@ -283,12 +287,14 @@ class HttpClient:
                     if not is_problem:  # The head decides, and a foreign body could take hours to arrive.
                         self._parse(response.status, response.headers, b"")
                         responses.check_nonce(response.headers, echo, nonce)
+                    credit_bytes = math.inf if "postseal-nonce" in response.headers else credit_bytes
                     while len(raw) + (response.length or 0) <= self.max_response_bytes and (
                         part := response.read1(1 << 16)
                     ):
                         raw += part
                         arriving_s = time.monotonic() - body_started_s
-                        on_progress(0 if is_problem else len(part))  # The service's problem documents are short.
+                        # The service's problem documents are short.
+                        on_progress(0 if is_problem or len(raw) > credit_bytes else len(part))
                 if len(raw) > self.max_response_bytes or response.length:
                     raise http.client.IncompleteRead(b"")
             if response.will_close:
@@ -301,6 +307,8 @@ class HttpClient:
             self.connection.disconnect(has_failed=True)
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
                 raise
+            if arriving_s >= SLOW_BODY_S and len(raw) > credit_bytes:
+                raise responses.foreign_response(HTTPStatus.OK) from None
             if arriving_s >= SLOW_BODY_S and len(raw) <= self.max_response_bytes:
                 problem = (
                     f"the link is too slow: a response ended after {len(raw) / 1_000:.0f} kB in {arriving_s:.0f} s"

@@ -70,7 +70,7 @@ class Response:
         """Decode exactly `count` documents, one per line. Raises like `read`."""
         documents = self.body.removesuffix(b"\n").split(b"\n", count)
         if not self.problem and len(documents) != count:
-            raise _foreign_response(HTTPStatus.OK)
+            raise foreign_response(HTTPStatus.OK)
         return self._decode(documents, schema, matches)
 
     def _decode(self, documents: list[bytes], schema: type[T], matches: Callable[[list[T]], bool]) -> list[T]:
@@ -92,9 +92,9 @@ class Response:
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
         except (ValueError, RecursionError):
-            raise _foreign_response(HTTPStatus.OK) from None
+            raise foreign_response(HTTPStatus.OK) from None
         if not matches(decoded):
-            raise _foreign_response(HTTPStatus.OK)
+            raise foreign_response(HTTPStatus.OK)
         self.on_verified()
         return decoded
 
@@ -149,7 +149,7 @@ def try_each(attempt: Callable[[T], bool], candidates: Iterable[T]) -> bool:
     return False
 
 
-def _foreign_response(status: int) -> RequestLost:
+def foreign_response(status: int) -> RequestLost:
     """Proxies refuse large bodies with all kinds of responses, so a smaller request is always worth trying."""
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         problem = "a proxy refuses a request of this size (status 413)"
@@ -195,7 +195,7 @@ def parse(
             seconds = headers.get("retry-after", "")
             retry_after_s = float(seconds) if seconds.isascii() and seconds.isdigit() else None
             return Response(problem, raw, retry_after_s, now_ms, report)
-    raise _foreign_response(status)
+    raise foreign_response(status)
 
 
 def check_nonce(headers: http.client.HTTPMessage, expected: str, header_nonce: str) -> None:
