@@ -15,7 +15,7 @@ import pytest
 from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, beat, send, set_url
 
-from postseal.device import Command, Device, Event, Unreachable, batches, client, http, sync
+from postseal.device import Command, Device, Event, Unreachable, batches, client, connection, http, sync
 from postseal.device.responses import LONGEST_PAUSE_S, Response
 from postseal.wire.envelope import unwrap
 from until import until
@@ -134,6 +134,34 @@ def test_a_large_event_gets_more_time_after_a_timeout(
         device.sync(retry_for_s=0)
     assert timeouts_s[:2] == [30, pytest.approx(165, abs=5)]
     assert device.status().streams[0].pending == left
+
+
+@pytest.mark.parametrize("slow", ["link", "service"])
+def test_batches_shrink_for_a_slow_link_but_not_for_a_slow_service(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, slow: str
+):
+    """Regression: a backlog kept a modem's queue 14 s long, so no other project could connect."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(batches, "MAX_QUEUE_S", 5.0)
+    monkeypatch.setattr(connection, "time", clock)
+    monkeypatch.setattr(connection, "WATCH_INTERVAL_S", 0.005)
+    [uploader], acknowledged = device._workers.syncer._idle, list[int]()
+    monkeypatch.setattr(uploader.connection, "_count_bytes", lambda: (sum(acknowledged), 0))
+
+    def transfer(body: bytes) -> None:
+        clock.now_s += len(body) / 1_200 if slow == "link" else 0
+        seen_bytes = connection.Connection._total_bytes
+        acknowledged.append(len(body))
+        until(lambda: connection.Connection._total_bytes >= seen_bytes + len(body))
+        clock.now_s += 14 if slow == "service" else 0
+
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 81)])
+    with through(device, plane, transfer) as sizes:
+        assert device.sync(retry_for_s=0).acknowledged == 80
+    if slow == "link":
+        assert all(3 < size / 1_200 <= 5 for size in sizes[1:-1]), sizes
+    else:
+        assert sizes[1] > sizes[0]
 
 
 def test_batches_shrink_after_an_upload_that_outlasts_the_timeout(device: Device):

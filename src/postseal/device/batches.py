@@ -22,6 +22,7 @@ PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe,
 FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
 MAX_BATCH_BYTES: Final = 1 << 20
 FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
+MAX_QUEUE_S: Final = 5.0  # How long a batch may occupy the link. New connections wait behind it, and time out at 10 s.
 CEILING_FACTOR: Final = 10  # After a timeout, batches keep a size that worked for this many times as long.
 QUICK_REPEATS: Final = 2  # How often a batch that is lost without a timeout is repeated at the same size.
 MAX_EVENT_PAUSE_S: Final = 600.0
@@ -59,7 +60,7 @@ class Verdict(msgspec.Struct, frozen=True, rename="camel"):
 def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float) -> tuple[list[Verdict], int]:
     """Return the verdicts and the service's time. Raises Unreachable and NotEnrolled."""
     body = b"\n".join(event.envelope for event in events)
-    http.upload_s = upload_s
+    http.upload_s, http.connection.acknowledged_s = upload_s, 0.0  # A batch through NATS measures nothing.
     try:
         response = http.send("/v1/envelopes/batch", body, "application/x-ndjson")
     finally:
@@ -181,13 +182,20 @@ class Batcher:
     def _is_slow(self, size_bytes: int) -> bool:
         return size_bytes > max(FIRST_BATCH_BYTES, self._timed_out_bytes / 2)
 
-    def on_delivered(self, events: Sequence[PendingEvent], elapsed_s: float) -> None:
-        """Grow the batch size, and pause the suspects: the network works for other events."""
+    def on_delivered(self, events: Sequence[PendingEvent], elapsed_s: float, link_s: float = 0.0) -> None:
+        """Adapt the batch size, and pause the suspects: the network works for other events.
+
+        `link_s` is the part of `elapsed_s` that the upload took, if known. It excludes the time of a slow service.
+        """
+        is_full = _size_bytes(events) > self._max_bytes // 2  # A small batch proves nothing, unless it is slow.
         may_grow = elapsed_s < FAST_BATCH_S or self._max_bytes < FIRST_BATCH_BYTES // 2  # Latency slows any batch.
-        if may_grow and _size_bytes(events) > self._max_bytes // 2:  # A small batch proves nothing.
+        if may_grow and is_full:
             grown_bytes = max(min(self._max_bytes * 2, self._threshold_bytes), self._max_bytes * 9 // 8)
             has_ceiling = time.monotonic() < self._ceiling_until_s
             self._max_bytes = min(grown_bytes, self._ceiling_bytes if has_ceiling else MAX_BATCH_BYTES)
+        if link_s > (0 if is_full else MAX_QUEUE_S):
+            fitting_bytes = max(int(_size_bytes(events) * MAX_QUEUE_S / link_s), SMALLEST_BATCH_BYTES)
+            self._max_bytes = min(self._max_bytes, fitting_bytes)
         if elapsed_s > RESPONSE_TIMEOUT_S:  # The link has become slow. Only its progress prevented a timeout.
             self._max_bytes = min(self._max_bytes, FIRST_BATCH_BYTES)
         if elapsed_s < FAST_BATCH_S and self.may_time_out(events):

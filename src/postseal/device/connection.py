@@ -98,6 +98,7 @@ class Connection:
         self.is_connecting = False  # Creating a TLS context, name resolution and connect() cannot be aborted.
         self.is_queued = False  # The connection waits for the TLS handshake of another one.
         self.busy_until_s = 0.0  # The running deadline, or the time of the last step. A thread far beyond it hangs.
+        self.acknowledged_s = 0.0  # How far into the latest `deadline` the peer last acknowledged bytes, if known.
         self.is_closed = self.was_suspended = False
         self.aborted = threading.Event()  # Each request has its own.
         self._group = group
@@ -136,8 +137,9 @@ class Connection:
         A suspension during the block sets `was_suspended`.
         """
         deadline_s, has_ended, awake_s = time.monotonic() + timeout_s, threading.Event(), system.uptime_s()
-        self.busy_until_s = deadline_s
+        self.busy_until_s, self.acknowledged_s, started_s = deadline_s, 0.0, time.monotonic()
         start_sent, start_received = self._count_bytes()
+        last_sent = start_sent
         body_bytes, own_bytes, credited_bytes, lock = 0, 0, Connection._total_bytes, threading.Lock()
 
         def detect_suspension() -> None:
@@ -147,10 +149,12 @@ class Connection:
             awake_s = now_s
 
         def on_progress(count: int) -> None:
-            nonlocal deadline_s, body_bytes, own_bytes, credited_bytes
+            nonlocal deadline_s, body_bytes, own_bytes, credited_bytes, last_sent
             with lock:
                 body_bytes += count
                 sent, received = self._count_bytes()
+                if sent > last_sent:
+                    last_sent, self.acknowledged_s = sent, time.monotonic() - started_s
                 received = min(max(received - start_received, body_bytes), body_bytes + MAX_UNREPORTED_BYTES)
                 new_bytes = sent - start_sent + received - own_bytes
                 if new_bytes > 0 and (now_s := time.monotonic()) < deadline_s:
