@@ -21,6 +21,7 @@ from plane import Opened, Plane, run_program, send, set_url
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.device import Command, Device, Unreachable, batches, client, http, receive, responses, sync, trust
 from postseal.device.connection import Connection
+from postseal.device.home import GIVE_WAY_S, FileLock
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
@@ -788,6 +789,31 @@ def test_projects_take_turns_on_a_link_that_carries_one_upload_at_a_time(
     with listening(between(plane.url, share)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         assert (device.sync(retry_for_s=600).acknowledged, collisions) == (6, [])
+
+
+@pytest.mark.parametrize("is_stalled", [True, False])
+def test_a_sync_without_progress_lets_another_process_take_the_lock(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, *, is_stalled: bool
+):
+    """Regression: a process with a stalled network took the lock again at once, so a healthy one sent nothing."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time=time.time, time_ns=time.time_ns)
+    for module in ("sync", "home"):
+        monkeypatch.setattr(f"postseal.device.{module}.time", clock)
+    syncer, stop, gaps = device._workers.syncer, threading.Event(), list[tuple[float, bool]]()
+    lock = FileLock(device._home.root / "syncing")
+    monkeypatch.setattr(stop, "wait", lambda wait_s: gaps.append((wait_s, lock.is_held())))
+
+    def delay(_request: bytes) -> bytes | None:
+        clock.now_s += 30
+        return b"" if is_stalled else None
+
+    send(device, 1)
+    with listening(between(plane.url, delay)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for _ in range(2):
+            with suppress(Unreachable):
+                syncer.sync(retry_for_s=0, stop=stop, upkeep=bool)
+    assert gaps == [(GIVE_WAY_S, False)] * is_stalled
 
 
 def test_projects_that_fail_differently_share_their_advice(plane: Plane, device: Device):

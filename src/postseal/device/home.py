@@ -196,6 +196,7 @@ class Home:
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.progress = self.root / "progress"  # A sync stamps this file at its start, and every few seconds.
         self.conditions = Conditions(self.root)
+        self._gives_way_until_s = -math.inf
 
     def program_lock(self, project: str) -> Path:
         """Return the file that an `--exec` program locks while it handles a command of the project."""
@@ -267,10 +268,16 @@ class Home:
         with self.lock("reconfiguring"), self.lock("syncing"):
             yield
 
+    def plan_to_give_way(self, held_s: float) -> None:
+        """Leave the `syncing` lock to other processes for as long as a sync has just held it, up to GIVE_WAY_S."""
+        self._gives_way_until_s = time.monotonic() + min(held_s, GIVE_WAY_S)
+
     def give_way(self, stop: threading.Event) -> None:
-        """Wait briefly if a caller of `pause_syncing` needs the lock. A busy application leaves no gap otherwise."""
+        """Wait as planned, or briefly for a caller of `pause_syncing`. A busy application leaves no gap otherwise."""
         if FileLock(self.root / "reconfiguring").is_held():
             stop.wait(GIVE_WAY_S)
+        elif (wait_s := self._gives_way_until_s - time.monotonic()) > 0:
+            stop.wait(wait_s)
 
     def find_stuck(self, pending_age_s: float = 0) -> Generator["Condition"]:
         """Describe the processes that hold a lock, and are suspended or seem to hang. They cannot report that."""

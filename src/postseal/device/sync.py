@@ -612,7 +612,7 @@ class Syncer:
 
         With `needed`, the sync sets `stop` after a round that leaves only other projects unfinished.
         """
-        report = SyncReport()
+        report, locked_s = SyncReport(), math.inf
 
         def on_round(unfinished: set[Sender], is_delivering: bool) -> None:
             self._show_progress(report, is_delivering=is_delivering)
@@ -624,6 +624,7 @@ class Syncer:
         try:
             with self._home.conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
+                    locked_s = time.monotonic()
                     stamp(self._home.progress)
                     send = partial(Sender.send, retry_for_s=retry_for_s, newest=self._outbox.newest_number())
                     self._run_jobs(send, report, stop, on_round)
@@ -636,6 +637,9 @@ class Syncer:
                         raise error
         except (OutboxFull, HomeUnusable) as error:
             raise self._send_unrecorded(error, stop) from None
+        finally:
+            if not report.settled:  # Another process may have a network that works.
+                self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
     def _send_unrecorded(self, error: DeviceError, stop: threading.Event) -> DeviceError:
