@@ -59,7 +59,7 @@ def enroll(
             )
 
     enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
-    del enrolled["again"]  # always false for a new code
+    del enrolled["again"], enrolled["tenantCreatedAtUs"]  # Only a device that enrols itself needs them.
     session.print(enrolled)
 
 
