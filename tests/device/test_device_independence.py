@@ -807,7 +807,7 @@ def test_a_sync_without_progress_lets_another_process_take_the_lock(
         clock.now_s += 30
         return b"" if is_stalled else None
 
-    send(device, 1)
+    send(device, 1, project="apollo")
     with listening(between(plane.url, delay)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         for _ in range(2):
