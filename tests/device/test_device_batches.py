@@ -136,8 +136,8 @@ def test_a_large_event_gets_more_time_after_a_timeout(
     assert device.status().streams[0].pending == left
 
 
-@pytest.mark.parametrize("slow", ["link", "service"])
-def test_batches_shrink_for_a_slow_link_but_not_for_a_slow_service(
+@pytest.mark.parametrize("slow", ["link", "latency", "service"])
+def test_batches_shrink_only_if_the_link_is_slow(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, slow: str
 ):
     """Regression: a backlog kept a modem's queue 14 s long, so no other project could connect."""
@@ -147,9 +147,11 @@ def test_batches_shrink_for_a_slow_link_but_not_for_a_slow_service(
     monkeypatch.setattr(connection, "WATCH_INTERVAL_S", 0.005)
     [uploader], acknowledged = device._workers.syncer._idle, list[int]()
     monkeypatch.setattr(uploader.connection, "_count_bytes", lambda: (sum(acknowledged), 0))
+    if slow == "latency":
+        monkeypatch.setattr(uploader.connection, "_read_tcp_info", lambda _fields: (6_000_000,))
 
     def transfer(body: bytes) -> None:
-        clock.now_s += len(body) / 1_200 if slow == "link" else 0
+        clock.now_s += {"link": len(body) / 1_200, "latency": 6.1, "service": 0}[slow]
         seen_bytes = connection.Connection._total_bytes
         acknowledged.append(len(body))
         until(lambda: connection.Connection._total_bytes >= seen_bytes + len(body))

@@ -60,7 +60,7 @@ class Verdict(msgspec.Struct, frozen=True, rename="camel"):
 def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float) -> tuple[list[Verdict], int]:
     """Return the verdicts and the service's time. Raises Unreachable and NotEnrolled."""
     body = b"\n".join(event.envelope for event in events)
-    http.upload_s, http.connection.acknowledged_s = upload_s, 0.0  # A batch through NATS measures nothing.
+    http.upload_s, http.connection.link_s = upload_s, 0.0  # A batch through NATS measures nothing.
     try:
         response = http.send("/v1/envelopes/batch", body, "application/x-ndjson")
     finally:
@@ -185,7 +185,7 @@ class Batcher:
     def on_delivered(self, events: Sequence[PendingEvent], elapsed_s: float, link_s: float = 0.0) -> None:
         """Adapt the batch size, and pause the suspects: the network works for other events.
 
-        `link_s` is the part of `elapsed_s` that the upload took, if known. It excludes the time of a slow service.
+        `link_s` is the part of `elapsed_s` that the upload took, if known. It excludes latency and a slow service.
         """
         is_full = _size_bytes(events) > self._max_bytes // 2  # A small batch proves nothing, unless it is slow.
         may_grow = elapsed_s < FAST_BATCH_S or self._max_bytes < FIRST_BATCH_BYTES // 2  # Latency slows any batch.

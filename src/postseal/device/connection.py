@@ -29,6 +29,7 @@ HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within 30 s.
 MAX_UNREPORTED_BYTES: Final = 32_768  # A head and an incomplete TLS record. An endless head must time out.
 TCP_INFO: Final = struct.Struct("120xQQ")  # Linux's `tcpi_bytes_acked` and `tcpi_bytes_received`.
+TCP_MIN_RTT: Final = struct.Struct("148xI")  # Linux's `tcpi_min_rtt`, in microseconds.
 HANDSHAKE_POLL_S: Final = 0.02
 WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
@@ -98,7 +99,7 @@ class Connection:
         self.is_connecting = False  # Creating a TLS context, name resolution and connect() cannot be aborted.
         self.is_queued = False  # The connection waits for the TLS handshake of another one.
         self.busy_until_s = 0.0  # The running deadline, or the time of the last step. A thread far beyond it hangs.
-        self.acknowledged_s = 0.0  # How far into the latest `deadline` the peer last acknowledged bytes, if known.
+        self.link_s = 0.0  # How long the latest request occupied the link, without the latency. 0 if unknown.
         self.is_closed = self.was_suspended = False
         self.aborted = threading.Event()  # Each request has its own.
         self._group = group
@@ -137,7 +138,7 @@ class Connection:
         A suspension during the block sets `was_suspended`.
         """
         deadline_s, has_ended, awake_s = time.monotonic() + timeout_s, threading.Event(), system.uptime_s()
-        self.busy_until_s, self.acknowledged_s, started_s = deadline_s, 0.0, time.monotonic()
+        self.busy_until_s, self.link_s, started_s = deadline_s, 0.0, time.monotonic()
         start_sent, start_received = self._count_bytes()
         last_sent = start_sent
         body_bytes, own_bytes, credited_bytes, lock = 0, 0, Connection._total_bytes, threading.Lock()
@@ -154,7 +155,7 @@ class Connection:
                 body_bytes += count
                 sent, received = self._count_bytes()
                 if sent > last_sent:
-                    last_sent, self.acknowledged_s = sent, time.monotonic() - started_s
+                    last_sent, self.link_s = sent, time.monotonic() - started_s - self._measure_latency_s()
                 received = min(max(received - start_received, body_bytes), body_bytes + MAX_UNREPORTED_BYTES)
                 new_bytes = sent - start_sent + received - own_bytes
                 if new_bytes > 0 and (now_s := time.monotonic()) < deadline_s:
@@ -187,12 +188,20 @@ class Connection:
         if time.monotonic() >= deadline_s:
             raise TimeoutError  # A truncated response can look complete.
 
-    def _count_bytes(self) -> tuple[int, int]:
+    def _measure_latency_s(self) -> float:
+        """Return the shortest recent round trip, or 0 if the kernel does not tell."""
+        [rtt_us] = self._read_tcp_info(TCP_MIN_RTT) or [0]
+        return rtt_us / 1e6
+
+    def _count_bytes(self) -> tuple[int, ...]:
         """Return how many bytes the peer has acknowledged and sent, or zeros if the kernel does not tell."""
+        return self._read_tcp_info(TCP_INFO) or (0, 0)
+
+    def _read_tcp_info(self, fields: struct.Struct) -> tuple[int, ...]:
         if sys.platform == "linux" and (sock := self._socket) is not None:
             with suppress(OSError, struct.error):
-                return TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
-        return 0, 0
+                return fields.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, fields.size))
+        return ()
 
     def open(self, url: str) -> http.client.HTTPConnection:
         """Reuse the connection to `url`, or open one. Raises OSError, or Unreachable for a proxy or a TLS setting."""

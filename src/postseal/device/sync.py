@@ -511,7 +511,7 @@ class Sender:
                     raise
                 self.batcher.on_lost(events, time.monotonic() - started_s, error)
                 return None
-        self.batcher.on_delivered(events, time.monotonic() - started_s, job.http.connection.acknowledged_s)
+        self.batcher.on_delivered(events, time.monotonic() - started_s, job.http.connection.link_s)
         return result
 
     def _post(self, job: _Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int]:
