@@ -797,6 +797,7 @@ def test_a_sync_without_progress_lets_another_process_take_the_lock(
 ):
     """Regression: a process with a stalled network took the lock again at once, so a healthy one sent nothing."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time=time.time, time_ns=time.time_ns)
+    monkeypatch.setattr(sync, "stamp", lambda _path: setattr(clock, "now_s", clock.now_s + 1))  # Each sync takes time.
     for module in ("sync", "home"):
         monkeypatch.setattr(f"postseal.device.{module}.time", clock)
     syncer, stop, gaps = device._workers.syncer, threading.Event(), list[tuple[float, bool]]()
@@ -810,10 +811,10 @@ def test_a_sync_without_progress_lets_another_process_take_the_lock(
     send(device, 1, project="apollo")
     with listening(between(plane.url, delay)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
-        for _ in range(2):
+        for _ in range(3):  # A healthy device has nothing to send in the second sync.
             with suppress(Unreachable):
                 syncer.sync(retry_for_s=0, stop=stop, upkeep=bool)
-    assert gaps == [(GIVE_WAY_S, False)] * is_stalled
+    assert gaps == [(GIVE_WAY_S, False)] * 2 * is_stalled
 
 
 def test_projects_that_fail_differently_share_their_advice(plane: Plane, device: Device):

@@ -612,7 +612,7 @@ class Syncer:
 
         With `needed`, the sync sets `stop` after a round that leaves only other projects unfinished.
         """
-        report, locked_s = SyncReport(), math.inf
+        report, locked_s, is_complete = SyncReport(), math.inf, False
 
         def on_round(unfinished: set[Sender], is_delivering: bool) -> None:
             self._show_progress(report, is_delivering=is_delivering)
@@ -635,10 +635,11 @@ class Syncer:
                         self._home.conditions.clear(subject)
                     if error := self._find_error():
                         raise error
+                    is_complete = not stop.is_set()
         except (OutboxFull, HomeUnusable) as error:
             raise self._send_unrecorded(error, stop) from None
         finally:
-            if not report.settled:  # Another process may have a network that works.
+            if not (is_complete or report.settled):  # Another process may have a network that works.
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
