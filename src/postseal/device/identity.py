@@ -236,7 +236,10 @@ class StoredSession(Session):
 
     def is_for(self, identity: Identity) -> bool:
         """Whether `identity` is the device of this session."""
-        return self._owner is not None and self._owner.is_same_device(identity)
+        if self._owner is None or not self._owner.is_same_device(identity):
+            return False
+        self._owner = identity  # An identity lists only its last few keys.
+        return True
 
     def now_ms(self) -> int:
         """Return the local time, corrected to within ROUNDING_MS of the service's time at the last contact."""
