@@ -130,7 +130,7 @@ class Transport:
             except Unreachable as error:
                 if isinstance(error, RequestLost) or reason == Reason.UNAVAILABLE:
                     doubt = if_unknown
-                if self.closed.is_set():
+                if self.closed.is_set() or cancelled.is_set():
                     break
                 if scaled and isinstance(error, RequestLost):
                     self._on_lost(time.monotonic() - started_s)
