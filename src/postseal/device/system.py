@@ -95,7 +95,7 @@ def delay_forks(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> 
 
 def _before_fork() -> None:
     hold_during_fork(_fork_gate)
-    deadline_s = time.monotonic() + FORK_WAIT_S
+    deadline_s = vars(_forking).setdefault("deadline_s", time.monotonic() + FORK_WAIT_S)  # The hook runs twice.
     while set(_delaying_threads.copy().values()) - {threading.get_ident()} and time.monotonic() < deadline_s:
         time.sleep(0.001)
 
