@@ -236,7 +236,10 @@ def _abandon(jobs: Collection[_Job]) -> None:
 
 
 def _check_hangs(jobs: dict["Sender", _Job]) -> None:
-    """Give the projects of hanging jobs an error. Raise it unless one of these jobs could still change the outbox."""
+    """Give the projects of hanging jobs an error.
+
+    Raises the error if no hanging job has a connection yet. A connected job could still change the outbox.
+    """
     if hanging := {sender: job.http.connection for sender, job in jobs.items() if job.is_hanging}:
         problem = f"an upload of process {os.getpid()} hangs: it has been inactive for 5 minutes"
         advice = "If this persists, restart the process. If it is a forked child, use the `spawn` start method."
@@ -719,9 +722,10 @@ class Syncer:
                         is_free = sender not in jobs and sender not in awaited
                         if is_free and sender.has_due(stream) and has_room():
                             start(sender)
-                if (now_s := time.monotonic()) - watched_s > HANG_S / 2:  # The jobs were suspended with this thread.
-                    resumed_s = now_s
-                if (watched_s := now_s) - resumed_s > HANG_S / 2:
+                last_watched_s, watched_s = watched_s, time.monotonic()
+                if watched_s - last_watched_s > HANG_S / 2:  # The jobs were suspended with this thread.
+                    resumed_s = watched_s
+                if watched_s - resumed_s > HANG_S / 2:  # After a suspension, the jobs need time to show progress.
                     _check_hangs(jobs)
                 if on_round and awaited and time.monotonic() >= round_ends_s:
                     on_round(awaited, not waiting and all(job.has_delivered for job in jobs.values()))

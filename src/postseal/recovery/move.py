@@ -197,7 +197,8 @@ class Move:
             raise conflict(
                 f"Cell {target.number} received tenant {source.tenant}, and has since {fate}. "
                 "Run `postseal tenant list` in every other cell. If one has the tenant, or the tenant was deleted on "
-                "purpose, add --discard-source. Otherwise add --abort --force to resume the tenant from the rows here."
+                "purpose, repeat the move with --discard-source and without --abort. "
+                "Otherwise repeat it with --abort --force, which resumes the tenant from the rows here."
             )
         if fence and fence.state == "moved":
             raise conflict(
