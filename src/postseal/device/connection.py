@@ -103,6 +103,7 @@ class Connection:
         self.is_closed = self.was_suspended = False
         self.aborted = threading.Event()  # Each request has its own.
         self._group = group
+        self._awake_s = 0.0  # When a thread last watched the running deadline.
         self._url = ""
         self._addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
         self._connection: http.client.HTTPConnection | None = None
@@ -137,17 +138,12 @@ class Connection:
         The yielded function reports bytes of the body. The kernel also shows uploads and incomplete TLS records.
         A suspension during the block sets `was_suspended`.
         """
-        deadline_s, has_ended, awake_s = time.monotonic() + timeout_s, threading.Event(), system.uptime_s()
-        self.busy_until_s, self.link_s, started_s = deadline_s, 0.0, time.monotonic()
+        started_s, has_ended = time.monotonic(), threading.Event()
+        self.busy_until_s = deadline_s = started_s + timeout_s
+        self.link_s, self._awake_s = 0.0, system.uptime_s()
         start_sent, start_received = self._count_bytes()
         last_sent = start_sent
         body_bytes, own_bytes, credited_bytes, lock = 0, 0, Connection._total_bytes, threading.Lock()
-
-        def detect_suspension() -> None:
-            nonlocal awake_s
-            if (now_s := system.uptime_s()) - awake_s >= SUSPENSION_S:
-                self.was_suspended = True
-            awake_s = now_s
 
         def on_progress(count: int) -> None:
             nonlocal deadline_s, body_bytes, own_bytes, credited_bytes, last_sent
@@ -166,7 +162,7 @@ class Connection:
 
         def watch() -> None:
             while not has_ended.wait(min(deadline_s - time.monotonic(), WATCH_INTERVAL_S)):
-                detect_suspension()
+                self._detect_suspension()
                 on_progress(0)
                 if time.monotonic() >= deadline_s:
                     self._shut_down_socket()
@@ -182,11 +178,16 @@ class Connection:
         finally:
             has_ended.set()
             self.busy_until_s = time.monotonic()
-            detect_suspension()  # This thread may resume before the watcher.
+            self._detect_suspension()  # This thread may resume before the watcher.
             if time.monotonic() >= deadline_s:
                 watcher.join()  # The watcher must not shut down the socket of the next request.
         if time.monotonic() >= deadline_s:
             raise TimeoutError  # A truncated response can look complete.
+
+    def _detect_suspension(self) -> None:
+        if (now_s := system.uptime_s()) - self._awake_s >= SUSPENSION_S:
+            self.was_suspended = True
+        self._awake_s = now_s
 
     def _measure_latency_s(self) -> float:
         """Return the shortest recent round trip, or 0 if the kernel does not tell."""
