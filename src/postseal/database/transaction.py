@@ -226,13 +226,6 @@ async def in_one_exchange(connection: Connection, calls: Sequence[Call], tenant:
     return results[len(begin) :]
 
 
-async def require_active(connection: Connection, tenant: str) -> None:
-    """Raise TenantFenced unless the tenant is active in this cell. For transactions that learn their tenant late."""
-    [fence] = await exchange(connection, [_READ_FENCE(tenant=tenant.encode())])
-    if fence.rows:
-        raise TenantFenced
-
-
 async def _roll_back(connection: Connection, error: BaseException) -> None:
     """Roll back after an application error. Close the connection after a database error.
 
