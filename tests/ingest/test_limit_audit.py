@@ -1,6 +1,7 @@
 """The audit of limited callers, off the request path."""
 
 import asyncio
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -11,8 +12,9 @@ from postseal.correlation import text
 from postseal.database.access import Access
 from postseal.errors import Reason, Refusal
 from postseal.ingest.commit import Committer
+from postseal.ingest.receive import BYTES_PER_EXTRA_PERMIT, MAX_BATCH_LINES
 from postseal.ingest.store import AuditOnly
-from postseal.registry.authentication import RateLimited
+from postseal.registry.authentication import RateLimited, Role, caller_key
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -86,6 +88,32 @@ async def test_a_stop_during_an_outage_logs_how_many_refusals_are_lost(
     lost = [line for line in logged if line["event"] == "audit_lost"]
     assert sum(line["occurrences"] for line in lost) == 20
     assert {line["tenant"] for line in lost} == {"acme"}
+
+
+@pytest.mark.parametrize("fault", ["role", "lines", "adapter"])
+async def test_a_body_that_is_refused_as_a_whole_costs_its_size(access: Access, device: Device, fault: str):
+    """The service reads and hashes it all the same."""
+    inbound = device.inbound((b"x" * BYTES_PER_EXTRA_PERMIT + b"\n") * 101)
+    if fault == "role":
+        inbound = replace(inbound, caller=replace(inbound.caller, role=Role.CONSUMER, device=None))
+    async with running_service(Settings(sync_burst=1_000, sync_permits_per_s=0.001), access) as service:
+        if fault == "adapter":
+            await service.inbox.refuse(inbound, Reason.BODY_TOO_LARGE, "")
+        else:
+            await service.inbox.receive_batch(inbound)
+        spent = 1_000 - int(service.inbox.limiter.remaining(caller_key(inbound.caller)))
+    assert spent == 101 + (1 if fault == "adapter" else MAX_BATCH_LINES)
+
+
+async def test_a_device_named_like_a_credential_does_not_share_its_limit(access: Access, device: Device):
+    """Regression: an operator of one project enrolled such a device, and locked out the tenant's operator."""
+    operator = replace(device.inbound(b"").caller, role=Role.OPERATOR, device=None)
+    impostor = replace(operator, role=Role.DEVICE, device=operator.credential_id)
+    async with running_service(Settings(), access) as service:
+        service.authenticator.charge_caller(impostor, 1_000_000)
+        service.authenticator.take_permits(operator, 1)
+        with pytest.raises(RateLimited):
+            service.authenticator.take_permits(impostor, 1)
 
 
 async def test_envelopes_with_an_unknown_key_cost_more(access: Access, device: Device):

@@ -200,7 +200,11 @@ class Scene:
     def _drain(self, draft: Draft) -> str:
         device = self._device(draft)
         is_operator = draft.credential == "operator"
-        key = f"acme/owner-1/{self.operator.credential_id if is_operator else device.name}"
+        key = (
+            f"acme/owner-1/operator/{self.operator.credential_id}"
+            if is_operator
+            else f"acme/owner-1/device/{device.name}"
+        )
         limiter = self.service.inbox.limiter
         limiter.refund(key, limiter.rate.burst)
         assert limiter.take(key, limiter.rate.burst).granted

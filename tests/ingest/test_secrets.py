@@ -158,7 +158,7 @@ async def _everything(
         owner.execute("UPDATE streams SET retired = true")
         await send(device.envelope(4))
     for limiter, key, credential in (
-        (service.inbox.limiter, "acme/owner-1/device-01", token),
+        (service.inbox.limiter, "acme/owner-1/device/device-01", token),
         (service.authenticator.limiter, PEER, stranger.reveal()),
     ):
         limiter.charge(key, 1000 * limiter.rate.burst)

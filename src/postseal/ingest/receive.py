@@ -143,6 +143,7 @@ class Inbox:
             if not 1 <= len(lines) <= MAX_BATCH_LINES:
                 raise Refused(Reason.ENVELOPE_MALFORMED, f"a batch has 1 to {MAX_BATCH_LINES} lines")
         except Refused as refused:
+            self._charge_size(caller, inbound.body)
             return await self._committer.audit(_undecodable(caller, inbound.body, refused))
         entries: list[Entry] = []
         unknown_kinds: set[str] = set()
@@ -190,6 +191,7 @@ class Inbox:
             refusal = Refusal(reason, new_correlation_id(), detail)
             self.refusals.count(inbound.caller, reason, refusal.correlation_id, action=ENVELOPE)
             return refusal
+        self._charge_size(inbound.caller, inbound.body)
         entry = _undecodable(inbound.caller, inbound.body, Refused(reason, detail))
         return await self._committer.audit(entry)
 
@@ -201,8 +203,7 @@ class Inbox:
 
     async def _check(self, caller: VerifiedIdentity, body: bytes, unknown_kinds: set[str]) -> Entry:
         """Run the role check and checks 2 to 4, and return the entry to commit."""
-        if extra_permits := len(body) // BYTES_PER_EXTRA_PERMIT:
-            self.limiter.charge(caller_key(caller), extra_permits)
+        self._charge_size(caller, body)
         try:
             require_role(caller, Role.DEVICE)  # 1
             if len(body) > self._max_envelope_bytes:
@@ -251,6 +252,10 @@ class Inbox:
             signature=envelope.signature,
             correlation_id=new_correlation_id(),
         )
+
+    def _charge_size(self, caller: VerifiedIdentity, body: bytes) -> None:
+        if extra_permits := len(body) // BYTES_PER_EXTRA_PERMIT:
+            self.limiter.charge(caller_key(caller), extra_permits)
 
     def _run_charged(self, caller: VerifiedIdentity, check: Callable[..., T], *arguments: object) -> T:
         """Run a check and charge for its time, because some values take far longer than their size suggests."""

@@ -314,8 +314,11 @@ def _digest(credential: str | None) -> bytes:
 
 
 def caller_key(caller: VerifiedIdentity) -> str:
-    """Return the caller's rate-limit key. A device keeps its key when it renews its credential."""
-    key = "/".join((caller.tenant, caller.account, caller.device or caller.credential_id))
+    """Return the caller's rate-limit key. A device keeps its key when it renews its credential.
+
+    The key includes the role, because a device can be named like another caller's credential.
+    """
+    key = "/".join((caller.tenant, caller.account, caller.role, caller.device or caller.credential_id))
     return f"{key}/{caller.limit_set}" if caller.limit_set else key
 
 
