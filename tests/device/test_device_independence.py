@@ -299,7 +299,7 @@ def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Dev
     )
 
 
-@pytest.mark.parametrize("failure", [b"", UNAVAILABLE], ids=["lost", "unavailable"])
+@pytest.mark.parametrize("failure", [b"", UNAVAILABLE, answer("502 X", b"<p>")], ids=["lost", "unavailable", "proxy"])
 def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Plane, device: Device, failure: bytes):
     """The next claim replaced the token, so the command waited for its lease and lost an attempt."""
     is_down = True
@@ -315,7 +315,7 @@ def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Pla
             with pytest.raises(Unreachable):
                 device.receive(print)
         is_down = False
-        if failure == UNAVAILABLE:  # The service's own outage may outlast the lease.
+        if failure:  # The service's own outage may outlast the lease.
             plane.make_due()
         assert device.receive(print).handled == 1
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]

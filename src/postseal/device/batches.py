@@ -13,7 +13,7 @@ from postseal.device.connection import MIN_BYTES_PER_S
 from postseal.device.events import PendingEvent
 from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
-from postseal.device.responses import Unsigned
+from postseal.device.responses import Unsigned, printable
 from postseal.errors import Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 
@@ -27,7 +27,6 @@ CEILING_FACTOR: Final = 10  # After a timeout, batches keep a size that worked f
 QUICK_REPEATS: Final = 2  # How often a batch that is lost without a timeout is repeated at the same size.
 MAX_EVENT_PAUSE_S: Final = 600.0
 SMALLEST_BATCH_BYTES: Final = 512
-MAX_DETAIL_CHARS: Final = 200
 
 
 class Verdict(msgspec.Struct, frozen=True, rename="camel"):
@@ -54,7 +53,7 @@ class Verdict(msgspec.Struct, frozen=True, rename="camel"):
             reason = Reason(self.reason)
         except ValueError:  # A newer service may have more reasons.
             reason = Reason.UNAVAILABLE if self.retryable else Reason.REQUEST_INVALID
-        return Refused(reason, "".join(filter(str.isprintable, self.detail[:MAX_DETAIL_CHARS])))
+        return Refused(reason, printable(self.detail))
 
 
 def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float) -> tuple[list[Verdict], int]:

@@ -35,7 +35,7 @@ from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
-from postseal.device.responses import HiddenConflict, Response
+from postseal.device.responses import OUTAGE_STATUSES, ForeignResponse, HiddenConflict, Response
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -190,7 +190,7 @@ class Receiver:
         self._claim_number, self._claim_token = 0, ""  # A repeat of the latest claim sends both again.
         self._later_numbers = 0  # Renewals and listings of the latest claim take numbers that may never arrive.
         self._is_claim_lost = False  # The latest claim may have leases that this device has not seen.
-        self._is_claim_unconfirmed = False  # The latest claim got `unavailable`, and may still commit.
+        self._is_claim_unconfirmed = False  # The latest claim got no response or `unavailable`. It may have committed.
         self._lease_s = 60.0  # The service's lease duration.
         self._leases_end_s = 0.0  # The leases of the latest claim end by this time.
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
@@ -295,10 +295,7 @@ class Receiver:
                 continue
             try:
                 claim = self._claim(0 if count else wait_s)
-            except RequestLost as error:
-                if error.code == "link_too_slow" and not stop.is_set():
-                    with suppress(Unreachable):
-                        self._renew_claim(self._claim_token)  # The recovery finds only running leases.
+            except RequestLost:
                 if stop.is_set() or not self._recover_claim(handler, report, stop):
                     raise
                 continue
@@ -382,7 +379,7 @@ class Receiver:
             self._is_claim_lost = self._is_claim_unconfirmed = response.reason == Reason.UNAVAILABLE
             claim = _read_claim(response, self._claim_token)
         except RequestLost:
-            self._is_claim_lost = True
+            self._is_claim_lost = self._is_claim_unconfirmed = True
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
             raise
         finally:
@@ -503,9 +500,12 @@ class Receiver:
                 return None
             return claim if claim and claim.items else None
 
-        if self._is_claim_unconfirmed:  # The outage may outlast the leases, and a new claim would count their attempts.
-            with suppress(RequestLost):
+        if self._is_claim_unconfirmed:  # An outage or a slow download may outlast the leases, and cost an attempt.
+            try:
                 self._renew_claim(self._claim_token)
+            except RequestLost as error:  # A firewall may refuse every renewal, so only an outage postpones it.
+                if isinstance(error, ForeignResponse) and error.status in OUTAGE_STATUSES:
+                    raise
             self._is_claim_unconfirmed, self._leases_end_s = False, uptime_s() + self._lease_s
         lost = self._describe_claim()
         self._is_claim_lost &= uptime_s() < self._leases_end_s

@@ -25,6 +25,8 @@ from postseal.wire.envelope import MAX_INTEGER
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
 LONGEST_PAUSE_S: Final = 30.0
 MAX_RETRY_AFTER_S: Final = 3_600.0
+MAX_DETAIL_CHARS: Final = 200
+OUTAGE_STATUSES: Final = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 CHANGED_HEADERS: Final[dict[str, str]] = {  # The client always sends these headers correctly.
     Reason.SIGNATURE_INVALID: "Signature, Signature-Input or Content-Digest header",
     Reason.UNSUPPORTED_MEDIA_TYPE: "Content-Type header",
@@ -88,7 +90,9 @@ class Response:
                 advice = (
                     f"The pause lasts until {time.strftime('%T', time.gmtime(time.time() + pause_s))} UTC. {advice}"
                 )
-            raise Unreachable(f"the service {action}: {self.reason}", self.retry_after_s, advice, code="refused")
+            detail = f" ({printable(self.problem.detail).rstrip('.')})" if self.problem.detail else ""
+            cause = self.reason + (detail if self.reason == Reason.UNAVAILABLE else "")
+            raise Unreachable(f"the service {action}: {cause}", self.retry_after_s, advice, code="refused")
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
         except (ValueError, RecursionError):
@@ -97,6 +101,11 @@ class Response:
             raise foreign_response(HTTPStatus.OK)
         self.on_verified()
         return decoded
+
+
+def printable(detail: str) -> str:
+    """Shorten a problem's detail and remove its control characters, so that a log or terminal can show it."""
+    return "".join(filter(str.isprintable, detail[:MAX_DETAIL_CHARS]))
 
 
 class ForeignResponse(RequestLost):
@@ -155,7 +164,7 @@ def foreign_response(status: int) -> RequestLost:
         problem = "a proxy refuses a request of this size (status 413)"
         return RequestLost(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
     advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
-    if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT):
+    if status in OUTAGE_STATUSES:
         advice = f"The service may be down. {RETRIES} ask its operator to check the service and its gateway or proxy."
     failure, hint = _STATUS_HINTS.get(status, (ForeignResponse, ""))
     if status >= HTTPStatus.BAD_REQUEST:
