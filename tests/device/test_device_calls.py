@@ -522,6 +522,33 @@ def test_oversized_truncated_or_non_http_response_counts_as_unreachable(
 
 
 LOGIN = b"<html>Log in to this network"
+
+
+@pytest.mark.parametrize(
+    ("status", "reason", "reconnect_s", "connections"),
+    [
+        (503, "unavailable", 0, 3),
+        (401, "unauthenticated", 0, 3),
+        (503, "unavailable", 600, 2),
+        (404, "not_found", 0, 1),
+    ],
+)
+def test_a_server_that_lacks_the_tenant_does_not_keep_the_connection(
+    monkeypatch: pytest.MonkeyPatch, status: int, reason: str, reconnect_s: float, connections: int
+):
+    """Regression: after a move, the retries kept the connection to the old cell open, so DNS was never asked again."""
+    monkeypatch.setattr(http, "RECONNECT_S", reconnect_s)
+    accepted = list[socket.socket]()
+
+    def script(connection: socket.socket) -> None:
+        accepted.append(connection)
+        responding(answer(f"{status} X", problem(reason)))(connection)
+
+    with calling(script) as client:
+        assert [client.post_anonymously("/", {}).reason for _ in range(3)] == [reason] * 3
+    assert len(accepted) == connections
+
+
 FOREIGN = "Content-Type: application/json"
 
 
@@ -530,6 +557,7 @@ FOREIGN = "Content-Type: application/json"
     [
         (answer("503 X", problem("unavailable", retryable=True), "Retry-After: 7"), "retry later: unavailable", 7),
         (answer("503 X", problem("unavailable"), "Retry-After: 3600"), "retries automatically", 30),  # No nonce.
+        (answer("503 X", problem("unavailable", detail="it has\n moved.")), r"unavailable \(it has moved\)\. ", None),
         (answer("429 X", problem("sync_rate_limited", retryable=True)), "retry later: sync_rate_limited", None),
         (answer("403 X", problem("stream_retired")), "refused the request: stream_retired", None),
         (answer("403 X", problem("all\nis well")), r"not from the service \(status 403\)", None),

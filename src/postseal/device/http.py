@@ -35,6 +35,9 @@ RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 CLAIM_PATH: Final = "/v1/deliveries/claim"  # Only its response can be much longer than the request.
 SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any other response normally is.
+WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
+"""Another server may do better. Only a new connection resolves the host name again, and tries its next address."""
+RECONNECT_S: Final = 60.0  # The shortest interval between such connections. A fleet must not flood a proxy.
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
@@ -140,6 +143,7 @@ class HttpClient:
         self._lock = threading.Lock()
         self._is_long_poll = self._is_throttled = False
         self._started_s = 0.0  # The start of the latest request.
+        self._reconnected_s = -math.inf
         _clients.add(self)
 
     def close(self) -> None:
@@ -316,10 +320,16 @@ class HttpClient:
                 advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
                 raise RequestLost(problem, advice=advice, code="link_too_slow") from None
             raise network_error(target.hostname, error, is_connected=opened is not None) from None
-        self._is_throttled = False
+        self._on_response(parsed)
         limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s), sent_s=sent_s)
+
+    def _on_response(self, response: Response) -> None:
+        self._is_throttled = False
+        if response.reason in WRONG_SERVER_REASONS and time.monotonic() - self._reconnected_s >= RECONNECT_S:
+            self._reconnected_s = time.monotonic()
+            self.connection.disconnect(has_failed=True)
 
     def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes) -> Response:
         """Parse a response, and let it report the service's time to the session once it is verified."""
