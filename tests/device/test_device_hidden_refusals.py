@@ -65,6 +65,18 @@ def test_an_expired_credential_is_recovered(plane: Plane, device: Device, has_lo
     assert device.status().conditions == []
 
 
+def test_a_gateway_that_blocks_the_recovery_is_named(plane: Plane, device: Device):
+    """Regression: the advice named the request that had needed the credential."""
+    use_unknown_credential(device)
+    send(device, 1)
+    blocking = between(plane.url, lambda request: answer("403 X", b"<html>") if b"/recovery" in request else None)
+    with listening(blocking) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable, match=r"credential.*must allow POST /v1/device/recovery") as raised:
+            device.sync(retry_for_s=0)
+    assert "/streams" not in str(raised.value)
+
+
 def test_the_previous_credential_is_used_if_the_service_accepts_only_that(plane: Plane, device: Device):
     use_unknown_credential(device, keeps_previous=True)
     send(device, 1)

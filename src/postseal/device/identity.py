@@ -28,6 +28,7 @@ from postseal.errors import (
     OutboxFull,
     Reason,
     Repaired,
+    RequestLost,
     Unreachable,
 )
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
@@ -37,6 +38,7 @@ from postseal.wire.identity import PlainCredential, generate_credential, parse_c
 
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
+NO_NEW_CREDENTIAL: Final = "the service does not accept this device's credential, and the device cannot get a new one"
 RECOVERY_PATH: Final = "/v1/device/recovery"
 EARLIER_KEYS: Final = 5
 RENEWAL_RETRY_S: Final = 60.0
@@ -350,10 +352,12 @@ class StoredSession(Session):
                 return
         except Repaired:
             raise
+        except RequestLost as error:  # The caller must not take this for the loss of its own request.
+            advice = f"{error.advice} A proxy must allow POST {RECOVERY_PATH} without an Authorization header."
+            raise Unreachable(f"{NO_NEW_CREDENTIAL}: {error.problem}", None, advice, code=error.code) from None
         except (OutboxFull, HomeUnusable) as error:
-            problem = "the service does not accept this device's credential, and the device cannot get a new one"
             advice = f"{error.advice} If the service then still refuses it: {NEW_CODE}"
-            raise NotEnrolled(f"{problem}: {error.problem}", advice, code="credential_refused") from None
+            raise NotEnrolled(f"{NO_NEW_CREDENTIAL}: {error.problem}", advice, code="credential_refused") from None
         self._keys.find(identity.keyid)  # If the key cannot be read, that error has the better advice.
         if (identity.contact_ms or 0) >= identity.credential_expires_ms:
             problem = "this device's credential has expired, and it cannot get a new one with its key"
