@@ -1,5 +1,6 @@
 """`postseal device` on a device: enrolment, events, deliveries and error messages."""
 
+import errno
 import json
 import logging
 import os
@@ -17,6 +18,7 @@ from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -27,7 +29,7 @@ from fleet import as_owner
 from outgoing import decision, new_tenant
 from postseal.cli import ON_DEVICE, own_device
 from postseal.database.access import Access
-from postseal.device import Status, client
+from postseal.device import Status, Unreachable, client
 from postseal.device.home import condition_log
 from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
@@ -175,7 +177,20 @@ def test_receive_fails_while_the_destination_is_disabled(device: Machine, operat
     assert operator("destination", "disable", tenant, "apollo", "d1").code == 0
     ran = device("receive")
     assert ran.code == 1
-    assert "Ask an operator to enable the destination" in ran.err
+    assert ran.err.count("Ask an operator to enable the destination") == 1
+
+
+def test_receive_says_why_it_cannot_send_a_result(device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the command printed nothing, so a device that cron drives looked healthy."""
+    monkeypatch.setattr("postseal.device.sync.post_batch", Mock(side_effect=Unreachable("uploads are refused")))
+    decide()
+    assert device("receive", "--exec", "true").err == "postseal: sending: uploads are refused\n"
+
+
+def test_send_says_that_the_events_are_stored_if_it_cannot_print(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(own_device, "echo", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    assert "the events are queued" in device("send", "heartbeat", HEARTBEAT).why
+    assert device("status", "--json").document["streams"][0]["pending"] == 1
 
 
 def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine, operator: Cli, tenant: str):

@@ -320,7 +320,7 @@ def test_a_full_outbox_is_no_condition_after_its_events_are_dropped(home: Path, 
 
 def test_a_condition_is_stored_before_the_log_can_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     conditions, stored = Conditions(tmp_path), list[object]()
-    monkeypatch.setattr(home_module.condition_log, "warning", lambda *_: stored.extend(conditions.current()))
+    monkeypatch.setattr(home_module.condition_log, "warning", lambda *_, **__: stored.extend(conditions.current()))
     conditions.report("sending", "unreachable", "no route")
     assert len(stored) == 1
 

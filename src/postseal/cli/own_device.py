@@ -50,10 +50,22 @@ MEMORY_FOLDER = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
+RECEIVE_SUBJECTS = ("signing keys", "destination", "commands of ", "failed command ", "program in ")
 LOG_WAIT_S = 0.1
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
 
 _programs: set[int] = set()  # The process ids of the running `--exec` programs.
+
+
+def _configure_log(args: Namespace) -> None:
+    """Log to stderr, except for the conditions that a command without --follow prints as its own error."""
+    logging.basicConfig(level=logging.INFO, handlers=[handler := _StderrHandler()])
+    if getattr(args, "follow", False):
+        return
+    if args.command == "receive":
+        handler.hidden_subjects = ("receiving", *RECEIVE_SUBJECTS)
+    else:
+        condition_log.setLevel(logging.CRITICAL)
 
 
 def run(words: Sequence[str]) -> None:
@@ -62,9 +74,7 @@ def run(words: Sequence[str]) -> None:
         if isinstance(stream, io.TextIOWrapper) and sys.platform == "win32":
             stream.reconfigure(encoding=encoding)  # A pipe would use the system's code page.
     args = parser().parse_args(words)
-    logging.basicConfig(level=logging.INFO, handlers=[_StderrHandler()])
-    if not getattr(args, "follow", False):
-        condition_log.setLevel(logging.CRITICAL)  # The command prints its own error.
+    _configure_log(args)
     try:
         with one_line_errors():
             try:
@@ -196,8 +206,14 @@ def _send(args: Namespace) -> None:
     if not all(isinstance(data, dict) for data in documents):
         raise EventInvalid("an event's data must be one JSON object")
     with Device(args.home) as device:
-        for sent in device.send_all([Event(args.kind, data, args.idempotency_key, args.project) for data in documents]):
+        queued = device.send_all([Event(args.kind, data, args.idempotency_key, args.project) for data in documents])
+    try:
+        for sent in queued:
             _print_sent(args, sent)
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        fail(f"the events are queued, but stdout cannot be written: {error.strerror}. Do not send them again.")
 
 
 @tracing.enabled("postseal-device")
@@ -240,9 +256,8 @@ def _receive(args: Namespace) -> None:
             if report.released:
                 time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
             report = device.receive(handler)
-    subjects = ("signing keys", "destination", "commands of ", "failed command ", "program in ")
-    conditions = Home(args.home).conditions.current()  # A failed handler has already printed its error.
-    problems = [each for each in conditions if each.subject.startswith(subjects) and each.code != "handler_failed"]
+    conditions = [each for each in Home(args.home).conditions.current() if each.subject.startswith(RECEIVE_SUBJECTS)]
+    problems = [each for each in conditions if each.code != "handler_failed"]  # A failed handler has printed its error.
     for problem in problems:
         say(str(problem))
     if deferred:
@@ -461,6 +476,7 @@ class _StderrHandler(logging.StreamHandler[Any]):
     Lines are dropped while the reader of a pipe is stalled, because a blocked write would stop sending and receiving.
     """
 
+    hidden_subjects: tuple[str, ...] = ()
     _last, _dropped = "", 0
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -472,6 +488,8 @@ class _StderrHandler(logging.StreamHandler[Any]):
         self._dropped = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
+        if getattr(record, "subject", "").startswith(self.hidden_subjects):
+            return False
         previous, self._last = self._last, record.getMessage()
         return previous != self._last
 

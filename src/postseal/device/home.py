@@ -482,7 +482,7 @@ class Conditions:
             self._file(subject).unlink()
             was_reported = True
         if was_reported:
-            condition_log.info("%s works again", subject)
+            condition_log.info("%s works again", subject, extra={"subject": subject})
 
     def expire(self, subject: str, age_s: float) -> None:
         """Remove the subject's condition if it has not changed for `age_s` seconds."""
@@ -520,7 +520,7 @@ class Conditions:
     def _log_once(self, subject: str, line: str) -> None:
         if self._logged.get(subject) != line:
             self._logged[subject] = line
-            condition_log.warning("%s", line)
+            condition_log.warning("%s", line, extra={"subject": subject})
 
     def _file(self, subject: str) -> Path:
         return self._folder / f"condition.{subject}"
