@@ -362,6 +362,20 @@ def test_a_recovery_that_is_always_refused_ends_with_the_leases(
         assert device.receive(print).handled == 1
 
 
+def test_a_gateway_that_ends_long_polls_is_no_outage(plane: Plane, device: Device):
+    """Regression: whenever the wait grew beyond the gateway's timeout, `status` said that the service may be down."""
+    timeout = answer("504 X", b"<html>")
+    with listening(
+        between(plane.url, lambda request: timeout if re.search(rb'"wait":[1-9]', request) else None)
+    ) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for _ in range(2):
+            assert device.receive(print, wait_s=4).claimed == 0
+            assert device.status().conditions == []
+        with pytest.raises(Unreachable, match="status 504"):  # The shortest wait has failed too.
+            device.receive(print, wait_s=1)
+
+
 @pytest.mark.parametrize("status", [503, 504])
 def test_a_long_poll_that_a_gateway_abandons_takes_no_command(plane: Plane, device: Device, status: int):
     """The client repeats a request after 503. The device took the repeat for an empty claim, and kept its wait."""

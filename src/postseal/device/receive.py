@@ -296,7 +296,8 @@ class Receiver:
             try:
                 claim = self._claim(0 if count else wait_s)
             except RequestLost:
-                if stop.is_set() or not self._recover_claim(handler, report, stop):
+                may_wait_less = wait_s > 1 and not count  # A gateway's timeout is no fault while the wait can shrink.
+                if stop.is_set() or not (self._recover_claim(handler, report, stop) or may_wait_less):
                     raise
                 continue
             if self._is_claim_lost:
@@ -386,7 +387,7 @@ class Receiver:
             self._http.max_timeout_s, self._leases_end_s = math.inf, uptime_s() + wait_s + self._lease_s
         # Drop the settlements of expired leases, which may never get through. The service offers those commands again.
         self._unconfirmed = [each for each in self._unconfirmed if each[0] > started_s]
-        self._max_wait_s, self._lease_s = min(self._max_wait_s + 1, MAX_WAIT_S), claim.lease_s
+        self._max_wait_s, self._lease_s = min(self._max_wait_s + bool(wait_s), MAX_WAIT_S), claim.lease_s
         if wait_s and self._http.session.throttled_s > started_s:  # In an outage, the claim would have failed too.
             self._short_polls_until_s = uptime_s() + SHORT_POLLS_S
         if claim.disabled:
