@@ -3,7 +3,7 @@
 import shutil
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ from postseal.device.home import Home
 from postseal.device.http import HttpClient, Session
 from postseal.device.identity import SigningKey, read_identity
 from postseal.device.responses import Response
-from postseal.errors import AdminError, DeviceError, NotEnrolled, OutboxFull, Unreachable
+from postseal.errors import AdminError, DeviceError, NotEnrolled, OutboxFull, Refused, Unreachable
 from postseal.registry import authentication
 from postseal.registry.credentials import (
     CredentialFilter,
@@ -290,6 +290,37 @@ def test_recovery_is_refused(plane: Plane, device: Device, blocker: str):
     with pytest.raises(NotEnrolled):
         device.sync()
     assert recoveries(plane) == 1
+
+
+def test_a_key_from_before_a_device_joined_a_project_cannot_reach_that_project(
+    service: Plane, opened: Opened, tmp_path: Path
+):
+    """Regression: an operator of the first project could make its key the newest, and recover the wider credential."""
+    plane = service.with_tenant(PROJECT, "zeus")
+    plane.enrol(tmp_path / "thief", "sensor")
+    plane.enrol(tmp_path / "real", "sensor", PROJECT, "zeus", adds_key=True)
+    thief, real = opened(tmp_path / "thief"), opened(tmp_path / "real")
+    with suppress(DeviceError):
+        thief.rotate_key()
+    expire(plane)
+    for device in (thief, real):
+        send(device, 1, project=PROJECT)
+    with pytest.raises(NotEnrolled):
+        thief.sync()
+    assert real.sync().acknowledged == 1
+
+
+def test_an_operator_of_one_project_cannot_end_the_recovery_of_a_shared_device(service: Plane, tmp_path: Path):
+    async def revoke_as_narrow_operator(operator: Operator, request: CredentialName) -> None:
+        operator.projects = frozenset([PROJECT])
+        await revoke_credential(operator, request)
+
+    plane = service.with_tenant(PROJECT, "zeus")
+    plane.enrol(tmp_path, "sensor")
+    [[narrow]] = plane.query("SELECT credential_id::text FROM credentials WHERE tenant = %s")
+    plane.enrol(tmp_path, "sensor", PROJECT, "zeus", adds_key=True)
+    with pytest.raises(Refused, match="role_forbidden"):
+        plane.operate(revoke_as_narrow_operator, CredentialName(narrow))
 
 
 @pytest.fixture

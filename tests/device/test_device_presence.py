@@ -93,6 +93,20 @@ def test_each_filter_finds_its_devices(plane: Plane, opened: Opened, tmp_path: P
         assert having(plane, "silent") == []
 
 
+def test_a_credential_cannot_report_for_a_project_that_the_device_joined_later(
+    service: Plane, opened: Opened, tmp_path: Path
+):
+    plane = service.with_tenant(PROJECT, "zeus")
+    plane.enrol(tmp_path / "old", "sensor")
+    plane.enrol(tmp_path / "new", "sensor", PROJECT, "zeus", adds_key=True)
+    opened(tmp_path / "new").sync()
+    forged = REPORT | {"outboxes": [OUTBOX, OUTBOX | {"project": "zeus"}]}
+    for document in (forged, REPORT):
+        assert opened(tmp_path / "old")._workers.down.post(REPORT_PATH, document).reason == ""
+        waiting = plane.query("SELECT project, waiting FROM presence WHERE tenant = %s ORDER BY 1")
+        assert waiting == [(PROJECT, 3), ("zeus", 0)]
+
+
 def test_a_sync_reports_the_outbox(plane: Plane, device: Device):
     assert shown(plane).reported_at_ms is None
     device.send("acme.unknown", {"secret": "hunter2"})

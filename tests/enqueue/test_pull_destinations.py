@@ -44,6 +44,7 @@ async def enrol_in(
             public_key=public_key,
             proof=sign_proof(seed, code=invitation.code, device="device-01", keyid=keyid, tenant="acme"),
             credential_lifetime_s=60,
+            overlap_s=60,
             max_pending=17,
         )
 

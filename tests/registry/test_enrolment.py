@@ -64,7 +64,9 @@ class Applicant:
             request["proof"] = self.proof(code)
         database = self.operator.database
         request["tenant"] = await find_tenant(database, code, request["public_key"], request["proof"], None)
-        return await enrol(database, code=code, credential_lifetime_s=LIFETIME_S, max_pending=MAX_PENDING, **request)
+        return await enrol(
+            database, code=code, credential_lifetime_s=LIFETIME_S, overlap_s=60, max_pending=MAX_PENDING, **request
+        )
 
     async def assert_refused(self, code: str, **changes: Any) -> None:
         """Every cause gets the same refusal and writes nothing."""

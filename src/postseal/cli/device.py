@@ -56,6 +56,7 @@ def enroll(
                 proof=proof,
                 credential_lifetime_s=session.settings.credential_lifetime_s,
                 max_pending=session.settings.max_pending,
+                overlap_s=session.settings.rotation_overlap_s,
             )
 
     enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}

@@ -228,6 +228,7 @@ class DeviceEndpoints:
                 public_key=public_key,
                 proof=proof,
                 credential_lifetime_s=settings.credential_lifetime_s,
+                overlap_s=settings.rotation_overlap_s,
                 max_pending=settings.max_pending,
                 name=name,
             )

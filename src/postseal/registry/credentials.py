@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Role, VerifiedIdentity
-from postseal.registry.devices import refuse_reserved, require_visible
+from postseal.registry.devices import projects_of, refuse_reserved, require_visible
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     ROWS_PER_STEP,
@@ -262,10 +262,13 @@ async def revoke_credential(operator: Operator, request: CredentialName) -> None
 
 async def _revoke(operator: Operator, request: CredentialName, *, always_with_chain: bool) -> None:
     cursor = await operator.connection.execute(
-        "SELECT unnest(projects) FROM credentials WHERE tenant = %s AND credential_id = %s",
+        "SELECT projects, device FROM credentials WHERE tenant = %s AND credential_id = %s",
         (operator.tenant, request.credential),
     )
-    operator.require_all([project for (project,) in await cursor.fetchall()])
+    projects, device = await cursor.fetchone() or ((), None)
+    operator.require_all(projects)
+    if device:  # A revocation prevents the recovery of the device's other credentials too.
+        operator.require_all(await projects_of(operator.connection, operator.tenant, device) or projects)
     if not await operator.execute(LOCK_DEVICE, request):
         await operator.execute(LOCK_IN_ORDER, request, own=operator.credential_uuid)
     if not await operator.execute(REVOKE, request, always_with_chain=always_with_chain):

@@ -125,14 +125,16 @@ async def enrol(
     proof: bytes,
     credential_lifetime_s: int,
     max_pending: int,
+    overlap_s: int,
     name: str | None = None,
 ) -> Enrolled:
     """Exchange a code, an Ed25519 public key and a proof of possession for a device's credential.
 
     `tenant` is the result of `find_tenant`, which verifies the proof. A fleet code needs the device's `name`.
 
-    `max_pending` limits each of the device's pull destinations. Raises Unavailable, and Refused `enrolment_refused`
-    with the same message for every cause, so that a caller learns nothing from it.
+    `max_pending` limits each of the device's pull destinations. If the device joins another project, its other keys
+    retire after `overlap_s` seconds, which must be positive. Raises Unavailable, and Refused `enrolment_refused` with
+    the same message for every cause, so that a caller learns nothing from it.
     """
     hash_of_code = code_hash(code) or _refuse()
     tenant = tenant or _refuse()
@@ -151,7 +153,7 @@ async def enrol(
         if is_repeat:
             await _check_repeat(connection, invitation, keyid, proof_hash)
         else:
-            await _register(connection, invitation, public_key, max_pending)
+            await _register(connection, invitation, public_key, max_pending, overlap_s)
 
         # The credential covers only the invitation's projects. An earlier credential stays valid, or else a replayed
         # request could lock the device out.
@@ -168,21 +170,26 @@ async def enrol(
     return await database.transact(work, tenant=tenant)
 
 
-async def _register(connection: Connection, invitation: Invitation, public_key: bytes, max_pending: int) -> None:
+async def _register(
+    connection: Connection, invitation: Invitation, public_key: bytes, max_pending: int, overlap_s: int
+) -> None:
     """Create the device, its key, and a stream and a pull destination in each project."""
-    tenant, device = invitation.tenant, invitation.device
+    tenant, device, keyid = invitation.tenant, invitation.device, ed25519.thumbprint(public_key)
     if invitation.adds_key:
         if not await _lock_if_active(connection, tenant, device):
             _refuse()
         earlier = set(await devices.projects_of(connection, tenant, device))
         if not earlier <= set(invitation.reach):
             _refuse()  # The device has since joined a project for which the inviting operator was not authorised.
+        if not earlier >= set(invitation.projects):
+            # An operator without the new project may hold another key, and could recover the new credential with it.
+            await keys.start_retiring(connection, tenant, device, overlap_s=overlap_s, except_keyid=keyid)
         await connection.execute(SET_LEFT_PROJECTS, (sorted(earlier - set(invitation.projects)), tenant, device))
     elif not (await connection.execute(INSERT_DEVICE, (tenant, device, invitation.account))).rowcount:
         _refuse()
     if not await keys.insert_if_new(connection, tenant, device, public_key):
         # A device may join more projects with its current key.
-        await _require_active_key(connection, tenant, device, ed25519.thumbprint(public_key))
+        await _require_active_key(connection, tenant, device, keyid)
     elif await keys.count(connection, tenant, device) > MAX_KEYS:
         _refuse()
     await connection.execute(INSERT_STREAMS, (tenant, device, invitation.projects))

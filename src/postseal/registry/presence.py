@@ -69,6 +69,10 @@ WITH unreported AS (
     SET client_version = NULL, disk_free_bytes = NULL, waiting = NULL, rejected = NULL, rejected_events = DEFAULT,
         blocked = NULL, oldest_waiting_at = NULL
     WHERE tenant = %(tenant)s AND device = %(device)s AND project <> ALL (%(projects)s::text[]) AND waiting IS NOT NULL
+      AND project = ANY (
+          %(own_projects)s::text[]
+          || (SELECT left_projects FROM devices WHERE tenant = %(tenant)s AND device = %(device)s)
+      )
 )
 UPDATE presence p
 SET reported_at = now(), client_version = %(version)s, disk_free_bytes = %(disk)s,
@@ -115,7 +119,7 @@ class Presence:
             activity.has_conflict |= verdict.reason is Reason.SEQUENCE_CONFLICT
 
     async def store_report(self, caller: VerifiedIdentity, report: DeviceReport) -> None:
-        """Write a device's report with its activity. Other projects than its own are ignored. Raises Unavailable."""
+        """Write a device's report with its activity, only in the projects of its credential. Raises Unavailable."""
         self.on_seen(caller)
         activity = self._unwritten.pop((caller.tenant, caller.device or ""))
         activity.has_conflict = False  # The report says whether the device could resolve it.
@@ -124,13 +128,15 @@ class Presence:
             | {"events": [event for event in report.rejected_events if event.project == outbox.project]}
             # Each repeat of a project would copy its rejected events.
             for outbox in {each.project: each for each in report.outboxes}.values()
+            if outbox.project in caller.projects
         ]
         parameters = {
             "tenant": caller.tenant,
             "device": caller.device,
             "version": report.client_version,
             "instance": report.instance,
-            "projects": [outbox.project for outbox in report.outboxes],
+            "projects": [outbox["project"] for outbox in outboxes],
+            "own_projects": list(caller.projects),
             "disk": report.disk_free_bytes,
             "outboxes": msgspec.json.encode(outboxes).decode(),
         }
