@@ -549,6 +549,26 @@ def test_a_server_that_lacks_the_tenant_does_not_keep_the_connection(
     assert len(accepted) == connections
 
 
+def test_a_throttled_request_closes_the_idle_connections_of_its_session(monkeypatch: pytest.MonkeyPatch):
+    """Regression: behind a limit of one connection per address, the idle sender kept the receiver out."""
+    monkeypatch.setattr(http, "THROTTLED_REPEATS", 0)
+
+    def script(connection: socket.socket) -> None:
+        while request := read_request(connection):
+            connection.sendall(answer("429 X", LOGIN) if b"/limited" in request else answer("200 OK", b"{}"))
+
+    with (
+        calling(script) as idle,
+        closing(HttpClient(idle.session)) as limited,
+        closing(HttpClient(Session(idle.session.url))) as unrelated,
+    ):
+        for client in (idle, unrelated):
+            client.post_anonymously("/", {})
+        with pytest.raises(Unreachable):
+            limited.post_anonymously("/limited", {})
+        assert [client.connection._socket is None for client in (idle, unrelated)] == [True, False]
+
+
 FOREIGN = "Content-Type: application/json"
 
 

@@ -362,6 +362,38 @@ def test_a_recovery_that_is_always_refused_ends_with_the_leases(
         assert device.receive(print).handled == 1
 
 
+@pytest.mark.parametrize("status", [429, 503])
+def test_a_command_arrives_if_each_attempt_gets_one_request_through(plane: Plane, device: Device, status: int):
+    """Regression: the recovery of the throttled claim always took that request."""
+    handled, permits = list[Command](), list[None]()
+
+    def limit(request: bytes) -> bytes | None:
+        return None if b"/claim" not in request else permits.pop() if permits else answer(f"{status} X", b"<html>")
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, limit)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for _ in range(4):
+            with suppress(Unreachable):
+                device.receive(handled.append)
+            permits[:] = [None]
+    assert len(handled) == 1
+
+
+def test_a_lost_claim_is_given_up_after_a_newer_claim_of_another_process(plane: Plane, device: Device, opened: Opened):
+    """The service refuses the renewal of that claim, because its number is too low."""
+    with listening(between(plane.url, lambda request: UNAVAILABLE if b"/claim" in request else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            device.receive(print)
+    set_url(device, plane.url)
+    other = opened(device._home.root)
+    other._workers.receiver._claim_number = 1 << 50
+    other.receive(print)
+    plane.deliver("sensor")
+    assert device.receive(print).handled == 1
+
+
 def test_a_gateway_that_ends_long_polls_is_no_outage(plane: Plane, device: Device):
     """Regression: whenever the wait grew beyond the gateway's timeout, `status` said that the service may be down."""
     timeout = answer("504 X", b"<html>")

@@ -13,7 +13,7 @@ from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import urlsplit
 from uuid import uuid4
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -144,7 +144,7 @@ class HttpClient:
         self._is_long_poll = self._is_throttled = False
         self._started_s = 0.0  # The start of the latest request.
         self._reconnected_s = -math.inf
-        _clients.add(self)
+        _clients[self] = None
 
     def close(self) -> None:
         """Close the client permanently. A request in another thread fails."""
@@ -243,8 +243,8 @@ class HttpClient:
             try:
                 return self._exchange(method, url, path, body, headers, wait_s)
             except Unreachable as error:
-                if isinstance(error, Throttled) and not wait_s:
-                    self.session.throttled_s = system.uptime_s()
+                if isinstance(error, Throttled):
+                    self._on_throttled()
                 if not (self.connection.was_suspended and self.may_repeat) or self.connection.aborted.is_set():
                     raise
             # A suspension uses up the deadline and breaks connections, so this failure is no sign of an outage.
@@ -325,6 +325,18 @@ class HttpClient:
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s), sent_s=sent_s)
 
+    def _on_throttled(self) -> None:
+        """Close the session's idle connections, because the gateway may limit the connections of an address."""
+        if not self._is_long_poll:
+            self.session.throttled_s = system.uptime_s()
+        for reference in _clients.keyrefs():
+            client = reference()
+            if client and client.session is self.session and client._lock.acquire(blocking=False):  # noqa: SLF001
+                try:
+                    client.connection.disconnect()
+                finally:
+                    client._lock.release()  # noqa: SLF001
+
     def _on_response(self, response: Response) -> None:
         self._is_throttled = False
         if response.reason in WRONG_SERVER_REASONS and time.monotonic() - self._reconnected_s >= RECONNECT_S:
@@ -345,7 +357,7 @@ class HttpClient:
         return responses.parse(status, headers, raw, is_success=is_success, on_verified=on_verified)
 
 
-_clients: Final = WeakSet[HttpClient]()
+_clients: Final = WeakKeyDictionary[HttpClient, None]()  # A WeakSet cannot be listed while another thread adds to it.
 system.register_at_fork(after_in_child=HttpClient.after_fork)
 
 

@@ -35,7 +35,7 @@ from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
-from postseal.device.responses import OUTAGE_STATUSES, ForeignResponse, HiddenConflict, Response
+from postseal.device.responses import OUTAGE_STATUSES, ForeignResponse, HiddenConflict, Response, Throttled
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -191,6 +191,7 @@ class Receiver:
         self._later_numbers = 0  # Renewals and listings of the latest claim take numbers that may never arrive.
         self._is_claim_lost = False  # The latest claim may have leases that this device has not seen.
         self._is_claim_unconfirmed = False  # The latest claim got no response or `unavailable`. It may have committed.
+        self._was_claim_throttled = False
         self._lease_s = 60.0  # The service's lease duration.
         self._leases_end_s = 0.0  # The leases of the latest claim end by this time.
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
@@ -297,7 +298,9 @@ class Receiver:
                 claim = self._claim(0 if count else wait_s)
             except RequestLost:
                 may_wait_less = wait_s > 1 and not count  # A gateway's timeout is no fault while the wait can shrink.
-                if stop.is_set() or not (self._recover_claim(handler, report, stop) or may_wait_less):
+                if stop.is_set() or not self._is_claim_lost:
+                    raise
+                if not (self._recover_claim(handler, report, stop) or may_wait_less):
                     raise
                 continue
             if self._is_claim_lost:
@@ -379,14 +382,18 @@ class Receiver:
                 return _Claim([], math.inf)
             self._is_claim_lost = self._is_claim_unconfirmed = response.reason == Reason.UNAVAILABLE
             claim = _read_claim(response, self._claim_token)
-        except RequestLost:
-            self._is_claim_lost = self._is_claim_unconfirmed = True
+        except RequestLost as error:
+            # Under a strict rate limit, recovering every throttled claim would take all requests that get through.
+            is_throttled = isinstance(error, Throttled)
+            self._is_claim_lost = self._is_claim_unconfirmed = not (is_throttled and self._was_claim_throttled)
+            self._was_claim_throttled = is_throttled
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
             raise
         finally:
             self._http.max_timeout_s, self._leases_end_s = math.inf, uptime_s() + wait_s + self._lease_s
         # Drop the settlements of expired leases, which may never get through. The service offers those commands again.
         self._unconfirmed = [each for each in self._unconfirmed if each[0] > started_s]
+        self._was_claim_throttled = False
         self._max_wait_s, self._lease_s = min(self._max_wait_s + bool(wait_s), MAX_WAIT_S), claim.lease_s
         if wait_s and self._http.session.throttled_s > started_s:  # In an outage, the claim would have failed too.
             self._short_polls_until_s = uptime_s() + SHORT_POLLS_S
@@ -503,7 +510,7 @@ class Receiver:
 
         if self._is_claim_unconfirmed:  # An outage or a slow download may outlast the leases, and cost an attempt.
             try:
-                self._renew_claim(self._claim_token)
+                repeat(self._describe_listing(self._claim_token) | {"renew": True}, self._http)
             except RequestLost as error:  # A firewall may refuse every renewal, so only an outage postpones it.
                 if isinstance(error, ForeignResponse) and error.status in OUTAGE_STATUSES:
                     raise
