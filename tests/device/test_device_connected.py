@@ -117,6 +117,9 @@ def test_shutdown_waits_for_neither_a_response_nor_retry_after(
         with device.connected(print):
             until(lambda: len(device.status().conditions if response else requests) == 2)
     assert device.status().streams[0].pending == 1
+    # Without a report, a short job that always ends before the timeout would look healthy.
+    codes = [each.code for each in device.status().conditions if each.subject == "sending"]
+    assert codes == ["refused" if response else "interrupted"]
 
 
 def test_shutdown_deadline_leaves_the_backlog_in_the_outbox(

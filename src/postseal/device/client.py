@@ -315,6 +315,7 @@ class Device:
             if sender.is_alive():
                 background.aborting.set()
                 sender.join()
+                self._report_interruption()
             _join(self._workers.upkeep.thread, lambda: self._workers.upkeep.http, background.aborting.set)
             self._store.is_stopping = False
 
@@ -326,6 +327,15 @@ class Device:
                 disconnect()
                 raise
         return disconnect
+
+    def _report_interruption(self) -> None:
+        """Report an aborted sync. A short job may always end before a timeout shows the cause."""
+        with suppress(DeviceError):
+            pending = sum(stream.pending for stream in self.outbox.streams())
+            if pending and not self._home.conditions.get("sending"):
+                text = f"sending: the application disconnected during a sync, with {pending} events pending"
+                advice = "The next sync sends them. If this persists, call `sync()`, or run `postseal device sync`."
+                self._home.conditions.report("sending", "interrupted", text, advice)
 
     def status(self) -> Status:
         """Return the state and all current problems, without using the network. Raises NotEnrolled."""
