@@ -64,8 +64,8 @@ class NatsClient(HttpClient):
                     raise Unreachable("the request was aborted") from None
                 self._service_key = None  # The service may have a new key.
                 self._fallback_until_s = time.monotonic() + FALLBACK_S
-                cause = error.problem if isinstance(error, DeviceError) else type(error).__name__
-                _log.warning("NATS failed (%s), so events use HTTP. Check the broker and the service.", cause)
+                cause = error.problem if isinstance(error, DeviceError) else broker.describe(error)
+                _log.warning("NATS failed, so events use HTTP: %s", cause.replace("nats_url", "the NATS URL"))
         return super()._exchange(method, url, path, body, headers, wait_s)
 
     def _send_batch(self, exchange: Exchange, authorization: str, body: bytes) -> Response | None:
