@@ -104,7 +104,9 @@ def test_key_commands_manage_tenant_signing_keys(commands: Cli, access: Access, 
     first, offline = made["keyid"], tmp_path / "offline.pem"
     Path(made["nextKeyFile"]).rename(offline)
     assert f"Copy it to {made['nextKeyFile']}" in commands("key", "rotate", "acme").why
-    offline.rename(made["nextKeyFile"])
+    offline.rename(made["nextKeyFile"]).chmod(0o644)
+    assert "cannot be used" in commands("key", "rotate", "acme").err  # The service would refuse to sign with it.
+    Path(made["nextKeyFile"]).chmod(0o600)
     rotated = commands("key", "rotate", "acme", "--json").document
     assert (rotated["retiring"], rotated["keyid"]) == (first, made["nextKeyid"])
     assert (rotated["keyFile"], Path(rotated["nextKeyFile"]).stem) == (made["nextKeyFile"], rotated["nextKeyid"])

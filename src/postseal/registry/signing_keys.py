@@ -269,6 +269,10 @@ async def rotate_signing_key(operator: Operator, request: SigningRotation) -> Ro
             f"the file of the next signing key is missing. Copy it to {file}. "
             f"If it is lost, run `postseal key revoke {tenant} {next_keyid}` first",
         )
+    try:
+        await PemFolder(folder).sign(tenant, next_keyid, b"")
+    except SigningFailed as error:
+        raise AdminError(Reason.CONFLICT, f"the next signing key was not activated, because {error}") from None
     with _new_key_file(operator) as (key, next_file):
         done = await operator.transact(rotate, key, overlap_s=overlap_s)
     file = path_of(folder, tenant, done.keyid)
