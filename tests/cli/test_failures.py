@@ -43,7 +43,7 @@ def assert_startup_fails(cli: Cli, monkeypatch: pytest.MonkeyPatch, message: str
         ("DATABASE_URL", f"postgresql://u%3A{CANARY}@127.0.0.1:1/d", "user name contains a colon"),
         ("DATABASE_URL", "postgresql://db..example/d", "host name has an empty or invalid part"),
         ("DATABASE_URL", "postgresql://u:%ff@127.0.0.1:1/d", "the database URL cannot be read"),
-        ("ROLES_FILE", "wrong.pgpass", "password authentication failed for user .postseal_admin."),
+        ("ROLES_FILE", "wrong.pgpass", "password authentication failed for user .postseal_admin.*--new-passwords"),
         ("ROLES_FILE", "none.pgpass", "none.pgpass has no passwords of the service's roles: run `postseal migrate`"),
         ("WINDOW", CANARY, "setting window is not valid: expected a whole number"),
         ("BATCH_TIMEOUT_S", "15", "setting batch_timeout_s is not valid: it must be more than send_timeout_s"),
@@ -117,6 +117,7 @@ def test_wrong_password_in_the_url_is_not_printed(cli: Cli, access: Access) -> N
     url = make_conninfo(access.owner, password=CANARY)
     ran = cli("migrate", "--database-url", url)
     assert "password authentication failed" in ran.why
+    assert "roles file" not in ran.why
     assert CANARY not in ran.err
 
 

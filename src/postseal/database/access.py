@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, LiteralString
 
 import psycopg
+from psycopg.conninfo import conninfo_to_dict
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
@@ -118,7 +119,10 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
             [row] = connection.execute(SET_UP)
             require_target(conninfo, connection.info, row)
         except psycopg.OperationalError as error:
-            raise StartupError(f"cannot reach the database: {first_line(error)}") from None
+            problem = first_line(error)
+            if "password authentication failed" in problem and conninfo_to_dict(conninfo).get("password") == "":
+                problem += ". Copy the current roles file here, or run `postseal migrate --new-passwords`"
+            raise StartupError(f"cannot reach the database: {problem}") from None
         yield connection
 
 
