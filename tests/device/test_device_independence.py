@@ -299,14 +299,15 @@ def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Dev
     )
 
 
-@pytest.mark.parametrize("failure", [b"", UNAVAILABLE, answer("502 X", b"<p>")], ids=["lost", "unavailable", "proxy"])
+@pytest.mark.parametrize("failure", [b"", UNAVAILABLE, answer("521 X", b"<p>")], ids=["lost", "unavailable", "proxy"])
 def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Plane, device: Device, failure: bytes):
     """The next claim replaced the token, so the command waited for its lease and lost an attempt."""
-    is_down = True
+    is_down, claims = True, list[bytes]()
 
     def fail(request: bytes) -> bytes:
         response = forward(plane.url, request)
-        return failure if is_down and b"/claim" in request else response
+        claims.extend([request] if b"/claim" in request else [])
+        return failure if is_down and claims else response
 
     plane.deliver("sensor")
     with listening(between(plane.url, fail)) as port:
@@ -315,8 +316,7 @@ def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Pla
             with pytest.raises(Unreachable):
                 device.receive(print)
         is_down = False
-        if failure:  # The service's own outage may outlast the lease.
-            plane.make_due()
+        plane.make_due()  # The outage may outlast the lease.
         assert device.receive(print).handled == 1
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
     assert device.status().conditions == []
@@ -341,15 +341,16 @@ def test_claims_stay_small_with_the_most_projects(plane: Plane, device: Device):
         assert not receiver.receive_built_in(names[:500], threading.Event())
 
 
+@pytest.mark.parametrize("status", [403, 502])
 def test_a_recovery_that_is_always_refused_ends_with_the_leases(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int
 ):
     losses = [b""]
 
     def refuse(request: bytes) -> bytes | None:
         if b'"wait"' in request:
             return losses.pop() if losses else None
-        return FORBIDDEN if b"/claim" in request else None
+        return answer(f"{status} X", b"<html>") if b"/claim" in request else None
 
     plane.deliver("sensor")
     with listening(between(plane.url, refuse)) as port:

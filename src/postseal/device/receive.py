@@ -35,7 +35,7 @@ from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
-from postseal.device.responses import OUTAGE_STATUSES, ForeignResponse, HiddenConflict, Response, Throttled
+from postseal.device.responses import HiddenConflict, Response, Throttled
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -384,6 +384,7 @@ class Receiver:
             claim = _read_claim(response, self._claim_token)
         except RequestLost as error:
             # Under a strict rate limit, recovering every throttled claim would take all requests that get through.
+            # If a repeated 503 hides a claim that has committed, its commands lose an attempt.
             is_throttled = isinstance(error, Throttled)
             self._is_claim_lost = self._is_claim_unconfirmed = not (is_throttled and self._was_claim_throttled)
             self._was_claim_throttled = is_throttled
@@ -511,8 +512,8 @@ class Receiver:
         if self._is_claim_unconfirmed:  # An outage or a slow download may outlast the leases, and cost an attempt.
             try:
                 repeat(self._describe_listing(self._claim_token) | {"renew": True}, self._http)
-            except RequestLost as error:  # A firewall may refuse every renewal, so only an outage postpones it.
-                if isinstance(error, ForeignResponse) and error.status in OUTAGE_STATUSES:
+            except RequestLost:  # A firewall may refuse every renewal, so only an outage postpones it.
+                if not self._is_service_reachable():
                     raise
             self._is_claim_unconfirmed, self._leases_end_s = False, uptime_s() + self._lease_s
         lost = self._describe_claim()
@@ -531,6 +532,11 @@ class Receiver:
                 self._handle_claim(claim, handler, report, stop)
         self._is_claim_lost = False
         return bool(first)
+
+    def _is_service_reachable(self) -> bool:
+        with suppress(Unreachable):
+            return self._http.get("/v1/keys").reason != Reason.UNAVAILABLE
+        return False
 
     def _start_download(
         self, project: str, download: Callable[[HttpClient], _Claim | None], until_s: float, stop: threading.Event

@@ -26,7 +26,6 @@ MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
 LONGEST_PAUSE_S: Final = 30.0
 MAX_RETRY_AFTER_S: Final = 3_600.0
 MAX_DETAIL_CHARS: Final = 200
-OUTAGE_STATUSES: Final = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 CHANGED_HEADERS: Final[dict[str, str]] = {  # The client always sends these headers correctly.
     Reason.SIGNATURE_INVALID: "Signature, Signature-Input or Content-Digest header",
     Reason.UNSUPPORTED_MEDIA_TYPE: "Content-Type header",
@@ -164,7 +163,7 @@ def foreign_response(status: int) -> RequestLost:
         problem = "a proxy refuses a request of this size (status 413)"
         return RequestLost(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
     advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
-    if status in OUTAGE_STATUSES:
+    if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT):
         advice = f"The service may be down. {RETRIES} ask its operator to check the service and its gateway or proxy."
     failure, hint = _STATUS_HINTS.get(status, (ForeignResponse, ""))
     if status >= HTTPStatus.BAD_REQUEST:
