@@ -1,6 +1,5 @@
 """`postseal device` on a device: enrolment, events, deliveries and error messages."""
 
-import errno
 import json
 import logging
 import os
@@ -34,6 +33,7 @@ from postseal.device.home import condition_log
 from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
 from postseal.device.sync import SyncReport
+from postseal.errors import RETRIES
 from until import until
 
 Decide = Callable[..., dict[str, Any]]
@@ -182,14 +182,19 @@ def test_receive_fails_while_the_destination_is_disabled(device: Machine, operat
 
 def test_receive_says_why_it_cannot_send_a_result(device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch):
     """Regression: the command printed nothing, so a device that cron drives looked healthy."""
-    monkeypatch.setattr("postseal.device.sync.post_batch", Mock(side_effect=Unreachable("uploads are refused")))
+    refusal = Unreachable("uploads are refused", advice=f"{RETRIES} ask.")
+    monkeypatch.setattr("postseal.device.sync.post_batch", Mock(side_effect=refusal))
     decide()
-    assert device("receive", "--exec", "true").err == "postseal: sending: uploads are refused\n"
+    ran = device("receive", "--exec", "true")
+    assert ran.err == "postseal: sending: uploads are refused. The next run retries. If this persists, ask.\n"
 
 
-def test_send_says_that_the_events_are_stored_if_it_cannot_print(device: Machine, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(own_device, "echo", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
-    assert "the events are queued" in device("send", "heartbeat", HEARTBEAT).why
+def test_send_says_that_the_events_are_stored_if_it_cannot_print(device: Machine):
+    command = [POSTSEAL, "device", "send", "heartbeat", HEARTBEAT, "--home", device.home]
+    with Path("/dev/full").open("wb") as full:
+        ran = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False, env={})
+    assert (ran.returncode, ran.stderr.count("\n")) == (1, 1)
+    assert "the events are queued" in ran.stderr
     assert device("status", "--json").document["streams"][0]["pending"] == 1
 
 

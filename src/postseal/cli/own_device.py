@@ -62,10 +62,11 @@ def _configure_log(args: Namespace) -> None:
     logging.basicConfig(level=logging.INFO, handlers=[handler := _StderrHandler()])
     if getattr(args, "follow", False):
         return
-    if args.command == "receive":
-        handler.hidden_subjects = ("receiving", *RECEIVE_SUBJECTS)
-    else:
-        condition_log.setLevel(logging.CRITICAL)
+    handler.hidden_subjects, handler.retries = (
+        ("receiving", *RECEIVE_SUBJECTS),
+        "The next run retries. If this persists,",
+    )
+    condition_log.setLevel(logging.WARNING if args.command == "receive" else logging.CRITICAL)
 
 
 def run(words: Sequence[str]) -> None:
@@ -86,8 +87,14 @@ def run(words: Sequence[str]) -> None:
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # The flush at exit would fail again.
+        _discard_stdout()
         sys.exit(1)
+
+
+def _discard_stdout() -> None:
+    """Keep the flush at exit from failing again."""
+    with suppress(OSError):  # The stream has no descriptor.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def parser() -> ArgumentParser:
@@ -213,6 +220,7 @@ def _send(args: Namespace) -> None:
     except BrokenPipeError:
         raise
     except OSError as error:
+        _discard_stdout()
         fail(f"the events are queued, but stdout cannot be written: {error.strerror}. Do not send them again.")
 
 
@@ -477,6 +485,7 @@ class _StderrHandler(logging.StreamHandler[Any]):
     """
 
     hidden_subjects: tuple[str, ...] = ()
+    retries = RETRIES  # What an advice says about retries.
     _last, _dropped = "", 0
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -495,5 +504,6 @@ class _StderrHandler(logging.StreamHandler[Any]):
 
     def format(self, record: logging.LogRecord) -> str:
         _, error, _ = record.exc_info or (None, None, None)
-        line = " ".join(f"postseal: {record.getMessage()}{f': {error}' if error else ''}".split())[:MAX_LOG_CHARACTERS]
+        message = record.getMessage().replace(RETRIES, self.retries)
+        line = " ".join(f"postseal: {message}{f': {error}' if error else ''}".split())[:MAX_LOG_CHARACTERS]
         return f"{line} (log lines dropped before this one: {self._dropped})" if self._dropped else line

@@ -120,7 +120,8 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
             require_target(conninfo, connection.info, row)
         except psycopg.OperationalError as error:
             problem = first_line(error)
-            if "password authentication failed" in problem and conninfo_to_dict(conninfo).get("password") == "":
+            uses_roles_file = conninfo_to_dict(conninfo).get("password") == ""  # See `conninfo_for`.
+            if uses_roles_file and "password authentication failed" in problem:
                 problem += ". Copy the current roles file here, or run `postseal migrate --new-passwords`"
             raise StartupError(f"cannot reach the database: {problem}") from None
         yield connection

@@ -333,7 +333,7 @@ class Device:
         with suppress(DeviceError):
             pending = sum(stream.pending for stream in self.outbox.streams())
             if pending and not self._home.conditions.get("sending"):
-                text = f"sending: the application disconnected during a sync, with {pending} events pending"
+                text = f"sending: the application disconnected during a sync (pending events: {pending})"
                 advice = "The next sync sends them. If this persists, call `sync()`, or run `postseal device sync`."
                 self._home.conditions.report("sending", "interrupted", text, advice)
 

@@ -36,8 +36,8 @@ SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the l
 CLAIM_PATH: Final = "/v1/deliveries/claim"  # Only its response can be much longer than the request.
 SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any other response normally is.
 WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
-"""Another server may do better. Only a new connection resolves the host name again, and tries its next address."""
-RECONNECT_S: Final = 60.0  # The shortest interval between such connections. A fleet must not flood a proxy.
+"""After these reasons the client reconnects, which resolves the host name again and tries its next address."""
+RECONNECT_S: Final = 60.0  # The shortest interval between these reconnections. A fleet must not flood a proxy.
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
