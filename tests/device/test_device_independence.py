@@ -395,6 +395,38 @@ def test_a_lost_claim_is_given_up_after_a_newer_claim_of_another_process(plane: 
     assert device.receive(print).handled == 1
 
 
+@pytest.mark.parametrize("status", [429, 502])
+def test_a_brief_fault_during_the_download_of_a_lost_claim_costs_no_attempt(plane: Plane, device: Device, status: int):
+    losses, faults = [b""], [answer(f"{status} X", b"<html>")] * (http.THROTTLED_REPEATS + 2)
+
+    def fail(request: bytes) -> bytes | None:
+        if b'"only":["apollo"]' in request and faults:
+            return faults.pop()
+        return forward(plane.url, request) and losses.pop() if b'"wait"' in request and losses else None
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, fail)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print).handled == 1
+    assert (faults, device.status().conditions) == ([], [])
+
+
+def test_a_settlement_is_repeated_while_another_process_receives(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: only the first process knew the settlement, so the next command waited for the lease to end."""
+    monkeypatch.setattr("postseal.device.home.LOCK_TIMEOUT_S", 0.0)
+    plane.deliver("sensor")
+    with listening(between(plane.url, lambda request: b"" if b"/settle" in request else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            device.receive(print)
+    set_url(device, plane.url)
+    with device._home.lock("receiving"), pytest.raises(Unreachable, match="still receiving"):
+        device.receive(print)
+    assert plane.states("sensor") == ["delivered"]
+
+
 def test_a_gateway_that_ends_long_polls_is_no_outage(plane: Plane, device: Device):
     """Regression: whenever the wait grew beyond the gateway's timeout, `status` said that the service may be down."""
     timeout = answer("504 X", b"<html>")

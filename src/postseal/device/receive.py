@@ -17,9 +17,10 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from http import HTTPStatus
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 from uuid import uuid4
@@ -35,7 +36,7 @@ from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
-from postseal.device.responses import HiddenConflict, Response, Throttled
+from postseal.device.responses import ForeignResponse, HiddenConflict, Response, Throttled
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -59,6 +60,7 @@ FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within
 MAX_CLAIM_SIZE: Final = 20
 MAX_SETTLEMENTS: Final = 100
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
+DOWNLOAD_TRIES: Final = 8  # The pauses between them outlast a gateway's fault of several seconds.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
@@ -119,6 +121,21 @@ class _Claim(msgspec.Struct, frozen=True, rename="camel"):
 
 def _own_subject(attempt: Attempt) -> str:
     return f"failed command {attempt.delivery} in {attempt.project}"
+
+
+def _repeat_after_brief_faults(download: Callable[[], _Claim], stop: threading.Event) -> _Claim | None:
+    """Repeat a download after a gateway's rate limit or outage, which says nothing about the command itself."""
+    backoff, tries = Backoff(), 0
+    while not stop.is_set():
+        try:
+            return download()
+        except ForeignResponse as error:
+            tries += 1
+            is_brief = isinstance(error, Throttled) or error.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+            if not is_brief or tries == DOWNLOAD_TRIES:
+                raise
+        stop.wait(backoff.pause_s(None))
+    return None
 
 
 def _read_claim(response: Response, token: str) -> _Claim:
@@ -198,6 +215,7 @@ class Receiver:
         self._skipped: set[str] = set()  # Projects that the latest claim left out.
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._unconfirmed: _Settlements = []
+        self._has_lock = False  # Whether a thread of this process is receiving, and may change `_unconfirmed`.
         self._handlers, self._watcher = _RunningHandlers(), Watcher(home)
 
     @property
@@ -219,12 +237,18 @@ class Receiver:
         With `upload`, the crashed projects go last, and `upload` runs before each claim that includes them.
         """
         report, is_short_poll = ReceiveReport(), in_threads and uptime_s() < self._short_polls_until_s
+        if self._unconfirmed and not self._has_lock and FileLock(self._home.root / "receiving").is_held():
+            with self._conditions.watch("receiving", stop):
+                self._settle([])  # The process that has taken the lock does not know these settlements.
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (
             self._conditions.watch("receiving", stop),
             self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
+            ExitStack() as on_exit,
         ):
             if is_locked:
+                on_exit.callback(setattr, self, "_has_lock", False)  # noqa: FBT003
+                self._has_lock = True
                 self._handlers = _RunningHandlers(in_threads, stop, upload)
                 self._watcher.resume()
                 try:
@@ -502,7 +526,7 @@ class Receiver:
 
         def download(project: str, http: HttpClient) -> _Claim | None:
             try:
-                claim = None if stop.is_set() else repeat(lost | {"only": [project]}, http)
+                claim = _repeat_after_brief_faults(partial(repeat, lost | {"only": [project]}, http), stop)
             except RequestLost as error:
                 if not stop.is_set():
                     self._skip_project(first[project], error, listing.lease_s)
