@@ -3,7 +3,7 @@
 import shutil
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -292,21 +292,40 @@ def test_recovery_is_refused(plane: Plane, device: Device, blocker: str):
     assert recoveries(plane) == 1
 
 
-def test_a_key_from_before_a_device_joined_a_project_cannot_reach_that_project(
-    service: Plane, opened: Opened, tmp_path: Path
+@pytest.mark.parametrize(
+    "history",
+    [
+        [[PROJECT], [PROJECT, "zeus"]],
+        [[PROJECT, "zeus"], [PROJECT], [PROJECT, "zeus"]],
+        [[PROJECT], ["zeus"]],
+        [[PROJECT, "zeus"], ["zeus"]],
+    ],
+    ids=["joins", "rejoins", "moves", "leaves"],
+)
+def test_a_change_of_projects_ends_earlier_keys_and_credentials(
+    service: Plane, opened: Opened, tmp_path: Path, history: list[list[str]]
 ):
-    """Regression: an operator of the first project could make its key the newest, and recover the wider credential."""
+    """Regression: the holder of an earlier key could recover the new credential, or make its own the newest."""
     plane = service.with_tenant(PROJECT, "zeus")
-    plane.enrol(tmp_path / "thief", "sensor")
-    plane.enrol(tmp_path / "real", "sensor", PROJECT, "zeus", adds_key=True)
-    thief, real = opened(tmp_path / "thief"), opened(tmp_path / "real")
-    with suppress(DeviceError):
-        thief.rotate_key()
+    for index, projects in enumerate(history[:-1]):
+        plane.enrol(tmp_path / f"home-{index}", "sensor", *projects, adds_key=index > 0)
+    earlier = opened(tmp_path / f"home-{len(history) - 2}")
+    plane.query("UPDATE keys SET accept_until = now() + interval '1 year' WHERE tenant = %s AND state = 'retiring'")
+    plane.enrol(tmp_path / "real", "sensor", *history[-1], adds_key=True)
+    with pytest.raises(DeviceError):
+        earlier.rotate_key()
+    token = generate_credential()
+    renewal = {"credentialId": str(token.credential_id), "secretHash": to_base64url(token.secret_hash)}
+    assert earlier._workers.down.post("/v1/device/credential", renewal).reason == REFUSED
+    for lasting in (
+        "SELECT 1 FROM keys WHERE tenant = %s AND coalesce(accept_until, 'infinity') > now() + '8 days'",
+        "SELECT 1 FROM credentials WHERE tenant = %s AND expires_at > now() + '8 days'",
+    ):
+        assert len(plane.query(lasting)) == 1
+
     expire(plane)
-    for device in (thief, real):
-        send(device, 1, project=PROJECT)
-    with pytest.raises(NotEnrolled):
-        thief.sync()
+    real = opened(tmp_path / "real")
+    send(real, 1, project="zeus")
     assert real.sync().acknowledged == 1
 
 

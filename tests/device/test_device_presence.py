@@ -265,7 +265,7 @@ def test_reports_are_bounded_and_signed(plane: Plane, device: Device, monkeypatc
     assert device._workers.down.post(REPORT_PATH, REPORT, seed=bytes(32)).reason == "key_unknown"
     assert shown(plane).reported_at_ms is None
     # The statement fails if a repeated project reaches it, with another copy of the rejected events.
-    guarded = presence.WRITE_REPORT + "AND 1 / (3 - jsonb_array_length(%(outboxes)s::jsonb)) = 1"
+    guarded = presence.WRITE_REPORT + "AND 1 / (2 - jsonb_array_length(%(outboxes)s::jsonb)) = 1"
     monkeypatch.setattr(presence, "WRITE_REPORT", guarded)
     outboxes = [OUTBOX | {"oldestAgeS": 2**31 - 1}] * 2 + [OUTBOX | {"project": "foreign"}]
     assert not device._workers.down.post(REPORT_PATH, REPORT | {"outboxes": outboxes}).reason

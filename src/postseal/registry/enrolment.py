@@ -4,6 +4,7 @@ A device can repeat each request if the response is lost. All functions need the
 """
 
 import hashlib
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, LiteralString, NoReturn
@@ -81,6 +82,24 @@ SELECT (extract(epoch FROM created_at) * 1000000)::bigint FROM tenants WHERE ten
 INSERT_DEVICE: LiteralString = """
 INSERT INTO devices (tenant, device, account) VALUES (%s, %s, %s) ON CONFLICT DO NOTHING
 """
+CURRENT_PROJECTS: LiteralString = """
+SELECT s.project FROM devices d JOIN streams s ON s.tenant = d.tenant AND s.producer = d.device
+WHERE d.tenant = %s AND d.device = %s AND s.project <> ALL (d.left_projects)
+"""
+# Otherwise an earlier key could recover the credential for a new project, and an earlier credential would keep its
+# access to a project that the device has left.
+END_EARLIER_ACCESS: LiteralString = """
+WITH retiring AS (
+    UPDATE keys
+    SET state = 'retiring', changed_at = clock_timestamp(),
+        accept_until = least(accept_until, statement_timestamp() + make_interval(secs => %(overlap_s)s))
+    WHERE tenant = %(tenant)s AND device = %(device)s AND keyid <> %(keyid)s
+      AND (state = 'active' OR accept_until > statement_timestamp())
+)
+UPDATE credentials SET expires_at = statement_timestamp() + make_interval(secs => %(overlap_s)s)
+WHERE tenant = %(tenant)s AND device = %(device)s
+  AND expires_at > statement_timestamp() + make_interval(secs => %(overlap_s)s)
+"""
 SET_LEFT_PROJECTS: LiteralString = "UPDATE devices SET left_projects = %s WHERE tenant = %s AND device = %s"
 INSERT_STREAMS: LiteralString = """
 WITH created AS (
@@ -132,9 +151,9 @@ async def enrol(
 
     `tenant` is the result of `find_tenant`, which verifies the proof. A fleet code needs the device's `name`.
 
-    `max_pending` limits each of the device's pull destinations. If the device joins another project, its other keys
-    retire after `overlap_s` seconds, which must be positive. Raises Unavailable, and Refused `enrolment_refused` with
-    the same message for every cause, so that a caller learns nothing from it.
+    `max_pending` limits each of the device's pull destinations. If the device's projects change, its other keys and
+    credentials end after `overlap_s` seconds. Raises Unavailable, and Refused `enrolment_refused` with the same message
+    for every cause, so that a caller learns nothing from it.
     """
     hash_of_code = code_hash(code) or _refuse()
     tenant = tenant or _refuse()
@@ -181,9 +200,9 @@ async def _register(
         earlier = set(await devices.projects_of(connection, tenant, device))
         if not earlier <= set(invitation.reach):
             _refuse()  # The device has since joined a project for which the inviting operator was not authorised.
-        if not earlier >= set(invitation.projects):
-            # An operator without the new project may hold another key, and could recover the new credential with it.
-            await keys.start_retiring(connection, tenant, device, overlap_s=overlap_s, except_keyid=keyid)
+        if not await _has_projects(connection, tenant, device, invitation.projects):
+            parameters = {"tenant": tenant, "device": device, "keyid": keyid, "overlap_s": overlap_s}
+            await connection.execute(END_EARLIER_ACCESS, parameters)
         await connection.execute(SET_LEFT_PROJECTS, (sorted(earlier - set(invitation.projects)), tenant, device))
     elif not (await connection.execute(INSERT_DEVICE, (tenant, device, invitation.account))).rowcount:
         _refuse()
@@ -198,7 +217,7 @@ async def _register(
 
 
 async def _check_repeat(connection: Connection, invitation: Invitation, keyid: str, proof_hash: bytes) -> None:
-    """Allow a spent code only for the same request, while its device, key and credential are still valid."""
+    """Allow a spent code only for the same request, while its device, key, credential and projects are valid."""
     tenant, device, earlier = invitation.tenant, invitation.device, invitation.credential_id
     is_same = (invitation.keyid, invitation.proof_hash) == (keyid, proof_hash)
     if not is_same or not await _lock_if_active(connection, tenant, device):
@@ -206,8 +225,16 @@ async def _check_repeat(connection: Connection, invitation: Invitation, keyid: s
     await _require_active_key(connection, tenant, device, keyid)
     if earlier is None or await credentials.find_expiry(connection, tenant, device, earlier) is None:
         _refuse()
+    if not await _has_projects(connection, tenant, device, invitation.projects):
+        _refuse()
     if await credentials.count_chain(connection, tenant, device, earlier, only_valid=False) > MAX_REPEATS:
         _refuse()
+
+
+async def _has_projects(connection: Connection, tenant: str, device: str, projects: Iterable[str]) -> bool:
+    """Whether the device's latest enrolment has exactly these projects."""
+    cursor = await connection.execute(CURRENT_PROJECTS, (tenant, device))
+    return {project for (project,) in await cursor.fetchall()} == set(projects)
 
 
 async def _require_active_key(connection: Connection, tenant: str, device: str, keyid: str) -> None:
@@ -262,7 +289,7 @@ async def renew_credential(
     """Add a credential for a device whose request signature was verified, and return its expiry.
 
     Raises Refused `not_found` if the caller's credential is not valid in this database, `conflict` if `new_id` is
-    taken or revoked or the chain is full, and Unavailable.
+    taken or revoked or the chain is full, `enrolment_refused` if the device's projects have changed, and Unavailable.
     """
     tenant, device = caller.tenant, caller.device or ""
     not_renewable = Refused(Reason.NOT_FOUND, "this service cannot renew the credential")
@@ -278,6 +305,8 @@ async def renew_credential(
             raise not_renewable
         if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
             return expires_at
+        if not await _has_projects(connection, tenant, device, caller.projects):
+            _refuse("the device was enrolled again with other projects: use the credential of that enrolment")
         if await credentials.count_chain(connection, tenant, device, current_id, only_valid=True) >= MAX_VALID:
             raise Refused(Reason.CONFLICT, "the device has too many valid credentials: renew after one has expired")
         renewed = replace(caller, credential_id=str(new_id))

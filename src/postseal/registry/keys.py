@@ -128,8 +128,7 @@ WHERE tenant = %(tenant)s AND state = 'active' {filter}
 RETURNING keyid, coalesce(accept_until, statement_timestamp())
 """
 START_RETIRING: LiteralString = _START_RETIRING.format(
-    table="keys",
-    filter="AND device = %(device)s AND (%(keyid)s::text IS NULL OR keyid = %(keyid)s) AND keyid <> %(except_keyid)s",
+    table="keys", filter="AND device = %(device)s AND (%(keyid)s::text IS NULL OR keyid = %(keyid)s)"
 )
 START_RETIRING_SIGNING: LiteralString = _START_RETIRING.format(table="signing_keys", filter="")
 
@@ -146,25 +145,13 @@ async def count(connection: Connection, tenant: str, device: str) -> int:
 
 
 async def start_retiring(
-    connection: Connection,
-    tenant: str,
-    device: str,
-    *,
-    overlap_s: int,
-    keyid: str | None = None,
-    except_keyid: str = "",
+    connection: Connection, tenant: str, device: str, *, overlap_s: int, keyid: str | None = None
 ) -> dict[str, datetime]:
     """Give a device's active keys, or only `keyid`, a deadline. Return the deadlines by key id.
 
     Lock the device first, and also its streams if `overlap_s` can be 0.
     """
-    parameters = {
-        "tenant": tenant,
-        "device": device,
-        "overlap_s": overlap_s,
-        "keyid": keyid,
-        "except_keyid": except_keyid,
-    }
+    parameters = {"tenant": tenant, "device": device, "overlap_s": overlap_s, "keyid": keyid}
     return dict(await (await connection.execute(START_RETIRING, parameters)).fetchall())
 
 
