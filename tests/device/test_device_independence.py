@@ -302,9 +302,11 @@ def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Dev
 @pytest.mark.parametrize("failure", [b"", UNAVAILABLE, answer("521 X", b"<p>")], ids=["lost", "unavailable", "proxy"])
 def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Plane, device: Device, failure: bytes):
     """The next claim replaced the token, so the command waited for its lease and lost an attempt."""
-    is_down, claims = True, list[bytes]()
+    is_down, claims, last_failures = True, list[bytes](), [b""]
 
     def fail(request: bytes) -> bytes:
+        if not is_down and last_failures and b'"renew"' in request:
+            return last_failures.pop()  # The servers come back one at a time.
         response = forward(plane.url, request)
         claims.extend([request] if b"/claim" in request else [])
         return failure if is_down and claims else response
@@ -350,6 +352,8 @@ def test_a_recovery_that_is_always_refused_ends_with_the_leases(
     def refuse(request: bytes) -> bytes | None:
         if b'"wait"' in request:
             return losses.pop() if losses else None
+        if b"/v1/keys?" in request and not losses:
+            return FORBIDDEN
         return answer(f"{status} X", b"<html>") if b"/claim" in request else None
 
     plane.deliver("sensor")
@@ -411,6 +415,24 @@ def test_a_brief_fault_during_the_download_of_a_lost_claim_costs_no_attempt(plan
     assert (faults, device.status().conditions) == ([], [])
 
 
+def test_a_download_that_a_gateway_keeps_timing_out_is_reported_within_its_lease(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    downloads = list[bytes]()
+    monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 9 * len(downloads))
+
+    def time_out(request: bytes) -> bytes | None:
+        downloads.extend([request] if b'"only":["apollo"]' in request else [])
+        response = forward(plane.url, request)
+        return answer("504 X", b"<html>") if b'"envelope"' in response else response
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, time_out)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.receive(print)
+    assert (len(downloads), [each.code for each in device.status().conditions]) == (2, ["command_blocked"])
+
+
 def test_a_settlement_is_repeated_while_another_process_receives(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
@@ -421,6 +443,8 @@ def test_a_settlement_is_repeated_while_another_process_receives(
         set_url(device, f"http://127.0.0.1:{port}")
         with pytest.raises(Unreachable):
             device.receive(print)
+        with device._home.lock("receiving"), pytest.raises(Unreachable, match="still receiving"):
+            device.receive(print)  # A refused settlement must not keep this process from waiting for the lock.
     set_url(device, plane.url)
     with device._home.lock("receiving"), pytest.raises(Unreachable, match="still receiving"):
         device.receive(print)

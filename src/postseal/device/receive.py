@@ -17,7 +17,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
@@ -36,7 +36,7 @@ from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
-from postseal.device.responses import ForeignResponse, HiddenConflict, Response, Throttled
+from postseal.device.responses import ForeignResponse, HiddenConflict, HiddenRefusal, Response, Throttled
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -60,7 +60,8 @@ FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within
 MAX_CLAIM_SIZE: Final = 20
 MAX_SETTLEMENTS: Final = 100
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
-DOWNLOAD_TRIES: Final = 8  # The pauses between them outlast a gateway's fault of several seconds.
+DOWNLOAD_TRIES: Final = 8
+BRIEF_FAULT_S: Final = 10.0  # These tries must leave most of the lease to the other projects' downloads.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
@@ -124,15 +125,15 @@ def _own_subject(attempt: Attempt) -> str:
 
 
 def _repeat_after_brief_faults(download: Callable[[], _Claim], stop: threading.Event) -> _Claim | None:
-    """Repeat a download after a gateway's rate limit or outage, which says nothing about the command itself."""
-    backoff, tries = Backoff(), 0
+    """Repeat a download after a gateway's rate limit or outage. If that fault lasts, the command may be its cause."""
+    backoff, tries, until_s = Backoff(), 0, uptime_s() + BRIEF_FAULT_S
     while not stop.is_set():
         try:
             return download()
         except ForeignResponse as error:
             tries += 1
             is_brief = isinstance(error, Throttled) or error.status >= HTTPStatus.INTERNAL_SERVER_ERROR
-            if not is_brief or tries == DOWNLOAD_TRIES:
+            if not is_brief or tries == DOWNLOAD_TRIES or uptime_s() > until_s:
                 raise
         stop.wait(backoff.pause_s(None))
     return None
@@ -215,7 +216,6 @@ class Receiver:
         self._skipped: set[str] = set()  # Projects that the latest claim left out.
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._unconfirmed: _Settlements = []
-        self._has_lock = False  # Whether a thread of this process is receiving, and may change `_unconfirmed`.
         self._handlers, self._watcher = _RunningHandlers(), Watcher(home)
 
     @property
@@ -237,18 +237,13 @@ class Receiver:
         With `upload`, the crashed projects go last, and `upload` runs before each claim that includes them.
         """
         report, is_short_poll = ReceiveReport(), in_threads and uptime_s() < self._short_polls_until_s
-        if self._unconfirmed and not self._has_lock and FileLock(self._home.root / "receiving").is_held():
-            with self._conditions.watch("receiving", stop):
-                self._settle([])  # The process that has taken the lock does not know these settlements.
+        self._settle_without_lock()
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (
             self._conditions.watch("receiving", stop),
             self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
-            ExitStack() as on_exit,
         ):
             if is_locked:
-                on_exit.callback(setattr, self, "_has_lock", False)  # noqa: FBT003
-                self._has_lock = True
                 self._handlers = _RunningHandlers(in_threads, stop, upload)
                 self._watcher.resume()
                 try:
@@ -263,6 +258,16 @@ class Receiver:
         if is_short_poll and not report.claimed:
             stop.wait(SHORT_POLL_PAUSE_S)
         return report
+
+    def _settle_without_lock(self) -> None:
+        """Repeat the unconfirmed settlements if another process has taken the lock, because it does not know them.
+
+        Only the lock's holder may change the list, so they are repeated until their leases end.
+        """
+        items = [settlement for lease_ends_s, settlement in self._unconfirmed.copy() if lease_ends_s > uptime_s()]
+        if items and FileLock(self._home.root / "receiving").is_held():
+            with suppress(DeviceError):
+                self._post("/v1/deliveries/settle", {"items": items})
 
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.
@@ -518,15 +523,9 @@ class Receiver:
         Return whether the claim had any leases. After an error the claim stays lost until its leases have ended.
         """
 
-        def repeat(document: dict[str, Any], http: HttpClient) -> _Claim:
-            response = self._post("/v1/deliveries/claim", document, http=http)
-            return (
-                _Claim([], 0) if response.reason == Reason.CLAIM_REPEATED else _read_claim(response, document["token"])
-            )
-
         def download(project: str, http: HttpClient) -> _Claim | None:
             try:
-                claim = _repeat_after_brief_faults(partial(repeat, lost | {"only": [project]}, http), stop)
+                claim = _repeat_after_brief_faults(partial(self._repeat_claim, lost | {"only": [project]}, http), stop)
             except RequestLost as error:
                 if not stop.is_set():
                     self._skip_project(first[project], error, listing.lease_s)
@@ -534,15 +533,10 @@ class Receiver:
             return claim if claim and claim.items else None
 
         if self._is_claim_unconfirmed:  # An outage or a slow download may outlast the leases, and cost an attempt.
-            try:
-                repeat(self._describe_listing(self._claim_token) | {"renew": True}, self._http)
-            except RequestLost:  # A firewall may refuse every renewal, so only an outage postpones it.
-                if not self._is_service_reachable():
-                    raise
-            self._is_claim_unconfirmed, self._leases_end_s = False, uptime_s() + self._lease_s
+            self._renew_lost_claim()
         lost = self._describe_claim()
         self._is_claim_lost &= uptime_s() < self._leases_end_s
-        listing = repeat(self._describe_listing(self._claim_token), self._http)
+        listing = self._repeat_claim(self._describe_listing(self._claim_token), self._http)
         first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
         if first and not self._handlers.has_threads:  # Each download may hang. A thread reports its own failure.
             text = f"receiving: commands of {name_projects(first)} were lost in transit"
@@ -557,10 +551,27 @@ class Receiver:
         self._is_claim_lost = False
         return bool(first)
 
-    def _is_service_reachable(self) -> bool:
-        with suppress(Unreachable):
-            return self._http.get("/v1/keys").reason != Reason.UNAVAILABLE
-        return False
+    def _repeat_claim(self, document: dict[str, Any], http: HttpClient) -> _Claim:
+        """Send a request about an earlier claim. The result is empty if a newer claim has replaced that claim."""
+        response = self._post("/v1/deliveries/claim", document, http=http)
+        return _Claim([], 0) if response.reason == Reason.CLAIM_REPEATED else _read_claim(response, document["token"])
+
+    def _renew_lost_claim(self) -> None:
+        """Raise during an outage, so that a later call renews. Otherwise give up: a firewall may refuse renewals."""
+        for _ in range(2):  # An outage may end between the renewal and the check.
+            try:
+                self._repeat_claim(self._describe_listing(self._claim_token) | {"renew": True}, self._http)
+                break
+            except RequestLost:
+                if self._is_service_down():
+                    raise
+        self._is_claim_unconfirmed, self._leases_end_s = False, uptime_s() + self._lease_s
+
+    def _is_service_down(self) -> bool:
+        try:
+            return self._http.get("/v1/keys").reason == Reason.UNAVAILABLE
+        except Unreachable as error:
+            return not isinstance(error, HiddenRefusal)
 
     def _start_download(
         self, project: str, download: Callable[[HttpClient], _Claim | None], until_s: float, stop: threading.Event
