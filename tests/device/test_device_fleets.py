@@ -309,14 +309,14 @@ def test_a_change_of_projects_ends_earlier_keys_and_credentials(
     plane = service.with_tenant(PROJECT, "zeus")
     for index, projects in enumerate(history[:-1]):
         plane.enrol(tmp_path / f"home-{index}", "sensor", *projects, adds_key=index > 0)
-    earlier = opened(tmp_path / f"home-{len(history) - 2}")
     plane.query("UPDATE keys SET accept_until = now() + interval '1 year' WHERE tenant = %s AND state = 'retiring'")
     plane.enrol(tmp_path / "real", "sensor", *history[-1], adds_key=True)
-    with pytest.raises(DeviceError):
-        earlier.rotate_key()
     token = generate_credential()
     renewal = {"credentialId": str(token.credential_id), "secretHash": to_base64url(token.secret_hash)}
-    assert earlier._workers.down.post("/v1/device/credential", renewal).reason == REFUSED
+    for earlier in map(opened, tmp_path.glob("home-*")):
+        with pytest.raises(DeviceError):
+            earlier.rotate_key()
+        assert earlier._workers.down.post("/v1/device/credential", renewal).reason == REFUSED
     for lasting in (
         "SELECT 1 FROM keys WHERE tenant = %s AND coalesce(accept_until, 'infinity') > now() + '8 days'",
         "SELECT 1 FROM credentials WHERE tenant = %s AND expires_at > now() + '8 days'",
@@ -340,6 +340,8 @@ def test_an_operator_of_one_project_cannot_end_the_recovery_of_a_shared_device(s
     plane.enrol(tmp_path, "sensor", PROJECT, "zeus", adds_key=True)
     with pytest.raises(Refused, match="role_forbidden"):
         plane.operate(revoke_as_narrow_operator, CredentialName(narrow))
+    plane.enrol(tmp_path, "sensor", adds_key=True)  # The device leaves the other project.
+    plane.operate(revoke_as_narrow_operator, CredentialName(narrow))
 
 
 @pytest.fixture

@@ -567,7 +567,7 @@ def _status(
     if identity:
         conditions += _derived_conditions(identity, rejected)
         if os.path.exists(home.enrolling):  # noqa: PTH110 - `Path.exists` raises on an I/O error
-            text = "an enrolment did not finish, so the device may be unable to replace an expired credential"
+            text = "an enrolment did not finish, so the device may lose its access within a week"
             advice = (
                 "Run `postseal device init` again, with the same code or one from `postseal device invite --add-key`."
                 " Add --restored if the tenant was created again after a restore."

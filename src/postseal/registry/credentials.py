@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Role, VerifiedIdentity
-from postseal.registry.devices import projects_of, refuse_reserved, require_visible
+from postseal.registry.devices import current_projects_of, refuse_reserved, require_visible
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     ROWS_PER_STEP,
@@ -268,7 +268,7 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
     projects, device = await cursor.fetchone() or ((), None)
     operator.require_all(projects)
     if device:  # A revocation prevents the recovery of the device's other credentials too.
-        operator.require_all(await projects_of(operator.connection, operator.tenant, device) or projects)
+        operator.require_all({*projects, *await current_projects_of(operator.connection, operator.tenant, device)})
     if not await operator.execute(LOCK_DEVICE, request):
         await operator.execute(LOCK_IN_ORDER, request, own=operator.credential_uuid)
     if not await operator.execute(REVOKE, request, always_with_chain=always_with_chain):

@@ -73,6 +73,18 @@ async def projects_of(connection: Connection, tenant: str, device: str) -> list[
     return [project for (project,) in await cursor.fetchall()]
 
 
+CURRENT_PROJECTS: LiteralString = """
+SELECT s.project FROM devices d JOIN streams s ON s.tenant = d.tenant AND s.producer = d.device
+WHERE d.tenant = %s AND d.device = %s AND s.project <> ALL (d.left_projects)
+"""
+
+
+async def current_projects_of(connection: Connection, tenant: str, device: str) -> set[str]:
+    """Return the projects of a device's latest enrolment."""
+    cursor = await connection.execute(CURRENT_PROJECTS, (tenant, device))
+    return {project for (project,) in await cursor.fetchall()}
+
+
 async def require_visible(operator: Operator, device: str) -> None:
     """Raise `not_found` unless the device exists in one of the operator's projects."""
     operator.require_any(await projects_of(operator.connection, operator.tenant, device))

@@ -4,7 +4,6 @@ A device can repeat each request if the response is lost. All functions need the
 """
 
 import hashlib
-from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, LiteralString, NoReturn
@@ -82,12 +81,8 @@ SELECT (extract(epoch FROM created_at) * 1000000)::bigint FROM tenants WHERE ten
 INSERT_DEVICE: LiteralString = """
 INSERT INTO devices (tenant, device, account) VALUES (%s, %s, %s) ON CONFLICT DO NOTHING
 """
-CURRENT_PROJECTS: LiteralString = """
-SELECT s.project FROM devices d JOIN streams s ON s.tenant = d.tenant AND s.producer = d.device
-WHERE d.tenant = %s AND d.device = %s AND s.project <> ALL (d.left_projects)
-"""
-# Otherwise an earlier key could recover the credential for a new project, and an earlier credential would keep its
-# access to a project that the device has left.
+# Ends a device's other keys and credentials within the overlap. Otherwise an earlier key could recover the credential
+# for a new project, and an earlier credential would keep its access to a project that the device has left.
 END_EARLIER_ACCESS: LiteralString = """
 WITH retiring AS (
     UPDATE keys
@@ -99,6 +94,13 @@ WITH retiring AS (
 UPDATE credentials SET expires_at = statement_timestamp() + make_interval(secs => %(overlap_s)s)
 WHERE tenant = %(tenant)s AND device = %(device)s
   AND expires_at > statement_timestamp() + make_interval(secs => %(overlap_s)s)
+"""
+# Finds a credential from a later enrolment with other projects. It outlives the credentials that this enrolment ended.
+FIND_SUCCESSOR: LiteralString = """
+SELECT FROM credentials own JOIN credentials later USING (tenant, device)
+WHERE tenant = %s AND own.credential_id = %s AND later.created_at > own.created_at AND later.projects <> own.projects
+  AND later.expires_at > statement_timestamp()
+LIMIT 1
 """
 SET_LEFT_PROJECTS: LiteralString = "UPDATE devices SET left_projects = %s WHERE tenant = %s AND device = %s"
 INSERT_STREAMS: LiteralString = """
@@ -200,7 +202,7 @@ async def _register(
         earlier = set(await devices.projects_of(connection, tenant, device))
         if not earlier <= set(invitation.reach):
             _refuse()  # The device has since joined a project for which the inviting operator was not authorised.
-        if not await _has_projects(connection, tenant, device, invitation.projects):
+        if await devices.current_projects_of(connection, tenant, device) != set(invitation.projects):
             parameters = {"tenant": tenant, "device": device, "keyid": keyid, "overlap_s": overlap_s}
             await connection.execute(END_EARLIER_ACCESS, parameters)
         await connection.execute(SET_LEFT_PROJECTS, (sorted(earlier - set(invitation.projects)), tenant, device))
@@ -225,16 +227,14 @@ async def _check_repeat(connection: Connection, invitation: Invitation, keyid: s
     await _require_active_key(connection, tenant, device, keyid)
     if earlier is None or await credentials.find_expiry(connection, tenant, device, earlier) is None:
         _refuse()
-    if not await _has_projects(connection, tenant, device, invitation.projects):
+    if await _is_superseded(connection, tenant, earlier):
         _refuse()
     if await credentials.count_chain(connection, tenant, device, earlier, only_valid=False) > MAX_REPEATS:
         _refuse()
 
 
-async def _has_projects(connection: Connection, tenant: str, device: str, projects: Iterable[str]) -> bool:
-    """Whether the device's latest enrolment has exactly these projects."""
-    cursor = await connection.execute(CURRENT_PROJECTS, (tenant, device))
-    return {project for (project,) in await cursor.fetchall()} == set(projects)
+async def _is_superseded(connection: Connection, tenant: str, credential_id: UUID) -> bool:
+    return (await connection.execute(FIND_SUCCESSOR, (tenant, credential_id))).rowcount > 0
 
 
 async def _require_active_key(connection: Connection, tenant: str, device: str, keyid: str) -> None:
@@ -305,7 +305,7 @@ async def renew_credential(
             raise not_renewable
         if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
             return expires_at
-        if not await _has_projects(connection, tenant, device, caller.projects):
+        if await _is_superseded(connection, tenant, current_id):
             _refuse("the device was enrolled again with other projects: use the credential of that enrolment")
         if await credentials.count_chain(connection, tenant, device, current_id, only_valid=True) >= MAX_VALID:
             raise Refused(Reason.CONFLICT, "the device has too many valid credentials: renew after one has expired")
