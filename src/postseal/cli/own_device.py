@@ -62,10 +62,8 @@ def _configure_log(args: Namespace) -> None:
     logging.basicConfig(level=logging.INFO, handlers=[handler := _StderrHandler()])
     if getattr(args, "follow", False):
         return
-    handler.hidden_subjects, handler.retries = (
-        ("receiving", *RECEIVE_SUBJECTS),
-        "The next run retries. If this persists,",
-    )
+    handler.hidden_subjects = ("receiving", *RECEIVE_SUBJECTS)
+    handler.retries = "The next run retries. If this persists,"
     condition_log.setLevel(logging.WARNING if args.command == "receive" else logging.CRITICAL)
 
 
@@ -485,7 +483,7 @@ class _StderrHandler(logging.StreamHandler[Any]):
     """
 
     hidden_subjects: tuple[str, ...] = ()
-    retries = RETRIES  # What an advice says about retries.
+    retries = RETRIES  # Replaces the promise of automatic retries in each line.
     _last, _dropped = "", 0
 
     def emit(self, record: logging.LogRecord) -> None:

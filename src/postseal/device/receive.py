@@ -32,7 +32,7 @@ from postseal.device.commands import Command, Handlers, fingerprint, result_even
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.handling import Attempt, Watcher
 from postseal.device.home import FileLock, Home, IdentityChanged
-from postseal.device.http import Backoff, HttpClient
+from postseal.device.http import CLAIM_PATH, Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
@@ -464,7 +464,7 @@ class Receiver:
                 raise NotEnrolled("the claim numbers of this device's key are used up", advice, code=response.reason)
             if response.problem.highest != self._claim_number or not wait_s:
                 self._claim_number = document["number"] = response.problem.highest + 1
-                response = self._post("/v1/deliveries/claim", document, wait_s)
+                response = self._post(CLAIM_PATH, document, wait_s)
         return response
 
     def _post_with_leads(self, claim: dict[str, Any], wait_s: int) -> Response:
@@ -474,9 +474,9 @@ class Receiver:
         """
         for lead_ms in CLAIM_LEADS_MS:
             with suppress(HiddenConflict):
-                return self._post("/v1/deliveries/claim", claim, wait_s)
+                return self._post(CLAIM_PATH, claim, wait_s)
             self._claim_number = claim["number"] = max(self._claim_number, self._http.session.now_ms() + lead_ms)
-        return self._post("/v1/deliveries/claim", claim, wait_s)
+        return self._post(CLAIM_PATH, claim, wait_s)
 
     def _list_projects(self) -> set[str]:
         """Return the projects that may get commands. A restored service may serve one that the device has left."""
@@ -515,7 +515,7 @@ class Receiver:
 
     def _renew_claim(self, token: str) -> _Claim:
         """Restart the leases with this token. The response lists them in `omitted`."""
-        return _read_claim(self._post("/v1/deliveries/claim", self._describe_listing(token) | {"renew": True}), token)
+        return _read_claim(self._post(CLAIM_PATH, self._describe_listing(token) | {"renew": True}), token)
 
     def _recover_claim(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> bool:
         """Fetch and handle the leases of a lost claim by project, because a firewall may refuse a single command.
@@ -553,7 +553,7 @@ class Receiver:
 
     def _repeat_claim(self, document: dict[str, Any], http: HttpClient) -> _Claim:
         """Send a request about an earlier claim. The result is empty if a newer claim has replaced that claim."""
-        response = self._post("/v1/deliveries/claim", document, http=http)
+        response = self._post(CLAIM_PATH, document, http=http)
         return _Claim([], 0) if response.reason == Reason.CLAIM_REPEATED else _read_claim(response, document["token"])
 
     def _renew_lost_claim(self) -> None:
