@@ -286,6 +286,56 @@ async def test_a_settlement_is_abandoned_when_the_lease_expires(access: Access, 
     assert stages(access) == {"delivered": 5}
 
 
+def paused_for_s(access: Access) -> float:
+    query = "SELECT coalesce(extract(epoch FROM paused_until - now())::float8, 0) FROM destination_health"
+    return sql(access, query)[0][0]
+
+
+@pytest.mark.parametrize("ending", ["lease", "batch"])
+async def test_retry_after_outlasts_an_outage_that_ends_the_lease_or_the_batch(
+    access: Access, faulty: Faulty, clock: StillClock, monkeypatch: pytest.MonkeyPatch, ending: str
+):
+    """The pause was dropped with the result, and other workers called the receiver too early."""
+    monkeypatch.setattr(worker, "DATABASE_RETRY_S", 0.01)
+    make_destination(access, queued=1)
+    faulty.fails = set(range(SETTLE, 100_000))
+    one = batch_worker(faulty, answering(AttemptResult(Code.RATE_LIMITED, 3600.0)), clock=clock)
+    batch = asyncio.create_task(run_batch(one))
+    await until_async(lambda: faulty.exchanges > SETTLE)
+    if ending == "batch":
+        time_out_batches(one)
+        await asyncio.wait({batch})
+        assert isinstance(batch.exception(), TimeoutError)
+    clock.now_s += LONG_S
+    await asyncio.wait({batch})
+    sql(access, "UPDATE queue SET token = gen_random_uuid(), attempt = 2")
+    faulty.fails.clear()
+    async with one:
+        await until_async(lambda: paused_for_s(access) > 0)
+    assert 3600 - 2 * LONG_S < paused_for_s(access) <= 3600 - LONG_S
+    assert (stages(access), row_of(access, 1)["attempt"]) == ({"leased": 1}, 2)
+
+
+async def test_retry_after_counts_if_it_arrives_during_a_renewal_that_is_fenced(
+    access: Access, faulty: Faulty, clock: StillClock
+):
+    make_destination(access, queued=1)
+    response = asyncio.Future[AttemptResult]()
+    sender = FakeSender(lambda _: response)
+    one = batch_worker(faulty, sender, clock=clock)
+    batch = asyncio.create_task(run_batch(one))
+    await until_async(lambda: bool(sender.begun))
+    faulty.stuck = asyncio.Event()
+    clock.now_s += LONG_S
+    await until_async(lambda: faulty.exchanges > SETTLE)
+    response.set_result(AttemptResult(Code.RATE_LIMITED, 3600.0))
+    await until_async(lambda: one.in_flight == 0)
+    sql(access, "UPDATE queue SET token = gen_random_uuid(), attempt = 2")
+    faulty.stuck.set()
+    assert await batch == Counts(claimed=1, fenced=1)
+    assert paused_for_s(access) > LONG_S
+
+
 async def test_a_claim_with_a_lost_response_sends_nothing(access: Access, faulty: Faulty):
     make_destination(access, queued=5)
     faulty.forgets = {CLAIM}

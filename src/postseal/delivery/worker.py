@@ -8,21 +8,21 @@ import asyncio
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from math import inf
 from typing import Self
 from urllib.parse import urlsplit
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 import msgspec
 import structlog
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
-from postseal.database.pool import LOG_EVERY_S, Database
+from postseal.database.pool import LOG_EVERY_S, Connection, Database
 from postseal.delivery import queue
 from postseal.delivery.destination_secrets import Target, Targets
 from postseal.delivery.pending import EXPIRE_LISTED, end_listed, find_expired
@@ -122,7 +122,8 @@ class _Push:
     """The signed request, or the fault on our side that prevents it."""
     attempted: AttemptResult | None = None
     """None releases the delivery without charging an attempt."""
-    pause_s: float = 0.0
+    paused_until_s: float = -inf
+    """The end of the pause that the receiver requested."""
 
 
 @dataclass(eq=False, slots=True)
@@ -139,13 +140,13 @@ class _Batch:
     """A lease that got a 410 after its destination had failed for three days, by stream."""
 
 
-@dataclass(frozen=True, slots=True)
-class _LostClaim:
-    """A claim that may have committed."""
+@dataclass(frozen=True, eq=False, slots=True)
+class _DeferredWrite:
+    """A transaction that outlives its batch. The worker retries it until it commits or `until_s` has passed."""
 
     tenant: str
-    streams: Sequence[int]
-    leased_until_s: float
+    work: Callable[[Connection], Awaitable[object]]
+    until_s: float
 
 
 class Worker:
@@ -185,7 +186,7 @@ class Worker:
         self.outcomes = Outcomes()
         self._batch_permits = asyncio.Semaphore(config.max_batches)
         self._running: set[_Batch] = set()
-        self._lost_claims: dict[UUID, _LostClaim] = {}  # by token
+        self._deferred: list[_DeferredWrite] = []
         self._finished = Counts()
         self._loop_tasks: set[asyncio.Task[None]] = set()
         self._watching = ExitStack()
@@ -209,7 +210,7 @@ class Worker:
         return self._concurrency.in_flight
 
     async def __aenter__(self) -> Self:
-        loops = self._dispatch, self._expire, self._release_lost_claims, self._watch_stalls
+        loops = self._dispatch, self._expire, self._write_deferred, self._watch_stalls
         self._loop_tasks = {asyncio.create_task(loop()) for loop in loops}
         self._watching.enter_context(watching(*self._loop_tasks))
         return self
@@ -364,8 +365,9 @@ class Worker:
             claimed = await self._database.exchange(partial(claim, token=token), tenant=tenant)
             permits -= Counter(lease.stream for lease in claimed.leases)
         except Unavailable as error:
-            if not isinstance(error, TenantFenced):
-                self._lost_claims[token] = _LostClaim(tenant, list(permits), self._clock() + lease_s)
+            if not isinstance(error, TenantFenced):  # The claim may have committed.
+                release = partial(queue.release_claim, tenant=tenant, streams=list(permits), token=token)
+                self._deferred.append(_DeferredWrite(tenant, release, self._clock() + lease_s))
             raise
         finally:
             self._release_permits(tenant, permits)
@@ -374,21 +376,20 @@ class Worker:
         self._reports.add_ended(tenant, claimed)
         return _find_still_due(dues, limits, claimed)
 
-    async def _release_lost_claims(self) -> None:
-        """Release the leases of lost claims once the database is back, so that they need not expire first."""
+    async def _write_deferred(self) -> None:
+        """Release lost claims and store requested pauses once the database is back."""
         while not self._is_stopping:
             await asyncio.sleep(DATABASE_RETRY_S)
             failed: set[str] = set()  # In an outage, each tenant is tried once per pass.
-            for token, lost in list(self._lost_claims.items()):
-                if self._clock() >= lost.leased_until_s:
-                    del self._lost_claims[token]
-                elif lost.tenant not in failed:
-                    failed.add(lost.tenant)
-                    release = partial(queue.release_claim, tenant=lost.tenant, streams=lost.streams, token=token)
+            for write in list(self._deferred):
+                if self._clock() >= write.until_s:
+                    self._deferred.remove(write)
+                elif write.tenant not in failed:
+                    failed.add(write.tenant)
                     with logging_errors("batch_failed"), suppress(Unavailable):  # The pool logs an outage.
-                        await self._database.transact(release, tenant=lost.tenant)
-                        del self._lost_claims[token]
-                        failed.remove(lost.tenant)
+                        await self._database.transact(write.work, tenant=write.tenant)
+                        self._deferred.remove(write)
+                        failed.remove(write.tenant)
                         self.wake()
 
     async def _start_pushes(self, batch: _Batch) -> None:
@@ -453,7 +454,7 @@ class Worker:
             has_failed = not push.attempted.delivered
             self._concurrency.record_duration(*destination, self._clock() - began_s, has_failed=has_failed)
         if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):
-            push.pause_s = pause.seconds
+            push.paused_until_s = self._clock() + pause.seconds
             if pause.is_first:
                 self._reports.add("paused", lease.destination_path, push.attempted.code)
 
@@ -484,14 +485,27 @@ class Worker:
         except Unavailable as error:
             is_fenced = isinstance(error, TenantFenced)
             expired = {push for push in results if is_fenced or self._clock() >= push.leased_until_s}
-            batch.counts.left += len(expired)
-            batch.unsettled -= expired
+            self._abandon(batch, expired)
         else:
             batch.unsettled.difference_update(results)
             self._record(batch, results, settled)
             if ordered := [push.lease.stream for push in results if push.lease.is_ordered]:
                 self._scheduler.done([Due(batch.tenant, each, fresh_due=True, retries_due=False) for each in ordered])
                 self.wake()
+
+    def _abandon(self, batch: _Batch, pushes: set[_Push]) -> None:
+        """Leave deliveries to their leases. A requested pause is still stored, because all workers must obey it."""
+        batch.counts.left += len(pushes)
+        batch.unsettled -= pushes
+        for push in pushes:
+            if push.paused_until_s > self._clock():
+                store = partial(self._store_pause, batch.tenant, self._decide(push), push.paused_until_s)
+                self._deferred.append(_DeferredWrite(batch.tenant, store, push.paused_until_s))
+
+    async def _store_pause(self, tenant: str, result: Settlement, until_s: float, connection: Connection) -> None:
+        """Store the rest of a pause. The attempt is refunded, as it is when a lease expires."""
+        rest = msgspec.structs.replace(result, verdict=Verdict.RELEASE, pause_s=max(0.0, until_s - self._clock()))
+        await queue.settle(connection, tenant, [rest])
 
     def _decide(self, push: _Push) -> Settlement:
         lease = push.lease
@@ -508,8 +522,9 @@ class Worker:
             backoff=self._config.backoff,
             random=self._chance(),
         )
+        pause_s = max(0.0, push.paused_until_s - self._clock())
         return Settlement(
-            *fence, decision.verdict, decision.code, decision.delay_s, push.pause_s, push.attempted.status, lease.url
+            *fence, decision.verdict, decision.code, decision.delay_s, pause_s, push.attempted.status, lease.url
         )
 
     def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:
@@ -552,23 +567,24 @@ class Worker:
             return  # The batch tries again after SETTLE_EVERY_S.
         batch.renewed_s = now_s
         for push, task in sending.items():
-            if (push.lease.stream, push.lease.sequence) in fenced:
-                batch.counts.fenced += 1
-                batch.unsettled.discard(push)
-                task.cancel()
-            else:
+            if (push.lease.stream, push.lease.sequence) not in fenced:
                 batch.counts.renewed += 1
                 push.leased_until_s = now_s + lease_s
+            elif task.cancel():  # A push that has ended meanwhile is settled, because its pause still counts.
+                batch.counts.fenced += 1
+                batch.unsettled.discard(push)
 
     async def _abort(self, batch: _Batch) -> None:
         """Cancel the pushes and settle the batch in bounded time, so its deliveries need not wait for their leases."""
         if tasks := list(batch.sending.values()):
             _cancel(tasks)
             await asyncio.wait(tasks, timeout=CANCEL_TIMEOUT_S)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(FINAL_SETTLE_TIMEOUT_S):
-                await self._settle(batch)
-        batch.counts.left += len(batch.unsettled)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FINAL_SETTLE_TIMEOUT_S):
+                    await self._settle(batch)
+        finally:
+            self._abandon(batch, set(batch.unsettled))
 
     async def _bring_retries_forward(self, tenant: str, stream: int) -> None:
         """Spread a recovered destination's retries over the next minutes, so that they do not overload it."""
