@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import pytest
 from queueing import (
@@ -29,7 +30,8 @@ from structlog.testing import capture_logs
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
-from postseal.delivery import schedule, worker
+from postseal.database.transaction import discard
+from postseal.delivery import queue, schedule, worker
 from postseal.delivery.destination_secrets import Target, Targets
 from postseal.delivery.destinations import resume
 from postseal.delivery.push.http import HttpSender, PushRequest
@@ -39,7 +41,7 @@ from postseal.errors import Unavailable
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult, Backoff, Code
 from turns import record_turns
-from until import until_async
+from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -367,6 +369,41 @@ async def test_a_claim_with_a_lost_response_is_released_after_the_outage(
     assert sql(access, "SELECT attempt, attempt_limit FROM settlements") == [(2, 9)] * 2
     other.cancel()
     await asyncio.wait({other})
+
+
+# Like the wait for a synchronous standby, this wait has no timeout and outlasts the client.
+WAIT_IN_COMMIT = """
+CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET lock_timeout = 0 SET client_connection_check_interval = 0
+AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NEW; END';
+CREATE CONSTRAINT TRIGGER wait AFTER UPDATE ON queue INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION wait();
+SELECT pg_advisory_lock(1)
+"""
+
+
+async def test_a_claim_that_commits_late_is_released_and_costs_no_attempt(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """A commit waited for the standby. The release missed it, and the deliveries waited until their leases expired."""
+    monkeypatch.setattr(worker, "DATABASE_RETRY_S", 0.01)
+    claim, release = Mock(wraps=queue.claim), Mock(wraps=queue.release_claim)
+    monkeypatch.setattr(queue, "claim", claim)
+    monkeypatch.setattr(queue, "release_claim", release)
+    make_destination(access, queued=2, limit=1)
+    one = make_worker(database, at_once())
+    with as_owner(access) as owner:
+        owner.execute(WAIT_IN_COMMIT)
+        claiming = asyncio.create_task(one.run_once())
+        await until_async(lambda: waits_for_lock(access))
+        discard(claim.call_args.args[0])  # as at the deadline
+        with pytest.raises(Unavailable):
+            await claiming
+        async with one:
+            await until_async(lambda: release.call_count > 1)
+            owner.execute("SELECT pg_advisory_unlock(1)")
+            await until_async(lambda: stages(access) == {"delivered": 2})
+    assert sql(access, "SELECT attempt, attempt_limit FROM settlements") == [(2, 2)] * 2
+    assert sql(access, "SELECT FROM attempts") == []
 
 
 async def test_a_failed_target_lookup_releases_the_batch(access: Access, faulty: Faulty):

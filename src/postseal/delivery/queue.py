@@ -463,10 +463,21 @@ SELECT q.stream, q.sequence, q.attempt FROM queue q
 WHERE q.tenant = %(tenant)s AND q.stream = ANY (%(streams)s::bigint[]) AND q.mode = 'push' AND q.stage = 'leased'
   AND q.token = %(token)s
 """
+# A commit is not visible while it waits for a synchronous standby, and it keeps waiting after its client has given up.
+FIND_OLDER_TRANSACTION: LiteralString = """
+SELECT FROM pg_stat_activity
+WHERE datname = current_database() AND usename = session_user AND pid <> pg_backend_pid()
+  AND xact_start < clock_timestamp() - make_interval(secs => %s)
+"""
 
 
-async def release_claim(connection: Connection, tenant: str, streams: Sequence[int], token: UUID) -> None:
-    """Release the leases of a push claim whose result never arrived. Their attempt does not count."""
+async def release_claim(connection: Connection, tenant: str, streams: Sequence[int], token: UUID, age_s: float) -> None:
+    """Release the leases of a push claim that failed `age_s` seconds ago. Their attempt does not count.
+
+    Raises Unavailable while the claim's transaction may still be running.
+    """
+    if (await connection.execute(FIND_OLDER_TRANSACTION, [age_s])).rowcount:
+        raise Unavailable("the claim may still commit: release it later")
     rows = await _execute(connection, FIND_CLAIMED, {"tenant": tenant, "streams": list(streams), "token": token})
     if rows:
         released = [Settlement(stream, sequence, attempt, token, Verdict.RELEASE) for stream, sequence, attempt in rows]

@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from typing import Self
 from urllib.parse import urlsplit
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import msgspec
 import structlog
@@ -366,7 +366,7 @@ class Worker:
             permits -= Counter(lease.stream for lease in claimed.leases)
         except Unavailable as error:
             if not isinstance(error, TenantFenced):  # The claim may have committed.
-                release = partial(queue.release_claim, tenant=tenant, streams=list(permits), token=token)
+                release = partial(self._release_claim, tenant, list(permits), token, self._clock())
                 self._deferred.append(_DeferredWrite(tenant, release, self._clock() + lease_s))
             raise
         finally:
@@ -375,6 +375,11 @@ class Worker:
         batch.counts.claimed, batch.counts.ended = len(claimed.leases), claimed.ended
         self._reports.add_ended(tenant, claimed)
         return _find_still_due(dues, limits, claimed)
+
+    async def _release_claim(
+        self, tenant: str, streams: Sequence[int], token: UUID, failed_s: float, connection: Connection
+    ) -> None:
+        await queue.release_claim(connection, tenant, streams, token, age_s=self._clock() - failed_s)
 
     async def _write_deferred(self) -> None:
         """Release lost claims and store requested pauses once the database is back."""
