@@ -10,7 +10,7 @@ from effects import blockers, execute, new_public_key, trail
 from fleet import Device, enrol, payload_of
 from postseal.database.access import Access
 from postseal.delivery.retirement import retire_device
-from postseal.errors import AdminError, Outcome, Reason, Receipt
+from postseal.errors import AdminError, Outcome, Reason, Receipt, Refused
 from postseal.registry import keys
 from postseal.registry.devices import DeviceName
 from postseal.registry.keys import KeyName, KeysQuery, NewKey
@@ -181,6 +181,42 @@ async def test_each_blocker_alone_prevents_removal(operator: Operator, access: A
     assert (await states(operator))[keyid] == "removed"
     [removal] = [detail for _, action, detail in trail(access, "acme") if action == "key.remove"]
     assert removal == {"device": "d1", "keyid": keyid, "from": "verify-only", "to": "removed"}
+
+
+async def test_an_operator_of_one_project_learns_of_no_legal_hold(
+    operator: Operator, access: Access, device: Device
+) -> None:
+    enrol(access, "d2", project="zeus")
+    limited = Operator(operator.database, operator.settings, "ops", "acme", ["apollo"])
+    await keys.retire_key(limited, KeyName(device.keyid))
+    execute(access, "INSERT INTO key_uses VALUES ('acme', %s, %s, 'epoch', 'epoch')", device.keyid, device.stream)
+
+    async def observe() -> object:
+        [key] = (await keys.list_keys(limited, KeysQuery())).items
+        with pytest.raises(Refused) as refused:
+            await keys.remove_key(limited, KeyName(device.keyid))
+        return key.blockers, key.free_at_ms, refused.value.reason, refused.value.detail
+
+    await place_hold(operator, NewHold("case-17", reason="a claim"))
+    with_hold = await observe()
+    assert "hold" not in str(with_hold)
+    await release_hold(operator, Release("case-17", reason="settled"))
+    assert await observe() == with_hold
+
+    unused = KeyName((await register(limited, "d1", new_public_key())).keyid)
+    await keys.retire_key(limited, unused)
+    await keys.remove_key(limited, unused)
+
+
+async def test_an_operator_sees_no_use_of_a_shared_key_in_another_project(
+    operator: Operator, access: Access, device: Device
+) -> None:
+    enrol(access, "d2", project="zeus")
+    execute(access, "INSERT INTO streams (tenant, project, producer) VALUES ('acme', 'zeus', 'd1')")
+    execute(access, "INSERT INTO key_uses VALUES ('acme', %s, %s, now(), now())", device.keyid, device.stream)
+    limited = Operator(operator.database, operator.settings, "ops", "acme", ["zeus"])
+    [key] = (await keys.list_keys(limited, KeysQuery("d1"))).items
+    assert (key.last_accepted_at_ms, key.blockers) == (None, [BlockerKind.ACTIVE])
 
 
 async def test_a_removed_key_is_a_tombstone(operator: Operator, access: Access, device: Device) -> None:

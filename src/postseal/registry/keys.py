@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from postseal.database import clock
 from postseal.database.transaction import Connection
-from postseal.errors import AdminError, Reason
+from postseal.errors import AdminError, Reason, Refused
 from postseal.registry import devices
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
@@ -173,7 +173,8 @@ class DeviceKey(ListedKey):
 
     `blockers` lists why the key cannot be removed: `active`, `retiring`, `window` (used too recently), `payload`
     (its payloads are retained), `holes` (one of its streams has gaps) or `on-hold` (a legal hold). They end at
-    `freeAtMs`, which is null if there are none or their end is unknown.
+    `freeAtMs`, which is null if there are none or their end is unknown. An operator of only some projects sees the
+    uses in those projects, and never `on-hold`.
     """
 
     device: str
@@ -245,7 +246,8 @@ async def list_keys(operator: Operator, request: KeysQuery) -> DeviceKeyList:
     keys = await select(
         connection, LIST, tenant, projects=projects, device=request.device, after=request.after, limit=request.limit
     )
-    uses, on_hold = await _read_uses(operator, keys), await is_on_hold(connection, tenant)
+    uses = await _read_uses(operator, keys)
+    on_hold = await is_on_hold(connection, tenant) and await operator.covers_tenant()
     items = [
         DeviceKey(
             **listed_fields(key, find_blockers(operator, key, uses[key.keyid], on_hold=on_hold)),
@@ -400,6 +402,9 @@ async def revoke_key(operator: Operator, request: KeyName) -> None:
 async def remove_key(operator: Operator, request: KeyName) -> None:
     """Remove a key that is no longer needed. Its envelopes become `key_unknown`. The public key stays stored."""
     key = await _lock_key(operator, request.keyid)
+    # Otherwise the outcome would reveal whether the tenant has a legal hold.
+    if not await operator.covers_tenant() and (await _read_uses(operator, [key]))[key.keyid]:
+        raise Refused(Reason.ROLE_FORBIDDEN, "the key has signed events: remove it with a credential of all projects")
     if blockers := (await check_removal.function(operator, request)).blockers:
         reasons = "; ".join(blocker.message for blocker in blockers)
         raise AdminError(Reason.CONFLICT, f"the key cannot be removed yet: {reasons}")
@@ -469,6 +474,7 @@ SELECT u.keyid, s.project, u.last_at, u.kept_until, octet_length(s.above) > 0
 FROM key_uses u
 JOIN streams s ON s.tenant = u.tenant AND s.stream = u.stream
 WHERE u.tenant = %(tenant)s AND u.keyid = ANY(%(keyids)s)
+  AND (%(projects)s::text[] IS NULL OR s.project = ANY(%(projects)s))
 ORDER BY u.keyid, s.project
 """
 # `signed_at` rises with a destination's sequence, so the scan can stop at the first envelope that was signed after
@@ -531,7 +537,9 @@ async def find_retained(operator: Operator, key: StoredKey) -> list[Blocker]:
 
 async def _read_uses(operator: Operator, keys: list[StoredKey]) -> dict[str, list[Use]]:
     uses: dict[str, list[Use]] = {key.keyid: [] for key in keys}
-    cursor = await operator.connection.execute(READ_USES, {"tenant": operator.tenant, "keyids": list(uses)})
+    projects = None if operator.projects is None else sorted(operator.projects)
+    parameters = {"tenant": operator.tenant, "keyids": list(uses), "projects": projects}
+    cursor = await operator.connection.execute(READ_USES, parameters)
     for keyid, *columns in await cursor.fetchall():
         uses[keyid].append(Use(*columns))
     return uses
