@@ -196,6 +196,27 @@ def test_a_session_stays_in_its_projects(site: ConsoleSite, tenant: Tenant):
         assert names_an_object or not reply.find(f"apollo|valve|pump|orders|case-7|{PRIVATE}"), page
 
 
+def test_a_session_of_one_project_is_offered_no_operation_of_the_tenant(site: ConsoleSite, tenant: Tenant):
+    enrol(site.access, "rover", tenant=tenant.name, project="gemini")
+    tenant.sql("UPDATE keys SET state = 'verify-only' WHERE tenant = %s AND device = 'valve'")
+    used = "INSERT INTO key_uses VALUES (%s, %s, %s, '2020-01-01', '2020-01-01')"
+    tenant.sql(used, tenant.valve.keyid, tenant.valve.stream)
+    tenant.run("retention.release_hold", hold="case-7", reason="settled")
+
+    def list_offered(*projects: str) -> set[str]:
+        visitor = site.sign_in(issue(site.access, tenant.name, None, list(projects), "operator").reveal())
+        offered = set(visitor.get(tenant.base + "operations").find(r"/operations/([\w.]+)")) - {"keys.remove_key"}
+        return offered | set(visitor.get(tenant.base + "audit/keys").find(r"/operations/([\w.]+)"))
+
+    assert list_offered("apollo", "gemini") - list_offered("apollo") == {
+        *(f"alerts.{name}" for name in ("show_alert_status", "set_alert_webhook", "remove_alert_webhook")),
+        *(f"kinds.{name}" for name in ("put_kind", "list_kinds", "show_kind", "remove_kind")),
+        *(f"retention.{name}" for name in ("list_holds", "place_hold", "release_hold")),
+        "credentials.set_recovery",
+        "keys.remove_key",
+    }
+
+
 def test_a_read_only_session_changes_nothing(site: ConsoleSite, sample: Tenant):
     visitor = site.sign_in(site.link(read_only=True))
     writes = [name for name, operation in operations().items() if operation.method == "POST"]

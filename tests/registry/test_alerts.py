@@ -311,7 +311,7 @@ async def test_alerts_stay_in_their_tenant_and_project(watched: Watched, access:
         operator = Operator(database, Settings(), "ada", tenant, [project])
         assert [each.kind for each in (await alerts.list_alerts(operator, AlertQuery())).items] == kinds
         assert [each.kind for each in (await alerts.read_alert_feed(operator, AlertFeedQuery())).items] == kinds
-    with pytest.raises(Refused, match="all projects"):
+    with pytest.raises(Refused, match="role_forbidden"):
         await alerts.set_alert_webhook(Operator(database, Settings(), "ada", "acme", ["apollo"]), ON_CALL)
 
 

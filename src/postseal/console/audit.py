@@ -14,7 +14,7 @@ from postseal.ingest.store import ENVELOPE
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.credentials import CredentialQuery, list_credentials
 from postseal.registry.keys import KeysQuery, list_keys
-from postseal.registry.operation import Operator, Request
+from postseal.registry.operation import Request
 from postseal.registry.retention import list_holds, show_retention
 from postseal.registry.signing_keys import list_signing_keys
 from postseal.registry.tenants import list_logins
@@ -100,6 +100,5 @@ async def credentials_page(visit: Visit, query: CredentialQuery) -> Page:
 
 async def holds_page(visit: Visit, request: Request) -> Page:
     """Show retention, and for an operator of all projects also the legal holds."""
-    covers_tenant = await visit.operator.transact(Operator.covers_tenant)
-    holds = (await visit.run(list_holds, request)).items if covers_tenant else None
+    holds = (await visit.run(list_holds, request)).items if visit.grant.has_all_projects else None
     return Page("holds.html", holds=holds, retention=await visit.run(show_retention, request))

@@ -20,7 +20,6 @@ from postseal.registry.operation import (
     Document,
     Field,
     In,
-    Operator,
     Request,
     SecretResult,
     Table,
@@ -231,7 +230,7 @@ def _input(visit: Visit, operation: AnyOperation, field: Field, text: str) -> In
 
 
 async def _suggest_kinds(visit: Visit) -> list[str]:
-    if not await visit.operator.transact(Operator.covers_tenant):
+    if not visit.grant.has_all_projects:
         return []
     return [each.kind for each in (await visit.run(list_kinds, Request())).items]
 

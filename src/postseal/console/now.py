@@ -16,7 +16,7 @@ from postseal.console.visit import Page, Visit
 from postseal.errors import Outcome, Reason, Unavailable
 from postseal.feed.webhooks import list_webhooks
 from postseal.fleet.alerts import Alert, AlertKind
-from postseal.registry.operation import Operator, Request
+from postseal.registry.operation import Request
 from postseal.rules.delivery import Verdict
 
 
@@ -145,7 +145,7 @@ class _Storage(Struct):
 async def page(visit: Visit, query: NowQuery) -> Page:
     """Show whether the project is well."""
     # Only operators of all projects see the alerts and refusals that have no project.
-    projects = [visit.project, ""] if await visit.operator.transact(Operator.covers_tenant) else [visit.project]
+    projects = [visit.project, ""] if visit.grant.has_all_projects else [visit.project]
     history = await History.read(visit, projects, PERIODS[query.period])
     webhooks = await visit.run(list_webhooks, list_webhooks.request_type(visit.project))
     return Page(

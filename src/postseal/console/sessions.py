@@ -49,6 +49,7 @@ class Grant(Struct, frozen=True):
     projects: list[str] | None = None
     """Looked up for each request. None only without a tenant."""
     credential_id: str = "link"
+    has_all_projects: bool = True
 
     @property
     def caller(self) -> VerifiedIdentity:
@@ -147,7 +148,11 @@ class Sessions:
             caller = await self._authenticator.identify(peer, _box(cookie).decrypt(grant.encrypted_credential).decode())
             require_role(caller, Role.OPERATOR)
             grant = structs.replace(
-                grant, tenant=caller.tenant, projects=sorted(caller.projects), credential_id=caller.credential_id
+                grant,
+                tenant=caller.tenant,
+                projects=sorted(caller.projects),
+                credential_id=caller.credential_id,
+                has_all_projects=caller.projects.issuperset(grant.projects or ()),
             )
         return structs.replace(
             grant,

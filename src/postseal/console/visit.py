@@ -101,7 +101,8 @@ class Visit:
         """Whether the session may try an operation. The operation itself checks the projects."""
         operation = operations()[name]
         is_reachable = bool(operation.paths) or self.grant.tenant is None
-        return is_reachable and (operation.method == "GET" or self.grant.may_write)
+        has_projects = self.grant.has_all_projects or not operation.needs_all_projects
+        return is_reachable and has_projects and (operation.method == "GET" or self.grant.may_write)
 
     def lacks_tenant(self, operation: AnyOperation) -> bool:
         """Whether the operation needs a tenant, and a session of all tenants has not chosen one."""

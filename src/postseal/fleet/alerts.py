@@ -25,7 +25,7 @@ from postseal.database.pool import OPTIONAL
 from postseal.database.transaction import SET_PLANS
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued, Outbox
-from postseal.errors import AdminError, Reason, Refused
+from postseal.errors import AdminError, Reason
 from postseal.fleet import health
 from postseal.fleet.health import DeviceStatus
 from postseal.limits import metered, pause_if_busy
@@ -620,13 +620,12 @@ SET project = excluded.project, destination = excluded.destination,
     "POST",
     "/v1/admin/alerts/webhook",
     errors=[Reason.CONFLICT],
+    affects_tenant=True,
     command="alert webhook TENANT PROJECT DESTINATION",
     show="new alerts of tenant {tenant} go to destination {destination}",
 )
 async def set_alert_webhook(operator: Operator, request: AlertWebhook) -> None:
     """Push the tenant's future alerts to a destination."""
-    if not await operator.covers_tenant():
-        raise Refused(Reason.ROLE_FORBIDDEN, "alerts cover all projects: use a credential that has all of them")
     if not await operator.execute(SET_WEBHOOK, request):
         problem = f"project {request.project!r} has no push destination {request.destination!r}"
         raise AdminError(Reason.NOT_FOUND, f"{problem}: see `postseal destination create`")

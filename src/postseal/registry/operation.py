@@ -435,6 +435,8 @@ class Operation(Generic[In, Out]):
 
     checks_projects: bool = False
     """The function restricts itself to the operator's projects, by `allowed_projects` or `require_all`."""
+    affects_tenant: bool = False
+    """The operation needs an operator of all projects, although its request names a project."""
     atomic: bool = True
     """If False, the function opens its own transactions with `Operator.transact`."""
     may_do_nothing: bool = False
@@ -488,6 +490,11 @@ class Operation(Generic[In, Out]):
         """The fields that any of the paths names."""
         return {name for path in self.paths for name in path_parameters(path)}
 
+    @property
+    def needs_all_projects(self) -> bool:
+        """Whether every request needs an operator of all the tenant's projects."""
+        return self.affects_tenant or not (self.checks_projects or self.fields.keys() & {"project", "projects"})
+
     def request_from(self, other: Request) -> In:
         """Build a request from the fields that it shares with another operation's request."""
         return self.request_type(**{name: getattr(other, name) for name in self.fields if hasattr(other, name)})
@@ -540,7 +547,8 @@ class Operation(Generic[In, Out]):
                 raise Refused(Reason.ROLE_FORBIDDEN, "this operation needs direct access to the database")
             if not named <= operator.projects:
                 raise out_of_scope()
-            if not (named or self.checks_projects or await operator.covers_tenant()):
+            is_limited = (named or self.checks_projects) and not self.affects_tenant
+            if not (is_limited or await operator.covers_tenant()):
                 raise _forbidden()
         elif operator.tenant_filter is not None and not await operator.execute(
             "SELECT 1 FROM tenants WHERE tenant = %(tenant)s"
