@@ -224,3 +224,31 @@ async def test_operators_who_revoke_each_other_do_not_deadlock(operator: Operato
     assert isinstance(refused, Refused)
     assert refused.reason is Reason.UNAUTHENTICATED
     assert [each.state for each in (await list_credentials(operator, CredentialQuery())).items].count("revoked") == 1
+
+
+async def test_an_operator_of_one_project_cannot_act_under_another_account(operator: Operator, access: Access) -> None:
+    enrol(access, "d1")
+    enrol(access, "d2", project="zeus")
+    limited = Operator(operator.database, operator.settings, "ops", "acme", ["apollo"])
+    for account in ("ada", "ops2", "operator"):
+        with pytest.raises(Refused, match=r"ops\.billing") as refused:
+            await create_credential(limited, NewCredential("sender", ["apollo"], account))
+        assert refused.value.reason is Reason.ROLE_FORBIDDEN
+    for account in (None, "ops", "ops.billing"):
+        await create_credential(limited, NewCredential("sender", ["apollo"], account))
+    of_all = Operator(operator.database, operator.settings, "ops", "acme", ["apollo", "zeus"])
+    await create_credential(of_all, NewCredential("sender", ["apollo"], "billing"))
+
+
+async def test_an_invitation_reserves_the_name_against_other_projects(operator: Operator, access: Access) -> None:
+    enrol(access, "d1")
+    enrol(access, "d2", project="zeus")
+    limited = Operator(operator.database, operator.settings, "ops", "acme", ["apollo"])
+    await invite_device(operator, NewInvitation("d3", ["zeus"]))
+    with pytest.raises(AdminError) as refused:
+        await invite_device(limited, NewInvitation("d3", ["apollo"]))
+    assert refused.value.reason is Reason.CONFLICT
+    assert "zeus" not in refused.value.detail
+    await withdraw_all_invitations(operator, Request())
+    for _ in range(2):  # The operator's own invitation is no conflict.
+        await invite_device(limited, NewInvitation("d3", ["apollo"]))

@@ -191,11 +191,12 @@ def test_operations_are_limited_to_the_operators_projects(
 
 
 def test_created_credential_works_and_is_shown_once(site: Site, operator: str, tenant: str, device: Device) -> None:
-    answer = act(site, operator, "/credentials", {"role": "consumer", "projects": ["apollo"], "account": "reader"})
+    account = "owner-1.reader"
+    answer = act(site, operator, "/credentials", {"role": "consumer", "projects": ["apollo"], "account": account})
     assert answer.status == 201
     assert answer.headers["cache-control"] == "no-store"
     made = answer.document
-    assert (made["role"], made["account"], made["projects"]) == ("consumer", "reader", ["apollo"])
+    assert (made["role"], made["account"], made["projects"]) == ("consumer", account, ["apollo"])
     assert site.ask(get("/v1/projects/apollo/streams", made["credential"])).status == 200
     listed = read(site, operator, "/credentials")
     assert made["credential"].split("_", 2)[2] not in listed.body.decode()

@@ -133,6 +133,14 @@ async def create_credential(operator: Operator, request: NewCredential) -> Creat
     # Otherwise a stolen operator credential could create a successor that survives its revocation.
     if role is Role.OPERATOR and not operator.is_local:
         raise AdminError(Reason.REQUEST_INVALID, "role: this role can only be given with direct access to the database")
+    # The rule does not depend on the accounts that exist, so a refusal reveals none of them.
+    is_own = account == role or f"{account}.".startswith(f"{operator.account}.")
+    if not (is_own or await operator.covers_tenant()):
+        raise Refused(
+            Reason.ROLE_FORBIDDEN,
+            "only an operator of all projects can choose any account: "
+            f"omit the account, or extend your own, as in {operator.account}.billing",
+        )
     token = generate_credential()
     credential_id, lifetime_s = str(token.credential_id), operator.settings.credential_lifetime_s
     identity = VerifiedIdentity(operator.tenant, account, None, role, credential_id, frozenset(projects))

@@ -158,6 +158,11 @@ WHERE tenant = %s AND project = ANY (%s) AND destination = %s AND mode = 'push'
   AND disabled_reason IS DISTINCT FROM 'deleted'
 ORDER BY project LIMIT 1
 """
+FIND_FOREIGN_INVITATION: LiteralString = """
+SELECT FROM invitations
+WHERE tenant = %(tenant)s AND device = %(device)s AND clock_timestamp() < expires_at
+  AND NOT reach <@ %(allowed_projects)s::text[]
+"""
 # `reach` records the projects for which the operator was authorised. Enrolment refuses the code if the device has
 # joined another project since.
 INSERT_INVITATION: LiteralString = """
@@ -202,6 +207,8 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
                 f"device {device!r} exists or existed already, and ids are never used again: choose another, "
                 "or add a key to it with --add-key (`addsKey` over HTTP)",
             )
+        if await operator.execute(FIND_FOREIGN_INVITATION, request):
+            raise AdminError(Reason.CONFLICT, f"device {device!r} is invited to another project: choose another name")
     joined = await projects_of(operator.connection, operator.tenant, device)
     joining = [project for project in projects if project not in joined]
     cursor = await operator.connection.execute(FIND_PUSH_DESTINATION, (operator.tenant, joining, device))
