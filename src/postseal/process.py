@@ -38,11 +38,19 @@ FULL_COLLECTION_SHARE = 0.001  # Of the process's time. A full collection takes 
 class _Signals:
     received: bool = False
     pending: int | None = None
+    explain: Callable[[], None] | None = None
 
     def note(self, number: int, _frame: FrameType | None) -> None:
         if self.received:
-            os._exit(128 + number)
+            self.exit_now(number)
         self.received, self.pending = True, number
+
+    def exit_now(self, number: int) -> None:
+        try:
+            if self.explain:
+                self.explain()
+        finally:
+            os._exit(128 + number)
 
 
 _signals = _Signals()
@@ -61,6 +69,19 @@ def defer_signals() -> Generator[None]:
         for number, handler in previous.items():
             signal.signal(number, handler)
     exit_if_signalled()
+
+
+@contextmanager
+def explaining_interruption(explain: Callable[[], None]) -> Generator[None]:
+    """Call `explain` if a signal ends the block, even a second signal. A commit under way may still take effect."""
+    _signals.explain = explain
+    try:
+        yield
+    except SystemExit:
+        explain()
+        raise
+    finally:
+        _signals.explain = None
 
 
 def exit_if_signalled() -> None:
@@ -101,7 +122,7 @@ def run_until_signal(flow: Coroutine[Any, Any, T], run: Callable[[Coroutine[Any,
 
         def cancel(number: int) -> None:
             if received:
-                os._exit(128 + number)
+                _signals.exit_now(number)
             received.append(number)
             task.cancel()
 

@@ -23,7 +23,6 @@ CREATE FUNCTION public.wait() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM
 CREATE TRIGGER wait BEFORE INSERT ON devices FOR EACH ROW EXECUTE FUNCTION public.wait();
 SELECT pg_advisory_lock(1)
 """
-signals = pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGTERM, 143)])
 
 
 @contextmanager
@@ -38,9 +37,19 @@ def started(access: Access, *arguments: object) -> Iterator[subprocess.Popen[byt
             process.kill()
 
 
-@signals
+@pytest.mark.parametrize(
+    ("numbers", "codes"),
+    [
+        ([signal.SIGKILL], {-9}),
+        ([signal.SIGTERM], {143}),
+        (
+            [signal.SIGSTOP, signal.SIGINT, signal.SIGTERM, signal.SIGCONT],
+            {130, 143},
+        ),  # The second one forces the exit.
+    ],
+)
 def test_interrupted_restore_leaves_the_database_unused(
-    access: Access, target: Access, archive: Path, number: int, code: int
+    access: Access, target: Access, archive: Path, numbers: list[int], codes: set[int]
 ):
     enrol(access)
     back_up(access, archive)
@@ -49,14 +58,15 @@ def test_interrupted_restore_leaves_the_database_unused(
         owner.execute(WAIT_IN_COPY)
         with started(target, "restore", "--from", archive) as process:
             until(lambda: waits_for_lock(target))
-            process.send_signal(number)
-            assert process.wait(ENDED_S) == code
-            assert number == signal.SIGKILL or b"outcome is unknown" in process.communicate()[1]
+            for number in numbers:
+                process.send_signal(number)
+            assert process.wait(ENDED_S) in codes
+            assert signal.SIGKILL in numbers or b"outcome is unknown" in process.communicate()[1]
     assert is_unused(target)
     assert restore(target, archive, "os:tester").report.rows["streams"] == 1
 
 
-@signals
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGTERM, 143)])
 def test_interrupted_backup_leaves_no_archive_and_can_be_repeated(
     access: Access, archive: Path, number: int, code: int
 ):

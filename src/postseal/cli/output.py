@@ -131,16 +131,6 @@ def one_line_errors() -> Generator[None]:
         raise
 
 
-@contextmanager
-def explaining_interruption(advice: str) -> Generator[None]:
-    """Print `advice` if a signal ends the block. A commit that was under way may have taken effect."""
-    try:
-        yield
-    except SystemExit:
-        say(advice)
-        raise
-
-
 def _explain_database_error(error: BaseException | None) -> str | None:
     """Return the problem and the remedy of a psycopg error, or None for any other error."""
     if (diagnostic := getattr(error, "diag", None)) is None:

@@ -17,7 +17,6 @@ from postseal.cli.command import Session, command
 from postseal.cli.output import (
     Record,
     echo,
-    explaining_interruption,
     fail,
     print_json,
     print_record,
@@ -30,7 +29,7 @@ from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending
 from postseal.database.pool import Part
-from postseal.process import run_until_signal
+from postseal.process import explaining_interruption, run_until_signal
 from postseal.registry.operation import record_event
 
 if TYPE_CHECKING:
@@ -101,7 +100,10 @@ def restore_database(
 
     archive = archive.expanduser().absolute()
     # `restore` migrates only an unused database.
-    with explaining_interruption(RESTORE_INTERRUPTED), session.access(migrates=False, creates=True) as access:
+    with (
+        explaining_interruption(partial(say, RESTORE_INTERRUPTED)),
+        session.access(migrates=False, creates=True) as access,
+    ):
         restored = restore(access, archive, session.account, sha256=sha256, allow_violations=allow_violations)
     manifest, report = restored.manifest, restored.report
     result = {

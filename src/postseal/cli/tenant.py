@@ -9,9 +9,9 @@ from typing import Annotated
 from typer import BadParameter, Option, Typer
 
 from postseal.cli.command import Session, TenantName, command
-from postseal.cli.output import confirm, explaining_interruption, say
+from postseal.cli.output import confirm, say
 from postseal.database.access import Access
-from postseal.process import run_until_signal
+from postseal.process import explaining_interruption, run_until_signal
 from postseal.settings import Settings, load_settings
 
 MOVE_INTERRUPTED = (
@@ -84,7 +84,7 @@ def move_tenant(
             "Only the target can confirm that it does not serve the tenant. Name it with --to. If it is down, and this "
             "cell has had no failover or restore since the move began, use --force."
         )
-    with explaining_interruption(MOVE_INTERRUPTED), session.access(migrates=False) as here:
+    with explaining_interruption(lambda: say(MOVE_INTERRUPTED)), session.access(migrates=False) as here:
         if to is None:
             cell = run_until_signal(resume_here(here))
         else:
