@@ -89,6 +89,7 @@ async def test_enqueue_writes_envelope_queue_row_and_audit_event(
         State.PENDING,
         new=True,
         needs_worker=True,
+        project=destination.project,
     )
     assert row.event["data"] == request.data
     assert abs(row.event["issuedAtMs"] - before_ms) < 60_000

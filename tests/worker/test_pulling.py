@@ -206,7 +206,7 @@ async def test_a_claim_is_filled_from_first_attempts_and_retries(access: Access,
 async def test_a_long_poll_returns_when_a_delivery_arrives(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """Polling finds it after a short delay, and a wake-up finds it immediately."""
+    """Polling finds it after a short delay, and a wake-up for its project finds it immediately."""
     destination = pull_destination(access)
     pulling = pulling_on(database)
 
@@ -215,7 +215,10 @@ async def test_a_long_poll_returns_when_a_delivery_arrives(
         await until_async(lambda: pulling.waiting == 1)
         fill(access, destination, 1)
         if woken:
-            pulling.wake("acme", "device-01")
+            [waiter] = pulling._waiters.by_topic["acme/device-01"]
+            pulling.wake("acme", "zeus", "device-01")
+            assert not waiter.woken.is_set()
+            pulling.wake("acme", "apollo", "device-01")
         assert len(await asyncio.wait_for(waiting, 40)) == 1
 
     await comes(woken=False)

@@ -155,7 +155,7 @@ def operator_outbox(operator: Operator) -> Outbox:
 
 def _stored(enqueued: Enqueued) -> StoredDelivery:
     fields = msgspec.structs.asdict(enqueued)
-    del fields["needs_worker"]
+    del fields["needs_worker"], fields["project"]
     fields.update(delivery=str(enqueued.delivery), event_identity=enqueued.event_identity.hex())
     return StoredDelivery(**fields)
 

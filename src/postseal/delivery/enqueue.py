@@ -137,6 +137,8 @@ class Enqueued(Struct, frozen=True):
     new: bool
     needs_worker: bool = False
     """True for a new delivery to a push destination."""
+    project: str = ""
+    """Set for a new delivery."""
 
 
 class NotEnqueued(Struct, frozen=True):
@@ -599,10 +601,8 @@ class _Batch:
 def _result(row: DeliveryRow | Existing, destination: str, key: str) -> Enqueued:
     if isinstance(row, Existing):
         return Enqueued(row.delivery, destination, key, row.sequence, row.event_identity, row.state, new=False)
-    is_push = row.mode == "push"
-    return Enqueued(
-        row.delivery, destination, key, row.sequence, row.event_identity, State.PENDING, new=True, needs_worker=is_push
-    )
+    stored = row.delivery, destination, key, row.sequence, row.event_identity, State.PENDING
+    return Enqueued(*stored, new=True, needs_worker=row.mode == "push", project=row.project)
 
 
 def _check_options(attempt_limit: int | None, expires_at_ms: int | None) -> str | None:

@@ -242,6 +242,7 @@ class PullQueue:
         if wait_s <= 0:
             return await self._claim(caller, skip, deadline_s, lease)
         with self._waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}") as waiter:
+            waiter.projects = caller.projects.difference(skip)
             while True:
                 leases = await self._claim(caller, skip, deadline_s, lease)
                 remaining_s = deadline_s - self._clock()
@@ -287,9 +288,11 @@ class PullQueue:
         ]
         await self._database.transact(lambda connection: queue.settle(connection, tenant, released), tenant=tenant)
 
-    def wake(self, tenant: str, device: str) -> None:
-        """Make the device's waiting claims poll now."""
-        self._waiters.wake(f"{tenant}/{device}")
+    def wake(self, tenant: str, project: str, device: str) -> None:
+        """Make the device's claims that wait for this project poll now."""
+        for waiter in self._waiters.by_topic.get(f"{tenant}/{device}", ()):
+            if project in waiter.projects:
+                waiter.woken.set()
 
     def end(self) -> None:
         """Make all current and future claims return without waiting."""

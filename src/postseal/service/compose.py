@@ -107,8 +107,8 @@ async def running_service(
     def on_commit(tenant: str, new: Sequence[Enqueued]) -> None:
         if any(each.needs_worker for each in new):
             on_enqueue()
-        for destination in {each.destination for each in new}:
-            pulling.wake(tenant, destination)
+        for project, destination in {(each.project, each.destination) for each in new}:
+            pulling.wake(tenant, project, destination)
 
     outbox = replace(outbox_of(settings, delivery, signing_keys), on_commit=on_commit, has_space=access.accepting)
 
