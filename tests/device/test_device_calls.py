@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from hostile import Script, answer, between, listening, problem, read_request, recording, responding
-from plane import Plane, run_program, set_url
+from plane import Plane, run_program, send, set_url
 
 from certificates import make_authority
 from postseal.consumer.transport import _Client
@@ -292,21 +292,38 @@ def two_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLCon
     return authority.serving("DNS:two.example")
 
 
+@pytest.mark.usefixtures("two_addresses")
+def test_a_short_job_does_not_wait_for_a_silent_address(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each run ended before the first address had timed out."""
+    monkeypatch.setattr("postseal.device.connection.CONNECT_TIMEOUT_S", 2 * WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    port = int(plane.url.rpartition(":")[2])
+    set_url(device, f"http://two.example:{port}")
+    with (
+        socket.create_server(("127.0.0.2", port), backlog=0) as full,
+        socket.create_connection(full.getsockname()),  # The kernel now drops further attempts.
+        device.connected(),
+    ):
+        send(device, 1)
+    assert plane.numbers("sensor") == [1]
+
+
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_an_address_that_accepts_and_then_hangs_is_avoided(
     two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, scheme: str
 ):
     """A request that was sent fails. A handshake that hangs does not, because nothing was sent yet."""
-    hosts, connect = list[str](), socket.create_connection
+    hosts, set_option = list[str](), socket.socket.setsockopt
 
-    def connect_with_timeouts(*arguments: Any) -> socket.socket:
-        sock = connect(*arguments)
+    def on_connected(sock: socket.socket, level: int, *option: Any) -> None:
+        set_option(sock, level, *option)
+        if level != socket.IPPROTO_TCP:
+            return
         hosts.append(sock.getpeername()[0])
         name = "connection.CONNECT_TIMEOUT_S" if scheme == "https" else "http.RESPONSE_TIMEOUT_S"
         monkeypatch.setattr(f"postseal.device.{name}", 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
-        return sock
 
-    monkeypatch.setattr(socket, "create_connection", connect_with_timeouts)
+    monkeypatch.setattr(socket.socket, "setsockopt", on_connected)
     context = two_addresses if scheme == "https" else None
     with (
         listening(responding(answer("200 OK", b"{}", "Connection: close")), context) as port,

@@ -449,6 +449,20 @@ async def test_leaving_connected_ends_the_wait_for_a_verdict(
     assert device.outbox.streams()[0].pending == 1
 
 
+async def test_a_short_job_does_not_wait_for_a_silent_broker(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: each run ended before the device fell back to HTTP."""
+    monkeypatch.setattr(connections, "CONNECT_TIMEOUT_S", 2 * WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(device_nats, "STOPPING_TIMEOUT_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        device = opened(home, nats=f"nats://127.0.0.1:{silent.getsockname()[1]}")
+        with device.connected():
+            send(device, 1)
+    assert plane.numbers("sensor") == [1]
+
+
 async def test_worker_publishes_a_signed_delivery(plane: Plane, broker: Broker, client: Client, tmp_path: Path):
     settings = Settings(nats_url=broker.url, data_dir=str(tmp_path))
     stream, prefix = f"POSTSEAL_DELIVERIES_{plane.tenant}", f"postseal.deliveries.{plane.tenant}"

@@ -74,7 +74,7 @@ class _Workers:
         if nats:
             from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
 
-            connect = partial(NatsClient, session, nats)
+            connect = partial(NatsClient, session, nats, lambda: store.is_stopping)
         # Sending, receiving and upkeep have their own connections, so that none of them delays another.
         self.syncer = Syncer(home, store, keys, outbox, connect)
         self.down, http = HttpClient(session), HttpClient(session)

@@ -13,9 +13,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
+from itertools import zip_longest
 from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
@@ -25,6 +26,7 @@ from postseal.errors import RETRIES, RequestLost, Unreachable
 from postseal.urls import split_server_url
 
 CONNECT_TIMEOUT_S: Final = 10.0
+NEXT_ADDRESS_S: Final = 0.25  # How long one address has in a race before the next one is tried as well.
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within 30 s.
 MAX_UNREPORTED_BYTES: Final = 32_768  # A head and an incomplete TLS record. An endless head must time out.
@@ -34,6 +36,7 @@ HANDSHAKE_POLL_S: Final = 0.02
 WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_INTERIM_RESPONSES: Final = 100
+NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 
 
 class _FinalResponse(http.client.HTTPResponse):
@@ -271,15 +274,21 @@ class Connection:
         """Connect to the first address that accepts, and that completes the TLS handshake if there is a `context`."""
         with self._connecting():
             infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        # Unlike the plain address, the numeric name includes an IPv6 scope.
-        found = [socket.getnameinfo(info[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for info in infos]
-        self._addresses = deque(dict.fromkeys(each for each in [*self._addresses, *found] if each in found))
-        last, tls_error = self._addresses[-1], None
+            # Unlike the plain address, the numeric name includes an IPv6 scope.
+            found = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
+            is_first = not self._addresses
+            self._addresses = deque(dict.fromkeys(each for each in [*self._addresses, *found] if each in found))
+            last = self._addresses[-1]
+            # A short job ends before a timeout. Later connections do not race, or a fast but faulty server could
+            # win every time.
+            raced = self._race(found) if is_first and len(found) > 1 else None
+        final, tls_error = self._addresses[-1], None  # The race's losers are tried after its winner.
         while True:
             is_last = self._addresses[0] == last
             try:
                 with self._connecting():
-                    self._socket = sock = socket.create_connection((self._addresses[0], port), CONNECT_TIMEOUT_S)
+                    sock = raced or socket.create_connection((self._addresses[0], port), CONNECT_TIMEOUT_S)
+                    self._socket, raced = sock, None
                 # `deadline` takes over. On Windows, its shutdown may not wake a thread that waits for a silent peer.
                 sock.settimeout(3 * HANDSHAKE_TIMEOUT_S if sys.platform == "win32" else None)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -288,9 +297,39 @@ class Connection:
                 # The error of another address must not hide a TLS error, which has better advice.
                 if type(error) in (ssl.SSLError, ssl.SSLCertVerificationError):
                     tls_error = tls_error or error
-                if is_last or self.aborted.is_set():
+                if self._addresses[0] == final or self.aborted.is_set():
                     raise tls_error or error from None
             self.disconnect(has_failed=True)
+
+    def _race(self, targets: dict[str, tuple[socket.AddressFamily, Any]]) -> socket.socket:
+        """Return the first connection made, and move its address to the front. IPv6 and IPv4 take turns (RFC 8305)."""
+        families = [[each for each in targets if (":" in each) == is_ipv6] for is_ipv6 in (True, False)]
+        families.sort(key=lambda family: self._addresses[0] not in family)
+        untried = [each for pair in zip_longest(*families) for each in pair if each]
+        error, attempts = OSError(), dict[socket.socket, str]()
+        with _create_selector() as selector, ExitStack() as losers:
+            while untried or attempts:
+                if untried:
+                    family, target = targets[address := untried.pop(0)]
+                    try:
+                        sock = losers.enter_context(socket.socket(family))
+                        sock.settimeout(0)
+                        with suppress(BlockingIOError):
+                            sock.connect(target)
+                    except OSError as failure:
+                        error = failure
+                        continue
+                    attempts[sock] = address
+                    selector.register(sock, selectors.EVENT_WRITE, sock)
+                if not (ready := selector.select(NEXT_ADDRESS_S if untried else CONNECT_TIMEOUT_S)) and not untried:
+                    raise TimeoutError
+                for key, _ in ready:
+                    address = attempts.pop(sock := selector.unregister(key.data).data)
+                    if not (number := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
+                        self._addresses.rotate(-self._addresses.index(address))
+                        return socket.socket(sock.family, fileno=sock.detach())
+                    error = OSError(number, os.strerror(number))
+        raise error
 
     @contextmanager
     def _connecting(self) -> Generator[None]:
@@ -357,9 +396,13 @@ class Connection:
 _handshakes: Final = list[_Handshake]()  # Oldest first.
 
 
+def _create_selector() -> selectors.BaseSelector:
+    """The default selector would need a descriptor of its own."""
+    return getattr(selectors, "PollSelector", selectors.SelectSelector)()
+
+
 def _is_ready(sock: socket.socket, timeout_s: float | None, event: int = selectors.EVENT_READ) -> bool:
-    # The default selector would need a descriptor of its own.
-    with getattr(selectors, "PollSelector", selectors.SelectSelector)() as selector:
+    with _create_selector() as selector:
         selector.register(sock, event)
         return bool(selector.select(timeout_s))
 

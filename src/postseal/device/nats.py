@@ -5,6 +5,7 @@
 
 import asyncio
 import time
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPMessage
@@ -23,6 +24,7 @@ from postseal.wire.envelope import from_base64url
 from postseal.wire.nats import BATCH_PATH, KEY_PATH, Exchange, NatsKey, Reply
 
 REPLY_TIMEOUT_S: Final = 30.0
+STOPPING_TIMEOUT_S: Final = 1.0  # Applies instead during a shutdown, which must leave time for HTTP.
 FALLBACK_S: Final = 60.0  # How long batches use HTTP after a failure.
 POLL_S: Final = 0.1
 # Any other publisher can use up the broker's peer limit. All cells have the same key, so the reply may come from a cell
@@ -35,14 +37,14 @@ _log: Final = get_logger("postseal.device")
 class NatsClient(HttpClient):
     """An HttpClient that diverts batches to a broker. Raises DeviceError for a bad URL or a missing library."""
 
-    def __init__(self, session: Session, nats_url: str) -> None:
+    def __init__(self, session: Session, nats_url: str, is_stopping: Callable[[], bool]) -> None:
         try:
             broker.check_url(nats_url)
         except ValueError as error:
             raise DeviceError(f"NATS cannot be used: {error}", "Check POSTSEAL_DEVICE_NATS.") from None
         import_module("nats.aio.client")  # Not later in a background thread: see `Device.connected`.
         super().__init__(session)
-        self._nats_url = nats_url
+        self._nats_url, self._is_stopping = nats_url, is_stopping
         self._service_key: bytes | None = None
         self._subject = ""
         self._fallback_until_s = 0.0
@@ -74,7 +76,7 @@ class NatsClient(HttpClient):
         # The caller's thread may already run an event loop. The new thread inherits the blocked signal.
         with system.blocking_sigpipe(), ThreadPoolExecutor(1) as thread:
             try:
-                reply = thread.submit(lambda: asyncio.run(self._publish(exchange, message))).result()
+                reply = thread.submit(lambda: asyncio.run(self._watch(self._publish(exchange, message)))).result()
             except (KeyboardInterrupt, SystemExit):
                 self.connection.aborted.set()
                 raise
@@ -86,6 +88,19 @@ class NatsClient(HttpClient):
         response = self._parse(reply.status, headers, reply.body.encode())
         return None if response.reason in RETRIED_OVER_HTTP else response
 
+    async def _watch(self, work: Coroutine[object, object, Reply | None]) -> Reply | None:
+        """Raise TimeoutError after an abort, or if the work is slow during a shutdown."""
+        task, started_s = asyncio.create_task(work), time.monotonic()
+        while not (await asyncio.wait([task], timeout=POLL_S))[0]:
+            is_late = self._is_stopping() and time.monotonic() - started_s > STOPPING_TIMEOUT_S
+            if is_late or self.connection.aborted.is_set():
+                task.cancel()  # This repeats, because the library can lose a cancellation.
+        if task.cancelled():
+            if closing := asyncio.all_tasks() - {asyncio.current_task()}:  # Attempts to connect close their sockets.
+                await asyncio.wait(closing, timeout=broker.CLOSE_TIMEOUT_S)
+            raise TimeoutError
+        return task.result()
+
     async def _publish(self, exchange: Exchange, message: bytes) -> Reply | None:
         """Wait for the service's reply. The stream sends no acknowledgement of its own."""
         # The broker's own timeout does not cover the DNS lookup.
@@ -96,7 +111,7 @@ class NatsClient(HttpClient):
             replies = await client.subscribe(exchange.reply_subject(self._subject), pending_msgs_limit=16)
             await client.publish(self._subject, message)
             deadline_s = time.monotonic() + REPLY_TIMEOUT_S
-            while time.monotonic() < deadline_s and not self.connection.aborted.is_set():
+            while time.monotonic() < deadline_s:
                 with suppress(TimeoutError, CryptoError, ValueError):  # A forged reply is ignored.
                     return exchange.decrypt_reply((await replies.next_msg(POLL_S)).data)
             raise TimeoutError
