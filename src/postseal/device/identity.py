@@ -4,6 +4,8 @@ A new key or credential is stored before the service learns of it. If the respon
 """
 
 import base64
+import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -31,7 +33,7 @@ from postseal.errors import (
     RequestLost,
     Unreachable,
 )
-from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
+from postseal.private_files import NotPrivate, make_private_folder, open_private, read_private, write_private
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae, to_base64url
 from postseal.wire.identity import PlainCredential, generate_credential, parse_credential, recovery_code, sign_proof
@@ -96,11 +98,26 @@ class KeyStore:
                 write_private(self._folder / f"{key.keyid}.pem", ed25519.seed_to_pem(key.seed))
             except OSError as error:
                 raise file_error(self._folder, "written", error) from None
+        self.give_to_owner(key.keyid)
         try:
             return self.find(key.keyid)
         except KeyUnusable as error:
             advice = "Use a keyring or a disk that keeps secrets private, and try again."
             raise HomeUnusable(f"a new key was not stored: {error.problem}", advice) from None
+
+    def give_to_owner(self, keyid: str) -> None:
+        """Make sure that the home's owner can read a key before root registers it. Raises HomeUnusable."""
+        if self._keyring or sys.platform == "win32" or os.geteuid() != 0:
+            return
+        file = self._folder / f"{keyid}.pem"
+        try:
+            owner = self._folder.parent.stat().st_uid
+            if file.stat().st_uid != owner:
+                os.close(open_private(file))  # This gives the file to the folder's owner.
+            if owner and file.stat().st_uid != owner:
+                raise HomeUnusable(f"the home's owner could not read the new key {file}", OWNER_ADVICE)
+        except OSError as error:
+            raise file_error(file, "written", error) from None
 
     def find(self, keyid: str) -> SigningKey:
         """Return a key. Raises KeyUnusable if it is missing or damaged."""
@@ -535,6 +552,7 @@ class Renewer:
             self._switch_key(self._keys.find(identity.rotating), self._keys.find(identity.keyid), identity)
 
     def _switch_key(self, key: SigningKey, signer: SigningKey, identity: Identity) -> None:
+        self._keys.give_to_owner(key.keyid)  # The key of an interrupted rotation may have been restored by root.
         try:
             reason = self._register(key, signer, identity)
         except HiddenRefusal:  # The rotation stays recorded, because the service may have accepted the key.
