@@ -86,6 +86,21 @@ def test_blocked_project_is_a_condition_until_an_event_is_accepted(
     assert problems(device) == {}
 
 
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_retired_device_without_events_says_so(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, *, is_running: bool
+):
+    if is_running:
+        device.sync()
+        monkeypatch.setattr("postseal.device.sync.RECONCILE_INTERVAL_S", 0.0)
+    plane.retire("sensor")
+    device.sync()
+    assert problems(device) == {"device": "stream_retired"}
+    plane.enrol(device._home.root, "sensor-2")
+    device.sync()
+    assert problems(device) == {}
+
+
 def test_next_success_clears_the_condition_of_an_exited_process(plane: Plane, device: Device):
     """No receiver is left to clear it."""
     set_url(device, "http://127.0.0.1:1")

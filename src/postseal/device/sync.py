@@ -159,6 +159,7 @@ class RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
     contiguous_through: Unsigned
     highest: Unsigned
     missing: list[_Range]
+    retired: bool = False
 
 
 class _Step(Enum):
@@ -260,6 +261,7 @@ class Sender:
         self.pause: Pause | None = None  # Set from a failed attempt until the next progress.
         self.checked_s = time.monotonic()  # The start of the last routine check of the stream.
         self.check_error: Unreachable | None = None
+        self.is_retired = False  # An idle stream gets no verdict that would block it.
         self.compared_ms = 0  # When the stream was last compared with the service's.
         self.pruned_at: tuple[Stream, int] | None = None  # The stream and `compared_ms` at the last pruning.
         self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
@@ -300,7 +302,7 @@ class Sender:
             return
         last = self.batcher.read_stream().next - 1
         self.check_error = None
-        if remote and remote.contiguous_through == remote.highest == last:
+        if remote and remote.contiguous_through == remote.highest == last and remote.retired == self.is_retired:
             self._on_compared()
         elif not self.is_dormant or (remote and remote.highest <= last):
             self.request_reconcile()
@@ -445,6 +447,7 @@ class Sender:
             raise RequestLost(
                 problem, None, f"{error.advice} A proxy must allow GET {path}.", code=error.code
             ) from None
+        self.is_retired = bool(remote and remote.retired)
         if remote is None or remote.highest > max(stream.next - 1, remote.replay_floor):
             self._outbox.block(project, Reason.SEQUENCE_CONFLICT if remote else Reason.ROUTE_MISMATCH)
             self._is_refused, self.check_error = True, None
@@ -780,6 +783,11 @@ class Syncer:
                 conditions.report(f"project {stream.project}", reason, *explain_blocked(stream.project, reason))
             else:
                 conditions.clear(f"project {stream.project}")
+        if any(each.is_retired for each in self._senders.values()):
+            if Reason.STREAM_RETIRED not in report.blocked.values():
+                conditions.report("device", Reason.STREAM_RETIRED, *BLOCKED[Reason.STREAM_RETIRED])
+        elif any(each.compared_ms for each in self._senders.values()):  # Only a restore undoes a retirement.
+            conditions.clear("device")
         if report.settled and not self._outbox.is_full():
             conditions.clear("outbox")  # The database is writable and has room.
 
