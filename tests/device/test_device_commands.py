@@ -396,9 +396,9 @@ def test_each_running_handler_needs_room_for_its_result(
     monkeypatch.setattr(results, "RESULTS_BYTES", 5 * MAX_VALUE_BYTES)
     receiver = device._workers.receiver
     assert device.receive(echo).handled == 1
-    receiver._handlers.projects |= {"apollo", "gemini"}
+    receiver._call.threads |= {"apollo": 0, "gemini": 0}
     assert receiver._has_room()
-    receiver._handlers.projects.add("mercury")
+    receiver._call.threads["mercury"] = 0
     assert not receiver._has_room()
 
 

@@ -9,7 +9,7 @@ import pytest
 from hostile import answer, between, forward, listening
 from plane import PROJECT, Opened, Plane, send, set_url
 
-from postseal.device import Device, Unreachable, http, identity, receive
+from postseal.device import Device, Unreachable, claims, http, identity
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.wire.identity import generate_credential
@@ -179,9 +179,9 @@ def test_an_enrolment_waits_for_a_rate_limit_and_suspects_its_code(plane: Plane,
 
 def test_a_long_poll_does_not_keep_the_only_connection(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """The gateway refuses uploads from the start of a long poll until a claim does not wait."""
-    monkeypatch.setattr(receive, "MAX_WAIT_S", 1)
+    monkeypatch.setattr(claims, "MAX_WAIT_S", 1)
     monkeypatch.setattr(http, "SHORT_PAUSE_S", 0.05)
-    device._workers.receiver._max_wait_s = 1
+    device._workers.receiver._claims.max_wait_s = 1
     is_polling = threading.Event()
 
     def limit(request: bytes) -> int | None:

@@ -13,13 +13,14 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 import pytest
 from hostile import answer, between, forward, listening, problem, read_request
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Command, Device, Unreachable, batches, client, http, receive, responses, sync, trust
+from postseal.device import Command, Device, Unreachable, batches, claims, client, http, receive, responses, sync, trust
 from postseal.device.connection import Connection
 from postseal.device.home import GIVE_WAY_S, FileLock
 from postseal.device.system import uptime_s
@@ -117,8 +118,8 @@ with Device(home).connected(lambda _: both.wait()):
             assert started[1:] == ["mars"]
             assert plane.query("SELECT attempt FROM queue WHERE tenant = %s ORDER BY attempt") == [(1,), (2,)]
             if hangs:
-                handlers = device._workers.receiver._handlers
-                handlers.busy_since_s = handlers.started_s[started[0]] = uptime_s() - 61
+                handlers = device._workers.receiver._call
+                handlers.busy_since_s = handlers.threads[started[0]] = uptime_s() - 61
                 until(lambda: len(started) == 3)
         finally:
             may_return.set()
@@ -256,7 +257,7 @@ def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
     open_socket = Connection._open_socket
 
     def fail_once(self: Connection, host: str, port: int) -> socket.socket:
-        downloads = device._workers.receiver._handlers.downloads.copy().values()
+        downloads = device._workers.receiver._call.downloads.copy().values()
         if has_failed.is_set() or all(self is not each.connection for each in downloads):
             return open_socket(self, host, port)
         with self._connecting():
@@ -275,7 +276,7 @@ def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
         with device.connected(print):
             until(lambda: has_failed.is_set() and (fault == "hangs" or plane.states("sensor") == ["delivered"]))
         may_end.set()
-        until(lambda: not device._workers.receiver._handlers.projects)
+        until(lambda: not device._workers.receiver._call.threads)
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * (fault == "refused")
 
 
@@ -302,14 +303,14 @@ def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Dev
 @pytest.mark.parametrize("failure", [b"", UNAVAILABLE, answer("521 X", b"<p>")], ids=["lost", "unavailable", "proxy"])
 def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Plane, device: Device, failure: bytes):
     """The next claim replaced the token, so the command waited for its lease and lost an attempt."""
-    is_down, claims, last_failures = True, list[bytes](), [b""]
+    is_down, sent, last_failures = True, list[bytes](), [b""]
 
     def fail(request: bytes) -> bytes:
         if not is_down and last_failures and b'"renew"' in request:
             return last_failures.pop()  # The servers come back one at a time.
         response = forward(plane.url, request)
-        claims.extend([request] if b"/claim" in request else [])
-        return failure if is_down and claims else response
+        sent.extend([request] if b"/claim" in request else [])
+        return failure if is_down and sent else response
 
     plane.deliver("sensor")
     with listening(between(plane.url, fail)) as port:
@@ -339,7 +340,7 @@ def test_claims_stay_small_with_the_most_projects(plane: Plane, device: Device):
     with listening(between(plane.url, lose)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         assert receiver.receive(print, wait_s=0, stop=threading.Event()).handled == 1
-        assert receiver._renew_claim(receiver._claim_token).omitted == ()
+        assert receiver._claims.list_leases(str(uuid4()), renew=True).omitted == ()
         assert not receiver.receive_built_in(names[:500], threading.Event())
 
 
@@ -360,10 +361,10 @@ def test_a_recovery_that_is_always_refused_ends_with_the_leases(
     with listening(between(plane.url, refuse)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         for passed_s in (0, 600):
-            monkeypatch.setattr(receive, "uptime_s", lambda passed_s=passed_s: uptime_s() + passed_s)
+            monkeypatch.setattr(claims, "uptime_s", lambda passed_s=passed_s: uptime_s() + passed_s)
             with pytest.raises(Unreachable):
                 device.receive(print)
-        monkeypatch.setattr(receive, "uptime_s", uptime_s)
+        monkeypatch.setattr(claims, "uptime_s", uptime_s)
         assert device.receive(print).handled == 1
 
 
@@ -393,7 +394,7 @@ def test_a_lost_claim_is_given_up_after_a_newer_claim_of_another_process(plane: 
             device.receive(print)
     set_url(device, plane.url)
     other = opened(device._home.root)
-    other._workers.receiver._claim_number = 1 << 50
+    other._workers.receiver._claims._number = 1 << 50
     other.receive(print)
     plane.deliver("sensor")
     assert device.receive(print).handled == 1
@@ -419,7 +420,7 @@ def test_a_download_that_a_gateway_keeps_timing_out_is_reported_within_its_lease
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     downloads = list[bytes]()
-    monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 9 * len(downloads))
+    monkeypatch.setattr(claims, "uptime_s", lambda: uptime_s() + 9 * len(downloads))
 
     def time_out(request: bytes) -> bytes | None:
         downloads.extend([request] if b'"only":["apollo"]' in request else [])
@@ -486,7 +487,7 @@ def test_a_long_poll_that_a_gateway_abandons_takes_no_command(plane: Plane, devi
         set_url(device, f"http://127.0.0.1:{port}")
         with suppress(Unreachable):
             device.receive(print, wait_s=30)
-        assert device._workers.receiver._max_wait_s < 20
+        assert device._workers.receiver._claims.max_wait_s < 20
         plane.deliver("sensor")
         assert b"claim_repeated" in read_request(upstream)
         assert device.receive(print).handled == 1
@@ -682,7 +683,7 @@ def test_a_failed_download_pauses_its_project_for_at_most_a_lease(
         with device.connected(print):
             until(lambda: is_blocked(device))
     receiver, has_others = device._workers.receiver, len(projects) > 1
-    assert receiver._skipped_until_s.get("apollo", 0) <= time.monotonic() + receiver._lease_s * has_others
+    assert receiver._skipped_until_s.get("apollo", 0) <= time.monotonic() + receiver._claims.lease_s * has_others
     [advice] = [each.advice for each in device.status().conditions if each.code == "command_blocked"]
     assert re.search(r"tries again after [\d :-]+Z" if has_others else "tries again when the service", advice)
 

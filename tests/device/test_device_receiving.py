@@ -5,6 +5,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from hostile import answer, between, forward, listening
@@ -20,11 +21,12 @@ from postseal.device import (
     OutboxFull,
     Reject,
     Unreachable,
+    claims,
     receive,
     system,
     trust,
 )
-from postseal.device.http import HttpClient
+from postseal.device.http import CLAIM_PATH, HttpClient
 from postseal.device.responses import Response
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
@@ -188,7 +190,7 @@ def test_a_command_whose_lease_ended_in_a_suspension_is_claimed_again(
             return None
         lost.append(forward(plane.url, request))
         plane.make_due()
-        for module in (system, receive):
+        for module in (system, claims):
             monkeypatch.setattr(module, "uptime_s", lambda: uptime_s() + 120)
         return b""
 
@@ -212,8 +214,9 @@ def test_handler_does_not_start_after_the_commands_expiry(
         monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 25)
 
     if is_lost:
-        receiver._post_claim(0)
-        receiver._is_claim_lost = True
+        request = {"number": 1, "token": str(uuid4())}
+        receiver._claims.post(CLAIM_PATH, request)
+        receiver._claims.lost = claims._LostClaim(request)
     assert device.receive(take_long).deferred == 1
     assert seen == [1, 3]
 

@@ -30,12 +30,12 @@ from postseal import tracing
 from postseal.cli import ON_DEVICE
 from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
 from postseal.device import Command, Device, Event, Reject, Sent, Status, system
+from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Handler
 from postseal.device.enrolment import enrol
 from postseal.device.handling import remove_markers
 from postseal.device.home import Home, condition_log, file_error
 from postseal.device.identity import read_identity
-from postseal.device.receive import MAX_WAIT_S
 from postseal.device.repair import can_repair
 from postseal.device.store import Store
 from postseal.device.sync import EVENTS_LOST, explain_blocked, rejected_condition

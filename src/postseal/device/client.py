@@ -14,6 +14,7 @@ from typing import Any, Final, Self, TypeVar
 from weakref import finalize
 
 from postseal import tracing
+from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.enrolment import resume_enrolment
 from postseal.device.events import Event, Sent
@@ -23,7 +24,7 @@ from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import MAX_PENDING, Outbox, Stream
-from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
+from postseal.device.receive import Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
 from postseal.device.report import Reporter, read_version
 from postseal.device.results import Results

@@ -1,0 +1,193 @@
+"""Claims of commands, and the recovery of a claim whose response was lost.
+
+A lease that the device never settles costs its command an attempt. These rules prevent that:
+
+1. Each claim and each renewal has a higher number. An earlier claim that still waits then leases nothing.
+2. A claim is *lost* if it may have leased commands that the device has not seen. Its recovery precedes the next claim.
+3. The recovery renews the leases by their token, which also lists them. That works even after they have run out, so
+   the recovery waits for the end of an outage. If only renewals fail, it lists the running leases instead.
+4. Each project then *downloads* its commands by repeating the claim, because a firewall may refuse a single command.
+
+Only the receiver's main thread claims and renews. Any thread may download.
+"""
+
+import math
+import threading
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+from uuid import uuid4
+
+import msgspec
+
+from postseal.device.handling import Attempt
+from postseal.device.http import CLAIM_PATH, Backoff, HttpClient
+from postseal.device.identity import Renewer
+from postseal.device.responses import ForeignResponse, HiddenConflict, HiddenRefusal, Response, Throttled
+from postseal.device.system import uptime_s
+from postseal.errors import NotEnrolled, Reason, RequestLost, Unreachable
+from postseal.wire.envelope import MAX_INTEGER
+
+FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
+DOWNLOAD_TRIES: Final = 8
+BRIEF_STATUSES: Final = (429, *range(500, 600))  # A gateway's rate limit or outage.
+BRIEF_FAULT_S: Final = 10.0  # These tries must leave most of the lease to the other projects' downloads.
+CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
+LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
+MAX_WAIT_S: Final = 30
+SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
+
+
+class Delivery(Attempt, frozen=True):
+    """A leased command that is not verified yet."""
+
+    sequence: int
+    token: str
+    envelope: msgspec.Raw
+    ordered: bool = False
+    expires_in_s: float = msgspec.field(default=math.inf, name="expiresInS")  # Counted from the response.
+    traceparent: str | None = None
+
+
+class Claim(msgspec.Struct, frozen=True, rename="camel"):
+    """The response to a claim, a renewal or a download."""
+
+    items: list[Delivery]
+    lease_s: float  # Counted from the response, because the clocks may differ.
+    disabled: tuple[str, ...] = ()
+    omitted: tuple[Attempt, ...] = ()
+    sent_s: float = 0.0  # When the service sent the response, by `uptime_s`. `_read_claim` sets it.
+
+    @property
+    def last_start_s(self) -> float:
+        """The last time within the lease at which a handler may start."""
+        return self.sent_s + max(self.lease_s - LEASE_MARGIN_S, self.lease_s / 2)
+
+
+def _read_claim(response: Response, token: str) -> Claim:
+    claim = response.read(Claim, lambda claim: all(item.token == token for item in claim.items))
+    return msgspec.structs.replace(claim, sent_s=response.sent_s)
+
+
+@dataclass(slots=True)
+class _LostClaim:
+    request: dict[str, Any]  # Its number, token and limit.
+    give_up_s: float = math.inf  # One lease after the first renewal that failed outside an outage.
+
+
+class Claims:
+    """Makes the claims of one receiver."""
+
+    def __init__(self, http: HttpClient, renewer: Renewer) -> None:
+        self._http, self._renewer = http, renewer
+        self.stop = threading.Event()  # Ends the waits of the current call.
+        self.size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
+        self.max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
+        self.short_polls_until_s = 0.0  # A gateway may allow only one connection, which uploads need too.
+        self.lease_s = 60.0  # The service's lease duration.
+        self.lost: _LostClaim | None = None
+        self._number = 0  # The highest number sent. It may not have arrived.
+        self._was_throttled = False
+
+    def claim(self, projects: dict[str, list[str]], wait_s: int) -> Claim | None:
+        """Claim with the `skip` or `only` in `projects`. Return None if the service refuses the claim as a repeat."""
+        self._number = max(self._number % MAX_INTEGER + 1, self._http.session.now_ms())  # A proxy may hide refusals.
+        request, started_s = {"limit": self.size, "number": self._number, "token": str(uuid4())}, uptime_s()
+        try:
+            response = self._post_claim(request, projects, wait_s)
+            if response.problem and response.problem.highest == self._number:
+                # A proxy or the HTTP client repeated the claim. After a gateway's timeout, the first one still waits.
+                if is_early := uptime_s() - started_s < wait_s:
+                    self.max_wait_s = max(1, wait_s // 2)
+                if is_early or uptime_s() - started_s > self.lease_s:  # A suspension may have outlasted the leases.
+                    self.lost = _LostClaim(request)
+                return None
+            if response.reason == Reason.UNAVAILABLE:  # The claim may have committed.
+                self.lost = _LostClaim(request)
+            claim = _read_claim(response, str(request["token"]))
+        except RequestLost as error:
+            # Under a strict rate limit, recovering every throttled claim would take all requests that get through.
+            # If a repeated 503 hides a claim that has committed, its commands lose an attempt.
+            was_throttled, self._was_throttled = self._was_throttled, isinstance(error, Throttled)
+            self.lost = None if was_throttled and self._was_throttled else _LostClaim(request)
+            self.size, self.max_wait_s = max(1, self.size // 2), max(1, wait_s // 2)
+            raise
+        self._was_throttled = False
+        self.max_wait_s, self.lease_s = min(self.max_wait_s + bool(wait_s), MAX_WAIT_S), claim.lease_s
+        if wait_s and self._http.session.throttled_s > started_s:  # In an outage, the claim would have failed too.
+            self.short_polls_until_s = uptime_s() + SHORT_POLLS_S
+        return claim
+
+    def _post_claim(self, request: dict[str, Any], projects: dict[str, list[str]], wait_s: int) -> Response:
+        """Send a claim, and raise its number if the service has seen a higher one."""
+
+        def post(number: int) -> Response:
+            request["number"] = self._number = number
+            return self.post(CLAIM_PATH, request | projects | {"wait": wait_s}, wait_s)
+
+        # A proxy's 409 may hide `claim_repeated`. A lead counts from the clock, so it also works after a restart.
+        for lead_ms in CLAIM_LEADS_MS:
+            with suppress(HiddenConflict):
+                response = post(self._number)
+                break
+            self._number = max(self._number, self._http.session.now_ms() + lead_ms)
+        else:
+            response = post(self._number)
+        if response.problem and response.reason == Reason.CLAIM_REPEATED:
+            if response.problem.highest == MAX_INTEGER:
+                advice = "Another program has used the key. Run `postseal device rotate-key`, and revoke the old key."
+                raise NotEnrolled("the claim numbers of this device's key are used up", advice, code=response.reason)
+            if response.problem.highest != self._number or not wait_s:
+                return post(response.problem.highest + 1)
+        return response
+
+    def list_leases(self, token: str, *, renew: bool) -> Claim:
+        """List the token's leases in `omitted`. `renew` restarts them, and includes those that have run out."""
+        self._number += 1
+        request = {"number": self._number, "token": token, "only": list[str]()}
+        return self._repeat(request | {"renew": True} if renew else request, self._http)
+
+    def recover(self, lost: _LostClaim) -> Claim:
+        """Renew and list the leases of the lost claim. After an error, the claim normally stays lost."""
+        for _ in range(2):  # An outage may end between the renewal and the check.
+            try:
+                return self.list_leases(lost.request["token"], renew=True)
+            except RequestLost:
+                if self._is_service_down():
+                    raise
+        lost.give_up_s = min(lost.give_up_s, uptime_s() + self.lease_s)
+        if uptime_s() > lost.give_up_s:
+            self.lost = None
+        return self.list_leases(lost.request["token"], renew=False)
+
+    def _is_service_down(self) -> bool:
+        try:
+            return self._http.get("/v1/keys").reason == Reason.UNAVAILABLE
+        except Unreachable as error:
+            return not isinstance(error, HiddenRefusal)
+
+    def download(self, request: dict[str, Any], http: HttpClient, until_s: float) -> Claim | None:
+        """Repeat a claim for its commands. Retry a gateway's error briefly, and an outage until `until_s`."""
+        backoff, tries, brief_until_s = Backoff(), 0, uptime_s() + BRIEF_FAULT_S
+        while not self.stop.is_set():
+            try:
+                return claim if (claim := self._repeat(request, http)).items else None
+            except Unreachable as error:
+                tries += 1
+                status = error.status if isinstance(error, ForeignResponse) else 0
+                is_brief = status in BRIEF_STATUSES and tries < DOWNLOAD_TRIES and uptime_s() < brief_until_s
+                if not is_brief and (isinstance(error, RequestLost) or uptime_s() > until_s):
+                    raise
+                self.stop.wait(backoff.pause_s(error.retry_after_s))
+        return None
+
+    def _repeat(self, request: dict[str, Any], http: HttpClient) -> Claim:
+        """Send a request about an earlier claim. The result is empty if that claim has no leases left."""
+        response = self.post(CLAIM_PATH, request, http=http)
+        return Claim([], 0) if response.reason == Reason.CLAIM_REPEATED else _read_claim(response, request["token"])
+
+    def post(self, path: str, document: dict[str, Any], wait_s: float = 0, http: HttpClient | None = None) -> Response:
+        """Send a signed request."""
+        wait_s /= 3  # This only extends the timeout. A lost long poll ends within 40 s, well before its leases do.
+        return self._renewer.send_signed(partial((http or self._http).post, path, document, wait_s=wait_s), self.stop)
