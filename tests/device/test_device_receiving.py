@@ -317,8 +317,26 @@ def test_signing_keys_in_transit_do_not_reach_another_tenant(
     assert enrolled == [Device.inspect(home).identity.trusted]
 
 
+@pytest.mark.parametrize("in_threads", [False, True])
+def test_an_error_is_cleared_before_the_next_long_poll(plane: Plane, device: Device, *, in_threads: bool):
+    shown = list[object]()
+
+    def end_poll(request: bytes) -> bytes | None:
+        if b'"wait":30' not in request:
+            return None
+        shown.append(device.status().conditions)
+        plane.deliver("sensor")
+        return None
+
+    device._home.conditions.report("receiving", "unreachable", "receiving: the connection was refused")
+    with listening(between(plane.url, end_poll)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        report = device._workers.receiver.receive(print, wait_s=30, stop=threading.Event(), in_threads=in_threads)
+    assert (shown, report.handled) == ([[]], 1)
+
+
 def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
-    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
     """Both the device and its operator are notified. Pending events are kept."""
     plane.deliver("sensor")

@@ -165,6 +165,10 @@ class Receiver:
 
         With `upload`, the crashed projects go last, and `upload` runs before each claim that includes them.
         """
+        if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would show the recovery only when it ends.
+            report = self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload)
+            if report.claimed:
+                return report
         report, is_short_poll = ReceiveReport(), in_threads and uptime_s() < self._claims.short_polls_until_s
         self._settle_without_lock()
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
