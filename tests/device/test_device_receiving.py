@@ -348,7 +348,10 @@ def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     plane.operate(lambda operator, _: operator.transact(signing_keys.add, ed25519.public_key(seed)), Request())
     plane.deliver("sensor")
     monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
+    caplog.set_level("INFO", "postseal.device")
+    device._home.conditions.report("receiving", "unreachable", "receiving: the connection was refused")
     assert device.receive(lambda _event: None).deferred == 1
+    assert "receiving works again" not in caplog.messages
     [condition] = device.status().conditions
     assert (condition.code, "Ask an operator for a code" in condition.advice) == ("signing_keys_replaced", True)
     assert plane.query("SELECT code FROM attempts WHERE tenant = %s") == [("untrusted",)]

@@ -481,6 +481,8 @@ class Conditions:
         with suppress(OSError):
             self._file(subject).unlink()
             was_reported = True
+        if was_reported and subject == "receiving" and (keys := self.get("signing keys")):
+            was_reported = keys.code != "signing_keys_replaced"  # Claims work again, but no command can run.
         if was_reported:
             condition_log.info("%s works again", subject, extra={"subject": subject})
 
