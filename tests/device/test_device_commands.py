@@ -486,7 +486,7 @@ def test_results_and_settlements_in_memory_do_not_reach_another_tenant(
     with monkeypatch.context() as patched, suppress(OutboxFull):
         patched.setattr(Store, "growing", full)
         patched.setattr(results, "write_waiting", lambda *_: False)
-        patched.setattr(receiver, "_settle", receiver._unconfirmed.extend)
+        patched.setattr(receiver, "_settle", receiver._settlements.add)
         device.receive(lambda _: None)
     other.enrol(home, "sensor", adds_key=other is plane)
     plane.query("UPDATE queue SET due_at = 'infinity' WHERE tenant = %s")  # Another service would lack the command.

@@ -9,7 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import urlsplit
@@ -20,7 +20,21 @@ from hostile import answer, between, forward, listening, problem, read_request
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Command, Device, Unreachable, batches, claims, client, http, receive, responses, sync, trust
+from postseal.device import (
+    Command,
+    Device,
+    Unreachable,
+    batches,
+    claims,
+    client,
+    http,
+    receive,
+    responses,
+    settlements,
+    sync,
+    system,
+    trust,
+)
 from postseal.device.connection import Connection
 from postseal.device.home import GIVE_WAY_S, FileLock
 from postseal.device.system import uptime_s
@@ -31,10 +45,11 @@ from postseal.registry.signing_keys import write_key
 from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
-from until import until
+from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "hermes", "mars", "venus", "zeus")
 FORBIDDEN = answer("403 Forbidden", b"<html>")
+THROTTLED = answer("503 X", b"<html>")
 UNAVAILABLE = answer("503 X", problem("unavailable", retryable=True))
 
 
@@ -253,6 +268,7 @@ def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
 ):
     monkeypatch.setattr(client, "MAX_WAIT_S", 0)
     monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(receive, "RETRY_PAUSE_S", 0.0)
     has_failed, may_end, losses = threading.Event(), threading.Event(), [b""]
     open_socket = Connection._open_socket
 
@@ -414,6 +430,167 @@ def test_a_brief_fault_during_the_download_of_a_lost_claim_costs_no_attempt(plan
         set_url(device, f"http://127.0.0.1:{port}")
         assert device.receive(print).handled == 1
     assert (faults, device.status().conditions) == ([], [])
+
+
+@pytest.fixture
+def brisk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a connected device poll and retry almost without pauses."""
+    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(http, "THROTTLED_REPEATS", 0)
+    monkeypatch.setattr(claims, "DOWNLOAD_TRIES", 1)
+    for module, name in [(client, "POLL_S"), (receive, "BUSY_POLL_S"), (receive, "RETRY_PAUSE_S")]:
+        monkeypatch.setattr(module, name, 0.02)
+
+
+def pass_time(plane: Plane, monkeypatch: pytest.MonkeyPatch, passed_s: float) -> None:
+    """End all leases, and move the clock of the device's receiver."""
+    for module in (claims, receive, settlements, system):
+        monkeypatch.setattr(module, "uptime_s", lambda: uptime_s() + passed_s)
+    plane.make_due()
+
+
+@pytest.mark.usefixtures("brisk")
+@pytest.mark.parametrize("is_connected", [False, True])
+@pytest.mark.parametrize("step", ["download", "settlement"])
+def test_a_gateway_that_answers_503_beyond_the_lease_costs_no_attempt(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, step: str, *, is_connected: bool
+):
+    losses, has_recovered = [b""] * (step == "download"), threading.Event()
+
+    def throttle(request: bytes) -> bytes | None:
+        is_step = b'"only":["apollo"]' in request if step == "download" else b'"project":"apollo","seq' in request
+        if is_step and not has_recovered.is_set():
+            return THROTTLED
+        return forward(plane.url, request) and losses.pop() if b'"wait"' in request and losses else None
+
+    def receive_until(condition: Callable[[], bool]) -> None:
+        for _ in range(0 if is_connected else 2):
+            with suppress(Unreachable):
+                device.receive(print)
+        until(condition, within_s=WAIT_LIMIT_S * is_connected)
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, throttle)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(print) if is_connected else nullcontext():
+            receive_until(lambda: any("status 503" in each.text for each in device.status().conditions))
+            pass_time(plane, monkeypatch, 100)
+            plane.deliver("sensor", project="zeus")
+            receive_until(lambda: "delivered" in plane.states("sensor"))
+            has_recovered.set()
+            receive_until(lambda: "pending" not in plane.states("sensor") and not device.status().conditions)
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2
+
+
+@pytest.mark.usefixtures("brisk")
+@pytest.mark.parametrize("step", [b'"only":["apollo"]', b'"attempt":1'], ids=["download", "settlement"])
+def test_a_lease_is_given_up_if_a_gateway_answers_503_only_for_its_command(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, step: bytes
+):
+    losses = [b""]
+
+    def throttle(request: bytes) -> bytes | None:
+        if step in request:
+            return THROTTLED
+        return forward(plane.url, request) and losses.pop() if b'"wait"' in request and losses else None
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, throttle)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for passed_s in (0, 1_000, 1_000, 1_000):
+            pass_time(plane, monkeypatch, passed_s)
+            device._workers.receiver._skipped_until_s.clear()
+            with suppress(Unreachable):
+                device.receive(print)
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(2,)]
+
+
+@pytest.mark.usefixtures("brisk")
+@pytest.mark.parametrize("has_lease_ended", [False, True])
+@pytest.mark.parametrize("committed", [1, 2], ids=["first claim", "second claim"])
+def test_a_claim_that_commits_behind_repeated_503s_costs_no_attempt(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, committed: int, *, has_lease_ended: bool
+):
+    throttled = list[bytes]()
+
+    def throttle(request: bytes) -> bytes | None:
+        throttled.extend([request] if b'"wait"' in request else [])
+        if b'"wait"' in request and len(throttled) == committed:
+            forward(plane.url, request)
+        is_throttled = b'"wait"' in request or (b"/claim" in request and len(throttled) == committed)
+        return THROTTLED if is_throttled else None
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, throttle)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for _ in range(2):
+            with pytest.raises(Unreachable):
+                device.receive(print)
+    set_url(device, plane.url)
+    if has_lease_ended:
+        pass_time(plane, monkeypatch, 0)
+    assert device.receive(print).handled == 1
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+
+
+@pytest.mark.usefixtures("brisk")
+def test_a_settlement_that_hangs_delays_neither_other_projects_nor_the_shutdown(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    hangs, may_end = threading.Event(), threading.Event()
+
+    def hang(request: bytes) -> None:
+        if b"/settle" in request and b"apollo" in request:
+            hangs.set()
+            may_end.wait(600)
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        try:
+            with device.connected(print):
+                assert hangs.wait(60)
+                plane.deliver("sensor", 2, project="zeus")
+                until(lambda: plane.states("sensor").count("delivered") == 2)
+        finally:
+            may_end.set()
+
+
+@pytest.mark.usefixtures("brisk")
+def test_a_wait_for_a_settlement_is_no_sign_of_recovery(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """While all projects are busy, the device makes no claim."""
+    receiver, checks, shown = device._workers.receiver, list[None](), list[object]()
+    monkeypatch.setattr(receiver, "_list_projects", lambda: checks.append(None) or {"apollo"})
+
+    def hang(request: bytes) -> None:
+        if b"/settle" in request:
+            device._home.conditions.report("receiving", "unreachable", "receiving: the connection was refused")
+            checks.clear()
+            until(lambda: len(checks) > 1)
+            shown.append(device._home.conditions.get("receiving") is not None)
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
+    assert shown == [True]
+
+
+def test_a_single_receive_serves_other_projects_after_a_lost_settlement(plane: Plane, device: Device):
+    lost = list[bytes]()
+
+    def lose(request: bytes) -> bytes | None:
+        return lost.append(request) or b"" if b"/settle" in request and b"apollo" in request else None
+
+    plane.deliver("sensor")
+    plane.deliver("sensor", 3, project="zeus")
+    with listening(between(plane.url, lose)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable, match="cannot be settled"):
+            device.receive(print)
+    assert (plane.states("sensor").count("delivered"), plane.cursor("sensor", "zeus"), len(lost)) == (3, (3, 3), 1)
 
 
 def test_a_download_that_a_gateway_keeps_timing_out_is_reported_within_its_lease(

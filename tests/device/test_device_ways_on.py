@@ -95,9 +95,8 @@ def test_a_settlement_that_never_gets_through_holds_back_no_others(plane: Plane,
             [condition] = device.status().conditions
         assert "cannot be settled" in condition.text
         assert plane.states("sensor") == ["pending", "delivered", "delivered"]
-        device._workers.receiver._unconfirmed = [
-            (0, settlement) for _, settlement in device._workers.receiver._unconfirmed
-        ]
+        unconfirmed = device._workers.receiver._settlements.unconfirmed
+        unconfirmed[PROJECT] = [(0, settlement) for _, settlement in unconfirmed[PROJECT]]
         plane.make_due()
         assert device.receive(lambda _: None).duplicates == 1
     assert (plane.states("sensor"), device.status().conditions) == (["delivered"] * 3, [])

@@ -7,12 +7,18 @@ A lease that the device never settles costs its command an attempt. These rules 
 3. The recovery renews the leases by their token, which also lists them. That works even after they have run out, so
    the recovery waits for the end of an outage. If only renewals fail, it lists the running leases instead.
 4. Each project then *downloads* its commands by repeating the claim, because a firewall may refuse a single command.
+5. Under a strict rate limit, recoveries would take every request that gets through. After two throttled claims in a
+   row, the device therefore repeats the second one instead. It counts as lost only if the repeat shows that it arrived.
+6. Only a claim makes the service count a lease that has run out. Claims therefore leave out a project while an outage
+   or a rate limit delays its download, and each later try starts with a renewal.
+7. A gateway's 429 or 503 may be about one command. The device gives up PATIENCE_S after the lease, if claims work.
 
 Only the receiver's main thread claims and renews. Any thread may download.
 """
 
 import math
 import threading
+from collections.abc import Container
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -33,6 +39,7 @@ FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within
 DOWNLOAD_TRIES: Final = 8
 BRIEF_STATUSES: Final = (429, *range(500, 600))  # A gateway's rate limit or outage.
 BRIEF_FAULT_S: Final = 10.0  # These tries must leave most of the lease to the other projects' downloads.
+PATIENCE_S: Final = 600.0
 CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
@@ -70,10 +77,25 @@ def _read_claim(response: Response, token: str) -> Claim:
     return msgspec.structs.replace(claim, sent_s=response.sent_s)
 
 
+def _is_blocked(error: Unreachable) -> bool:
+    """Whether the content of the request or its response may be the cause."""
+    return isinstance(error, RequestLost) and not isinstance(error, Throttled)
+
+
 @dataclass(slots=True)
 class _LostClaim:
     request: dict[str, Any]  # Its number, token and limit.
+    sent_s: float
     give_up_s: float = math.inf  # One lease after the first renewal that failed outside an outage.
+
+
+@dataclass(frozen=True, slots=True)
+class Download:
+    """The commands of one project that a lost claim has leased."""
+
+    claim: _LostClaim
+    first: Attempt
+    ends_s: float  # The end of the lease that the recovery found.
 
 
 class Claims:
@@ -87,37 +109,53 @@ class Claims:
         self.short_polls_until_s = 0.0  # A gateway may allow only one connection, which uploads need too.
         self.lease_s = 60.0  # The service's lease duration.
         self.lost: _LostClaim | None = None
+        self.downloads: dict[str, Download] = {}  # The unfinished ones, by project.
+        self._to_repeat: dict[str, Any] | None = None  # The request of rule 5.
+        self._succeeded_s = -math.inf  # When a claim last worked.
         self._number = 0  # The highest number sent. It may not have arrived.
         self._was_throttled = False
 
     def claim(self, projects: dict[str, list[str]], wait_s: int) -> Claim | None:
-        """Claim with the `skip` or `only` in `projects`. Return None if the service refuses the claim as a repeat."""
-        self._number = max(self._number % MAX_INTEGER + 1, self._http.session.now_ms())  # A proxy may hide refusals.
-        request, started_s = {"limit": self.size, "number": self._number, "token": str(uuid4())}, uptime_s()
+        """Claim with the `skip` or `only` in `projects`. Return None if the service treats the claim as a repeat."""
+        request, started_s = self._to_repeat or self._describe_claim(), uptime_s()
         try:
-            response = self._post_claim(request, projects, wait_s)
+            if self._to_repeat:
+                response = self.post(CLAIM_PATH, request | projects | {"wait": wait_s}, wait_s)
+                self._to_repeat = None
+                if response.reason == Reason.CLAIM_REPEATED:
+                    self.lost = _LostClaim(request, started_s)
+                    return None
+            else:
+                response = self._post_claim(request, projects, wait_s)
             if response.problem and response.problem.highest == self._number:
                 # A proxy or the HTTP client repeated the claim. After a gateway's timeout, the first one still waits.
                 if is_early := uptime_s() - started_s < wait_s:
                     self.max_wait_s = max(1, wait_s // 2)
                 if is_early or uptime_s() - started_s > self.lease_s:  # A suspension may have outlasted the leases.
-                    self.lost = _LostClaim(request)
+                    self.lost = _LostClaim(request, started_s)
                 return None
             if response.reason == Reason.UNAVAILABLE:  # The claim may have committed.
-                self.lost = _LostClaim(request)
+                self.lost = _LostClaim(request, started_s)
             claim = _read_claim(response, str(request["token"]))
         except RequestLost as error:
-            # Under a strict rate limit, recovering every throttled claim would take all requests that get through.
-            # If a repeated 503 hides a claim that has committed, its commands lose an attempt.
             was_throttled, self._was_throttled = self._was_throttled, isinstance(error, Throttled)
-            self.lost = None if was_throttled and self._was_throttled else _LostClaim(request)
+            self._to_repeat = request if was_throttled and self._was_throttled else None
+            self.lost = None if self._to_repeat else _LostClaim(request, started_s)
             self.size, self.max_wait_s = max(1, self.size // 2), max(1, wait_s // 2)
             raise
-        self._was_throttled = False
+        self._was_throttled, self._succeeded_s = False, started_s
+        if claim.omitted:  # A repeat has left out a project that the first request included.
+            self.lost = _LostClaim(request, started_s)
+            return None
         self.max_wait_s, self.lease_s = min(self.max_wait_s + bool(wait_s), MAX_WAIT_S), claim.lease_s
         if wait_s and self._http.session.throttled_s > started_s:  # In an outage, the claim would have failed too.
             self.short_polls_until_s = uptime_s() + SHORT_POLLS_S
         return claim
+
+    def _describe_claim(self) -> dict[str, Any]:
+        """Describe a new claim. The numbers follow the service's clock, because a proxy may hide `claim_repeated`."""
+        self._number = max(self._number % MAX_INTEGER + 1, self._http.session.now_ms())
+        return {"limit": self.size, "number": self._number, "token": str(uuid4())}
 
     def _post_claim(self, request: dict[str, Any], projects: dict[str, list[str]], wait_s: int) -> Response:
         """Send a claim, and raise its number if the service has seen a higher one."""
@@ -148,38 +186,68 @@ class Claims:
         request = {"number": self._number, "token": token, "only": list[str]()}
         return self._repeat(request | {"renew": True} if renew else request, self._http)
 
-    def recover(self, lost: _LostClaim) -> Claim:
-        """Renew and list the leases of the lost claim. After an error, the claim normally stays lost."""
+    def recover(self, resting: Container[str]) -> list[Download]:
+        """Return the downloads of the lost claim, or else the delayed ones outside `resting`. Their leases are running.
+
+        Raises Unreachable if the claim stays lost.
+        """
+        if lost := self.lost:
+            listing, self.lost = self._renew(lost), None
+            ends_s = listing.sent_s + listing.lease_s
+            found = {each.project: Download(lost, each, ends_s) for each in reversed(listing.omitted)}
+            self.downloads |= found
+            return list(found.values())
+        renewed: list[Download] = []
+        for download in [each for project, each in self.downloads.copy().items() if project not in resting]:
+            try:
+                self._renew(download.claim)
+            except Unreachable as error:  # The next claim reports an outage.
+                if self.is_hopeless(error, download.ends_s):
+                    del self.downloads[download.first.project]
+                break
+            renewed.append(download)
+        return renewed
+
+    def is_hopeless(self, error: Unreachable, lease_ends_s: float) -> bool:
+        """Whether to give up a lease after this error. Only a claim that works rules out an outage."""
+        return self._succeeded_s > lease_ends_s + (0 if _is_blocked(error) else PATIENCE_S)
+
+    def _renew(self, lost: _LostClaim) -> Claim:
         for _ in range(2):  # An outage may end between the renewal and the check.
             try:
                 return self.list_leases(lost.request["token"], renew=True)
-            except RequestLost:
-                if self._is_service_down():
+            except RequestLost as error:
+                is_patient = isinstance(error, Throttled) and uptime_s() < lost.sent_s + PATIENCE_S
+                if is_patient or self._is_service_down(self._http):
                     raise
         lost.give_up_s = min(lost.give_up_s, uptime_s() + self.lease_s)
         if uptime_s() > lost.give_up_s:
             self.lost = None
         return self.list_leases(lost.request["token"], renew=False)
 
-    def _is_service_down(self) -> bool:
+    def _is_service_down(self, http: HttpClient) -> bool:
         try:
-            return self._http.get("/v1/keys").reason == Reason.UNAVAILABLE
+            return http.get("/v1/keys").reason == Reason.UNAVAILABLE
         except Unreachable as error:
             return not isinstance(error, HiddenRefusal)
 
-    def download(self, request: dict[str, Any], http: HttpClient, until_s: float) -> Claim | None:
-        """Repeat a claim for its commands. Retry a gateway's error briefly, and an outage until `until_s`."""
-        backoff, tries, brief_until_s = Backoff(), 0, uptime_s() + BRIEF_FAULT_S
+    def download(self, download: Download, http: HttpClient) -> Claim | None:
+        """Repeat the lost claim for one project. After an error, `downloads` keeps it unless it is blocked."""
+        project, backoff, tries, until_s = download.first.project, Backoff(), 0, uptime_s() + BRIEF_FAULT_S
         while not self.stop.is_set():
             try:
-                return claim if (claim := self._repeat(request, http)).items else None
+                claim = self._repeat(download.claim.request | {"only": [project]}, http)
             except Unreachable as error:
                 tries += 1
                 status = error.status if isinstance(error, ForeignResponse) else 0
-                is_brief = status in BRIEF_STATUSES and tries < DOWNLOAD_TRIES and uptime_s() < brief_until_s
-                if not is_brief and (isinstance(error, RequestLost) or uptime_s() > until_s):
-                    raise
-                self.stop.wait(backoff.pause_s(error.retry_after_s))
+                if self.stop.is_set() or (status in BRIEF_STATUSES and tries < DOWNLOAD_TRIES and uptime_s() < until_s):
+                    self.stop.wait(backoff.pause_s(None))
+                    continue
+                if self.is_hopeless(error, download.ends_s) or (_is_blocked(error) and not self._is_service_down(http)):
+                    del self.downloads[project]
+                raise
+            del self.downloads[project]
+            return claim if claim.items else None
         return None
 
     def _repeat(self, request: dict[str, Any], http: HttpClient) -> Claim:

@@ -87,7 +87,7 @@ class _Workers:
         self._built_ins = Receiver(home, store, outbox, http, self.renewer, results)
 
     def close(self) -> None:
-        for resource in (self.syncer, self.down, self.upkeep.http):
+        for resource in (self.syncer, self.receiver, self.down, self.upkeep.http):
             resource.close()
 
     def sync(self, retry_for_s: float, stop: threading.Event, needed: set[str] | None, *, waits: bool) -> SyncReport:
@@ -336,7 +336,7 @@ class Device:
             self._workers.receiver.abort_downloads()
             while receiver and receiver.is_alive() and self._workers.receiver.is_handling:
                 receiver.join(0.05)
-            _join(receiver, lambda: self._workers.receiver.find_connecting_download() or self._workers.down)
+            _join(receiver, lambda: self._workers.receiver.find_connection() or self._workers.down)
             background.flushing.set()
             _wake(self._wakeup)
             sender.join(SHUTDOWN_GRACE_S)

@@ -31,10 +31,10 @@ from postseal.device.identity import (
 )
 from postseal.device.logs import get_logger
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
-from postseal.device.receive import confirm_settlements
 from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.responses import ForeignResponse, Response
 from postseal.device.results import Results, write_waiting
+from postseal.device.settlements import confirm_settlements
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import Syncer, explain_blocked, read_stream
 from postseal.device.trust import fetch_keyset

@@ -6,7 +6,8 @@ receives at a time.
 
 A connected device handles each project's commands in a thread of their own. While that thread runs, claims skip the
 project, which keeps its commands in order and leaves their attempts unused. That thread also downloads the commands
-of a lost claim (see `claims.py`), because the download may hang again.
+of a lost claim and settles, on connections of its own, because either request may hang.
+Without threads, a project whose request fails rests until the call ends, and the call then raises that error.
 
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
@@ -23,10 +24,8 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-import msgspec
-
 from postseal import tracing
-from postseal.device.claims import Claim, Claims, Delivery
+from postseal.device.claims import Claim, Claims, Delivery, Download
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.handling import Attempt, Watcher
@@ -35,8 +34,9 @@ from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
-from postseal.device.responses import Response
+from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import Result, Results
+from postseal.device.settlements import Settlement, Settlements
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
 from postseal.device.system import start_timer, uptime_s
@@ -46,10 +46,10 @@ from postseal.wire.envelope import unwrap
 from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, open_delivery
 
 MAX_CLAIM_SIZE: Final = 20
-MAX_SETTLEMENTS: Final = 100
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
+RETRY_PAUSE_S: Final = 2.0  # Between a project's failed request and the next thread that repeats it.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it counts as lost after this time.
@@ -58,7 +58,7 @@ MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the 
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 
-_Settlements = list[tuple[float, dict[str, object]]]  # Each has the end of its lease.
+_Ended = tuple[str, Claim | None]  # A thread's project, and the claim that it has downloaded.
 
 _log = get_logger("postseal.device")
 
@@ -98,25 +98,6 @@ class _Lease:
         return uptime_s() > self.last_start_s
 
 
-class _Settled(msgspec.Struct, frozen=True):
-    project: str
-    sequence: int
-    fenced: bool
-
-
-class _SettledList(msgspec.Struct, frozen=True):
-    items: list[_Settled]
-
-
-def confirm_settlements(response: Response, items: Iterable[Mapping[str, object]]) -> None:
-    """Raise Unreachable unless the response has a result for each of these settlements."""
-    sent = [(item["project"], item["sequence"]) for item in items]
-    response.read(_SettledList, lambda settled: [(each.project, each.sequence) for each in settled.items] == sent)
-
-
-_Ended = tuple[str, _Settlements, Claim | None]  # A thread's project, settlements and downloaded claim.
-
-
 @dataclass(slots=True)
 class _Call:
     """The state of one call that holds the `receiving` lock. The projects' threads share it."""
@@ -130,6 +111,7 @@ class _Call:
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
     ended: SimpleQueue[_Ended] = field(default_factory=SimpleQueue[_Ended])
+    errors: dict[str, Unreachable] = field(default_factory=dict[str, Unreachable])  # Without threads, by project.
     lock: threading.Lock = field(default_factory=threading.Lock)  # Guards the waiting results.
 
 
@@ -144,7 +126,8 @@ class Receiver:
         self._conditions, self._keys = home.conditions, TrustedKeys(store, http, home.conditions)
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
-        self._unconfirmed: _Settlements = []
+        self._retry_s: dict[str, float] = {}  # When a thread may repeat a project's failed request.
+        self._settlements = Settlements(self._claims, http)
         self._call, self._watcher = _Call(), Watcher(home)
 
     @property
@@ -170,7 +153,8 @@ class Receiver:
             if report.claimed:
                 return report
         report, is_short_poll = ReceiveReport(), in_threads and uptime_s() < self._claims.short_polls_until_s
-        self._settle_without_lock()
+        if self._settlements.unconfirmed and FileLock(self._home.root / "receiving").is_held():
+            self._settlements.repeat_blindly()  # The process that has taken the lock does not know them.
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (
             self._conditions.watch("receiving", stop),
@@ -179,6 +163,7 @@ class Receiver:
             if is_locked:
                 self._call, self._claims.stop = _Call(handler, report, in_threads, upload), stop
                 self._watcher.resume()
+                self._settlements.connections.clear()  # A forked child inherits these, but not the threads.
                 try:
                     if upload and self._watcher.crashed_projects:
                         self._call.postponed = self._watcher.crashed_projects
@@ -188,19 +173,13 @@ class Receiver:
                     self._claim_and_handle(wait_s)
                 finally:
                     self._follow_threads()
+                if error := next(iter(self._call.errors.values()), None):
+                    if upload and report.claimed:  # The other projects' results must not wait.
+                        upload()
+                    raise error
         if is_short_poll and not report.claimed:
             stop.wait(SHORT_POLL_PAUSE_S)
         return report
-
-    def _settle_without_lock(self) -> None:
-        """Repeat the unconfirmed settlements if another process has taken the lock, because it does not know them.
-
-        Only the lock's holder may change the list, so they are repeated until their leases end.
-        """
-        items = [settlement for lease_ends_s, settlement in self._unconfirmed.copy() if lease_ends_s > uptime_s()]
-        if items and FileLock(self._home.root / "receiving").is_held():
-            with suppress(DeviceError):
-                self._claims.post("/v1/deliveries/settle", {"items": items})
 
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.
@@ -215,31 +194,37 @@ class Receiver:
         for http in self._call.downloads.copy().values():
             http.close()
 
-    def find_connecting_download(self) -> HttpClient | None:
-        """Return a download that `abort_downloads` cannot end yet."""
-        return next((http for http in self._call.downloads.copy().values() if http.connection.is_connecting), None)
+    def find_connection(self) -> HttpClient | None:
+        """Return a connection that one of the projects' threads is using."""
+        return next(iter((self._call.downloads | self._settlements.connections).values()), None)
+
+    def close(self) -> None:
+        """Close the idle connection of the projects' threads."""
+        self._settlements.spare.close()
 
     def _follow_threads(self) -> None:
-        """Settle and claim until all threads have ended. No error may release the lock while a handler runs."""
-        busy, stop, pause_s, backoff = self._call.threads, self._claims.stop, BUSY_POLL_S, Backoff()
+        """Claim until all threads have ended. No error may release the lock while a handler runs."""
+        busy, pause_s, backoff, failure = self._call.threads, BUSY_POLL_S, Backoff(), None
         while busy:
             downloaded, least_s = None, DOWNLOAD_POLL_S if self._call.downloads else 0
             with suppress(Empty):
-                project, settlements, downloaded = self._call.ended.get(timeout=max(pause_s, least_s))
-                self._unconfirmed += settlements
+                project, downloaded = self._call.ended.get(timeout=max(pause_s, least_s))
                 del busy[project]
-            if not busy and not downloaded:
-                self._settle([])
-                return
+            if not downloaded and not busy:
+                break
             try:
-                with self._conditions.watch("receiving", stop):
-                    if downloaded:
-                        self._handle_claim(downloaded)
-                    if self._list_projects() - {*busy}:
-                        self._claim_and_handle(0)  # A long poll would delay the settlements.
-                pause_s, backoff = BUSY_POLL_S, Backoff()
+                if downloaded or self._list_projects() - {*busy}:  # Without a request, nothing shows a recovery.
+                    with self._conditions.watch("receiving", self._claims.stop):
+                        if downloaded:
+                            self._handle_claim(downloaded)
+                        if self._list_projects() - {*busy}:
+                            self._claim_and_handle(0)
+                    pause_s, backoff, failure = BUSY_POLL_S, Backoff(), None
             except Exception as error:  # noqa: BLE001 - it is reported as a condition
-                pause_s = BUSY_POLL_S + backoff.pause_s(error.retry_after_s if isinstance(error, Unreachable) else None)
+                retry_after_s, failure = error.retry_after_s if isinstance(error, Unreachable) else None, error
+                pause_s = BUSY_POLL_S + backoff.pause_s(retry_after_s)
+        if failure:  # The caller would otherwise report a recovery.
+            raise failure
 
     def _claim_and_handle(self, wait_s: int) -> None:
         """Claim again for as long as a settlement may have freed the next command."""
@@ -251,12 +236,8 @@ class Receiver:
                 return
             self._require_room()
             self._keys.refresh()
-            settle_error = None
-            try:
-                if self._unconfirmed:  # The claim would count their expired leases as failures.
-                    self._settle([])
-            except Unreachable as error:  # Other commands may still get through.
-                settle_error = error
+            if self._settlements.unconfirmed:
+                self._settle([])
             if self._recover_claim():
                 continue
             try:
@@ -269,8 +250,6 @@ class Receiver:
             if self._claims.lost:
                 continue
             if not (claim and claim.items):
-                if settle_error:  # The claim may be empty only because an unsettled command holds back the others.
-                    raise settle_error
                 return
             may_have_more = self._watcher.crashed_projects or any(item.ordered for item in claim.items)
             all_deferred = self._call.report.deferred + len(claim.items)
@@ -313,6 +292,8 @@ class Receiver:
         self._watcher.expire_crashes(unchecked, RETRY_OVERDUE_S)
         for condition in self._conditions.current():
             prefix, _, project = condition.subject.rpartition(" ")
+            if prefix == "settling in" and project not in {*unchecked, *self._settlements.unconfirmed}:
+                self._conditions.clear(condition.subject)
             if prefix.startswith(("commands of", "failed command ")) and project not in unchecked:
                 self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
 
@@ -323,10 +304,14 @@ class Receiver:
         if self._watcher.crashed_projects:
             self._claims.size = 1  # A command that kills the process must not use up others' attempts.
         skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
-        if orphaned := self._find_orphans():
-            wait_s, skipped = min(wait_s, math.ceil(BUSY_POLL_S)), skipped | orphaned
-        skipped.update(call.threads, call.postponed, self._left_to_application, self._find_waiting_projects())
-        projects, streams, started_s = {"skip": sorted(skipped)}, self._outbox.streams(), uptime_s()
+        orphaned = self._find_orphans()
+        if call.threads:
+            wait_s = 0  # A thread's project gets its next command only from a new claim.
+        elif orphaned or self._claims.downloads or self._settlements.unconfirmed:
+            wait_s = min(wait_s, math.ceil(BUSY_POLL_S))
+        skipped.update(orphaned, call.threads, call.postponed, self._left_to_application, self._find_waiting_projects())
+        skipped.update(self._claims.downloads.copy(), self._settlements.find_late_projects())
+        projects, streams = {"skip": sorted(skipped)}, self._outbox.streams()
         if len(skipped) > MAX_NAMED_PROJECTS:
             others = [stream.project for stream in streams if stream.project not in skipped]
             projects = {"only": random.sample(others, min(len(others), MAX_NAMED_PROJECTS))}
@@ -336,10 +321,8 @@ class Receiver:
             claim = self._claims.claim(projects, wait_s)
         finally:
             self._http.max_timeout_s = math.inf
-        if not claim:  # The service refused the claim as a repeat.
+        if not claim:
             return None
-        # Drop the settlements of expired leases, which may never get through. The service offers those commands again.
-        self._unconfirmed = [each for each in self._unconfirmed if each[0] > started_s]
         if claim.disabled:
             problem = f"deliveries to this device are disabled in {name_projects(claim.disabled)}"
             advice = (
@@ -382,46 +365,53 @@ class Receiver:
                 self._conditions.clear(subject)
         return orphaned
 
+    def _find_resting_projects(self) -> set[str]:
+        """Return the projects whose download or settlements must not be repeated now."""
+        paused = [project for project, retry_s in self._retry_s.copy().items() if time.monotonic() < retry_s]
+        return {*self._call.threads, *paused} if self._call.has_threads else {*self._call.errors}
+
     def _recover_claim(self) -> bool:
-        """Download and handle the commands of the lost claim, and return whether there are any."""
-        if not (lost := self._claims.lost):
-            return False
-        listing, has_threads = self._claims.recover(lost), self._call.has_threads
-        until_s = listing.last_start_s if has_threads else 0
-        first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
-
-        def download(project: str, _settlements: _Settlements) -> Claim | None:
-            http = self._call.downloads[project] = HttpClient(self._http.session) if has_threads else self._http
-            try:  # A thread retries during an outage, because later claims cannot fetch these commands.
-                return self._claims.download(lost.request | {"only": [project]}, http, until_s)
-            except RequestLost as error:
-                if not self._claims.stop.is_set():
-                    self._skip_project(first[project], error, listing.lease_s)
-                return None
-            finally:
-                if self._call.downloads.pop(project) is not self._http:
-                    http.close()
-
-        if first and not has_threads:  # Each download may hang. A thread reports its own failure.
-            text = f"receiving: commands of {name_projects(first)} were lost in transit"
+        """Download and handle the commands of lost claims, and return whether there are any."""
+        downloads = {each.first.project: each for each in self._claims.recover(self._find_resting_projects())}
+        if downloads and not self._call.has_threads:  # Each download may hang. A thread reports its own failure.
+            text = f"receiving: commands of {name_projects(downloads)} were lost in transit"
             advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
             self._conditions.report("receiving", "unreachable", text, advice)
         # A project that failed before goes last, because its request may take until the other leases end.
-        for project in sorted(first, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
-            if has_threads:
-                self._start_thread(project, partial(download, project))
-            elif claim := download(project, []):
+        for project in sorted(downloads, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
+            if self._call.has_threads:
+                self._start_thread(project, partial(self._download_apart, downloads[project]))
+            elif claim := self._download(downloads[project], self._http):
                 self._handle_claim(claim)
-        self._claims.lost = None
-        return bool(first)
+        return bool(downloads)
 
-    def _skip_project(self, attempt: Attempt, error: RequestLost, lease_s: float) -> None:
+    def _download_apart(self, download: Download) -> Claim | None:
+        http = self._call.downloads[download.first.project] = HttpClient(self._http.session)
+        try:
+            return self._download(download, http)
+        finally:
+            self._call.downloads.pop(download.first.project).close()
+
+    def _download(self, download: Download, http: HttpClient) -> Claim | None:
+        project = download.first.project
+        try:
+            return self._claims.download(download, http)
+        except Unreachable as error:
+            if project not in self._claims.downloads:
+                self._skip_project(download.first, error)
+            elif self._call.has_threads:
+                raise
+            else:
+                self._call.errors[project] = error
+            return None
+
+    def _skip_project(self, attempt: Attempt, error: Unreachable) -> None:
         """Report a command that does not get through, and leave its project out of the claims for one lease.
 
         The pause gives the other projects a turn, and lets a single `receive` return.
         A connected device with one project does not pause.
         """
-        retry = "when the service repeats the command"
+        retry, lease_s = "when the service repeats the command", self._claims.lease_s
         if not self._call.has_threads or len(self._outbox.streams()) > 1:
             self._skipped_until_s[attempt.project] = time.monotonic() + lease_s
             retry = time.strftime("after %Y-%m-%d %H:%M:%SZ", time.gmtime(time.time() + lease_s))
@@ -459,7 +449,7 @@ class Receiver:
         leases, report, stop = self._secure_leases(claim), self._call.report, self._claims.stop
         report.projects.update(delivery.project for delivery in claim.items)
 
-        def handle_all(leases: list[_Lease], settlements: _Settlements) -> None:
+        def handle_all(leases: list[_Lease], settlements: list[Settlement]) -> None:
             for lease in leases:
                 delivery, verdict = lease.delivery, "release"
                 if not stop.is_set() and not lease.is_late and self._has_room():
@@ -481,27 +471,46 @@ class Receiver:
                 prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
                 retry_repaired(self._store.write)(prune, DEDUPLICATION_WINDOW, durable=False)
 
+        def handle_in_thread(leases: list[_Lease]) -> None:
+            settlements: list[Settlement] = []
+            try:
+                handle_all(leases, settlements)
+            finally:
+                self._settlements.add(settlements)
+
         if self._call.has_threads:
             for project in {delivery.project for delivery in claim.items}:
                 own = [lease for lease in leases if lease.delivery.project == project]
-                self._start_thread(project, partial(handle_all, own))
+                self._start_thread(project, partial(handle_in_thread, own))
         else:
             handle_all(leases, settlements := [])
             self._settle(settlements)
 
-    def _start_thread(self, project: str, work: Callable[[_Settlements], Claim | None]) -> None:
-        """Run `work` unless the project has a thread. `_follow_threads` takes its settlements and its download."""
+    def _start_thread(self, project: str, work: Callable[[], Claim | None]) -> None:
+        """Run `work` and then settle, unless the project has a thread. `_follow_threads` takes the download."""
+
+        def pause(error: DeviceError) -> None:
+            retry_after_s = error.retry_after_s if isinstance(error, Unreachable) else None
+            self._retry_s[project] = time.monotonic() + RETRY_PAUSE_S + min(retry_after_s or 0, LONGEST_PAUSE_S)
 
         def run() -> None:
-            settlements, downloaded = _Settlements(), None
+            downloaded = None
             try:
                 with suppress(IdentityChanged):
-                    downloaded = work(settlements)
+                    downloaded = work()
             except DeviceError as error:  # The service offers the remaining commands again.
                 text = f"commands of {project} wait: {error.problem}"
                 self._conditions.report(f"commands of {project}", error.code, text, error.advice)
+                pause(error)
             finally:
-                self._call.ended.put((project, settlements, downloaded))
+                try:
+                    if project in self._settlements.unconfirmed:
+                        with self._conditions.watch(f"settling in {project}", self._claims.stop):
+                            self._settlements.send_apart(project)
+                except DeviceError as error:
+                    pause(error)
+                finally:
+                    self._call.ended.put((project, downloaded))
 
         with self._call.lock:  # `_has_room` must count the new thread.
             if project not in self._call.threads:
@@ -510,23 +519,21 @@ class Receiver:
                     self._call.busy_since_s = uptime_s()
                 self._call.threads[project] = uptime_s()
 
-    def _settle(self, settlements: _Settlements) -> None:
-        """Send these settlements and the unconfirmed ones. A lost request is repeated in smaller parts."""
-        self._unconfirmed = [*self._unconfirmed, *settlements][-MAX_SETTLEMENTS:]
-        count = len(self._unconfirmed)
-        while self._unconfirmed:
-            items = [settlement for _, settlement in self._unconfirmed[:count]]
+    def _settle(self, settlements: list[Settlement]) -> None:
+        """Send these settlements, and the unconfirmed ones of the projects that do not rest."""
+        self._settlements.add(settlements)
+        resting, failures = self._find_resting_projects() - {item["project"] for _, item in settlements}, 0
+        for project in [project for project in self._settlements.unconfirmed.copy() if project not in resting]:
+            if self._call.has_threads:
+                self._start_thread(project, lambda: None)
+                continue
             try:
-                confirm_settlements(self._claims.post("/v1/deliveries/settle", {"items": items}), items)
-                del self._unconfirmed[:count]
-            except RequestLost as error:
-                if count == 1:
-                    self._unconfirmed.append(self._unconfirmed.pop(0))  # A firewall may refuse only this one.
-                    problem = f"a command cannot be settled: {error.problem}"
-                    advice = f"{error.advice} A proxy must allow POST /v1/deliveries/settle."
-                    raise RequestLost(problem, advice=advice, code=error.code) from None
-                count = max(1, count // 4)
-                self._claims.size = min(self._claims.size, count)
+                self._settlements.send(project, self._http)
+                self._call.errors.pop(project, None)
+            except Unreachable as error:
+                self._call.errors[project] = error
+                if (failures := failures + 1) > 1:  # In an outage, the timeouts of all projects would add up.
+                    return
 
     def _handle(self, lease: _Lease) -> str:
         """Process one delivery and return its verdict."""

@@ -1,0 +1,109 @@
+"""Settlements, which tell the service the verdict on each command.
+
+A settlement counts even after its lease has run out, until a claim takes the command again. Claims therefore leave out
+a project whose unconfirmed settlement is that late, until `Claims.is_hopeless` gives the settlement up.
+Each project has its own requests, because a firewall may drop those of a single project.
+"""
+
+import threading
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from postseal.device.claims import Claims
+from postseal.device.http import HttpClient
+from postseal.device.responses import Response
+from postseal.device.system import uptime_s
+from postseal.errors import DeviceError, RequestLost, Unreachable
+
+SETTLE_PATH: Final = "/v1/deliveries/settle"
+MAX_SETTLEMENTS: Final = 100
+CLAIM_DELAY_S: Final = 15.0  # A claim that a gateway throttles may reach the service this late.
+
+Settlement = tuple[float, dict[str, object]]  # The end of the lease, and the item to send.
+
+
+class _Settled(msgspec.Struct, frozen=True):
+    project: str
+    sequence: int
+    fenced: bool
+
+
+class _SettledList(msgspec.Struct, frozen=True):
+    items: list[_Settled]
+
+
+def confirm_settlements(response: Response, items: Iterable[Mapping[str, object]]) -> None:
+    """Raise Unreachable unless the response has a result for each of these settlements."""
+    sent = [(item["project"], item["sequence"]) for item in items]
+    response.read(_SettledList, lambda settled: [(each.project, each.sequence) for each in settled.items] == sent)
+
+
+class Settlements:
+    """The unconfirmed settlements of one receiver. Only one thread at a time may add or send those of a project."""
+
+    def __init__(self, claims: Claims, http: HttpClient) -> None:
+        self._claims = claims
+        self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The latest failure is last.
+        self.connections: dict[str, HttpClient] = {}  # The requests of `send_apart`, by project.
+        self.spare, self._spare_lock = HttpClient(http.session), threading.Lock()  # Saves a handshake per command.
+
+    def add(self, settlements: Iterable[Settlement]) -> None:
+        """Keep these settlements until the service confirms them."""
+        for settlement in settlements:
+            project = str(settlement[1]["project"])
+            self.unconfirmed[project] = [*self.unconfirmed.get(project, ()), settlement][-MAX_SETTLEMENTS:]
+
+    def find_late_projects(self) -> set[str]:
+        """Return the projects in which a claim would count an unconfirmed settlement's lease as a failure."""
+        limit_s = uptime_s() + CLAIM_DELAY_S
+        return {project for project, own in self.unconfirmed.copy().items() if any(each[0] < limit_s for each in own)}
+
+    def send(self, project: str, http: HttpClient) -> None:
+        """Send the project's settlements. A lost request is repeated in smaller parts. Raises Unreachable."""
+        left = self.unconfirmed[project]
+        count = len(left)
+        try:
+            while left:
+                items = [item for _, item in left[:count]]
+                try:
+                    confirm_settlements(self._claims.post(SETTLE_PATH, {"items": items}, http=http), items)
+                    left = left[count:]
+                except RequestLost:
+                    if count == 1:
+                        raise
+                    count = max(1, count // 4)
+                    self._claims.size = min(self._claims.size, count)
+        except Unreachable as error:
+            # The first one goes last, because a firewall may refuse only that one.
+            left = [each for each in (*left[1:], left[0]) if not self._claims.is_hopeless(error, each[0])]
+            if not isinstance(error, RequestLost):
+                raise
+            advice = f"{error.advice} A proxy must allow POST {SETTLE_PATH}."
+            raise RequestLost(f"a command cannot be settled: {error.problem}", advice=advice, code=error.code) from None
+        finally:
+            del self.unconfirmed[project]
+            if left:
+                self.unconfirmed[project] = left
+
+    def send_apart(self, project: str) -> None:
+        """Send on a connection that no other request waits for."""
+        has_spare = self._spare_lock.acquire(blocking=False)
+        http = self.connections[project] = self.spare if has_spare else HttpClient(self.spare.session)
+        try:
+            self.send(project, http)
+        finally:
+            del self.connections[project]
+            if has_spare:
+                self._spare_lock.release()
+            else:
+                http.close()
+
+    def repeat_blindly(self) -> None:
+        """Send the settlements of running leases, and keep them. Only the `receiving` lock's holder may change them."""
+        items = [item for own in self.unconfirmed.copy().values() for ends_s, item in own if ends_s > uptime_s()]
+        if items:
+            with suppress(DeviceError):
+                self._claims.post(SETTLE_PATH, {"items": items[:MAX_SETTLEMENTS]})
