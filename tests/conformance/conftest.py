@@ -2,11 +2,14 @@
 
 import tempfile
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from program import Program
 from world import World, populated
+
+_running = ExitStack()
 
 
 @pytest.fixture(scope="session")
@@ -15,5 +18,12 @@ def world(run_folder: Path) -> Iterator[World]:
     folder = Path(tempfile.mkdtemp(prefix="conformance-", dir=run_folder))
     folder.chmod(0o711)
     program = Program(folder / "home")
-    with program.serve() as address:
-        yield populated(program, address)
+    with _running:
+        yield populated(program, _running.enter_context(program.serve()))
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """Stop the service after this folder's last test, or it would poll its database for the rest of the run."""
+    if nextitem is None or nextitem.path.parent != item.path.parent:
+        _running.close()
