@@ -82,6 +82,9 @@ def pytest_configure(config: pytest.Config) -> None:
         root = Path(tempfile.mkdtemp(prefix="postseal-tests-", dir=_quick_place()))
         root.chmod(0o711)
         os.environ[ROOT_VARIABLE] = str(root)
+        # Devices sync every write. Only the long campaigns wait for a real disk, and meet its file system.
+        if config.option.basetemp is None and config.option.markexpr != "soak":
+            config.option.basetemp = str(root / "tmp")
         data = root / "data"
         data.mkdir()
         load_deployment_key(data / "deployment.key", make=True)

@@ -32,9 +32,9 @@ COUNTS = re.compile(r"(?<=apollo )[1-9]\d* \d+ \d+|(?<=sent )\d+")
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def folder(run_folder: Path) -> Iterator[Path]:
     """A directory with the page's programs that the database user can traverse."""
-    folder = Path(tempfile.mkdtemp(prefix="postseal-docs-", dir="/tmp")).resolve()
+    folder = Path(tempfile.mkdtemp(prefix="postseal-docs-", dir=run_folder)).resolve()
     folder.chmod(0o711)
     for name in PROGRAMS:
         program("device.md", name, folder)

@@ -25,9 +25,9 @@ COUNTS = re.compile(r"(sizeBytes|schemaVersion|rows|sha256) \w+")
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def folder(run_folder: Path) -> Iterator[Path]:
     """A directory that the database user can traverse. Teardown stops its servers and removes it."""
-    folder = Path(tempfile.mkdtemp(prefix="postseal-docs-", dir="/tmp")).resolve()
+    folder = Path(tempfile.mkdtemp(prefix="postseal-docs-", dir=run_folder)).resolve()
     folder.chmod(0o711)
     for name in PLACES:
         (folder / name).mkdir(mode=0o711)
