@@ -182,43 +182,6 @@ def codes(device: Device) -> list[str]:
     return [condition.code for condition in device.status().conditions]
 
 
-@pytest.mark.parametrize(("is_locked_out", "call"), [(False, "sync"), (True, "sync"), (True, "receive")])
-def test_a_device_finishes_an_enrolment_whose_response_was_lost(
-    service: Plane, tmp_path: Path, opened: Opened, call: str, *, is_locked_out: bool
-):
-    """Regression: the device was locked out when the change of its projects ended its earlier key and credential."""
-    (plane := service.with_tenant("apollo", "zeus")).enrol(home := tmp_path / "home", "sensor")
-    sent = send(device := opened(home), 1)
-    enrol_and_lose(plane, home, plane.invite("sensor", "apollo", "zeus", adds_key=True))
-    enrol_and_lose(plane, home, "pse_" + "0" * 43)
-    if is_locked_out:
-        plane.query("UPDATE keys SET accept_until = now() WHERE tenant = %s AND state = 'retiring'")
-        plane.query("UPDATE credentials SET expires_at = now() WHERE tenant = %s AND projects = '{apollo}'")
-    if call == "receive":
-        plane.deliver("sensor", project="zeus")
-        assert device.receive(print).handled == 1
-    device.sync()
-    send(device, 2, project="zeus")
-    assert (device.sync().acknowledged, codes(device), Home(home).enrolling.exists()) == (1, [], False)
-    require_once(plane, device, "sensor", sent)
-
-
-def test_a_device_forgets_a_code_that_has_expired_and_asks_for_another(plane: Plane, home: Path, device: Device):
-    enrol_and_lose(plane, home, code := plane.invite("sensor", adds_key=True))
-    assert code in Home(home).enrolling.read_text()
-    plane.query("UPDATE invitations SET expires_at = now() WHERE tenant = %s")
-    device.sync()
-    assert (Home(home).enrolling.read_text(), codes(device)) == ("", ["enrolment_unfinished"])
-
-
-def test_a_device_does_not_move_to_another_service_by_itself(plane: Plane, home: Path, device: Device):
-    enrol_and_lose(plane, home, plane.invite("sensor", adds_key=True))
-    plane.query("UPDATE tenants SET created_at = now() WHERE tenant = %s")
-    before = device.status().identity
-    device.sync()
-    assert (device.status().identity.keyid, codes(device)) == (before.keyid, ["enrolment_unfinished"])
-
-
 @pytest.mark.parametrize("meanwhile", ["nothing", "rotation", "enrolment", "refusal"])
 def test_a_repeated_enrolment_ends_with_the_newest_key(plane: Plane, home: Path, device: Device, meanwhile: str):
     """The service lets only the newest key recover an expired credential."""
@@ -230,6 +193,7 @@ def test_a_repeated_enrolment_ends_with_the_newest_key(plane: Plane, home: Path,
     elif meanwhile == "refusal":
         with pytest.raises(NotEnrolled):
             enrol_with(plane, home, "pse_" + "0" * 43)
+    device.sync()
     assert codes(device) == ["enrolment_unfinished"]
     enrol_with(plane, home, code)
     newest = plane.query("SELECT keyid FROM keys WHERE tenant = %s ORDER BY registered_at DESC LIMIT 1")

@@ -16,7 +16,6 @@ from weakref import finalize
 from postseal import tracing
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Command, Handlers, dispatch
-from postseal.device.enrolment import resume_enrolment
 from postseal.device.events import Event, Sent
 from postseal.device.handling import check_handlers
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged, file_error
@@ -43,7 +42,6 @@ SHUTDOWN_GRACE_S: Final = 3.0
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
 MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
-RESUME_INTERVAL_S: Final = 600.0  # Between repeats of an unfinished enrolment, while the device still has access.
 UNATTENDED_S: Final = 3_600.0
 MAX_SKEW_S: Final = 10
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
@@ -159,7 +157,6 @@ class Device:
         self._keys = keys = KeyStore(self._home)
         self._store = store = Store(self._home.database)
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
-        self._resumed_s = -math.inf
         self.outbox = Outbox(store, keys, max_pending=max_pending)
         finalize(self.outbox, store.disconnect_if_idle)  # The application may drop the device without closing it.
         self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
@@ -193,30 +190,6 @@ class Device:
                     old.close()
             with suppress(IdentityChanged):
                 return action(self._workers)
-
-    def _with_enrolment(self, action: Callable[[_Workers], T], stop: threading.Event) -> T:
-        """Run `action`, then resume an unfinished enrolment. In this order, an enrolment that hangs delays no event."""
-        try:
-            result = self._with_workers(action)
-        except (NotEnrolled, Unreachable) as error:  # A gateway may hide the refusal of the credential.
-            is_refused = isinstance(error, NotEnrolled) or error.code == "not_the_service"
-            if not (is_refused and self._resume_enrolment(ERROR_PAUSE_S, stop)):
-                raise
-            return self._with_workers(action)
-        if self._resume_enrolment(RESUME_INTERVAL_S, stop):
-            self._workers.upkeep.has_found_work = True  # The earlier key may have blocked the events.
-        return result
-
-    def _resume_enrolment(self, interval_s: float, stop: threading.Event) -> bool:
-        """Return whether an enrolment was unfinished, and no longer is."""
-        is_unfinished = partial(os.path.exists, self._home.enrolling)
-        if time.monotonic() - self._resumed_s < interval_s or stop.is_set() or not is_unfinished():
-            return False
-        self._resumed_s = time.monotonic()
-        thread = start_timer(0, resume_enrolment, self._home)  # Its requests cannot be aborted, but it may be left.
-        while thread.is_alive() and not stop.is_set():
-            thread.join(0.05)
-        return not is_unfinished()
 
     def send(
         self, kind: str, data: Mapping[str, Any], *, idempotency_key: str | None = None, project: str | None = None
@@ -272,10 +245,10 @@ class Device:
         if self._results.waiting():
             with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
                 self._results.resume(read_identity(self._store))
-        return self._with_enrolment(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits), stop)
+        return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits))
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
-        return self._with_enrolment(lambda workers: workers.receiver.receive(handler, **options), options["stop"])
+        return self._with_workers(lambda workers: workers.receiver.receive(handler, **options))
 
     def receive(self, handler: Handlers, *, wait_s: float = 0) -> ReceiveReport:
         """Handle the due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
@@ -595,10 +568,9 @@ def _status(
     if identity:
         conditions += _derived_conditions(identity, rejected)
         if os.path.exists(home.enrolling):  # noqa: PTH110 - `Path.exists` raises on an I/O error
-            text = "an enrolment did not finish"
+            text = "an enrolment did not finish, so the device may lose its access within a week"
             advice = (
-                "If this persists after a sync, the device may lose its access."
-                " Run `postseal device init` again, with the same code or one from `postseal device invite --add-key`."
+                "Run `postseal device init` again, with the same code or one from `postseal device invite --add-key`."
                 " Add --restored if the tenant was created again after a restore."
                 f" If the service refused every attempt, you can delete {home.enrolling} instead."
             )

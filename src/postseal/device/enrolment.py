@@ -44,9 +44,6 @@ from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
 RATE_LIMIT_WAIT_S = 300.0
-MAX_KEPT_CODES = 10
-
-_Request = tuple[str, str, str, str]  # The URL, the tenant, the device and the code.
 
 _log = get_logger("postseal.device")
 
@@ -98,39 +95,8 @@ def enrol(
                 raise
 
 
-def resume_enrolment(home: Home) -> None:
-    """Repeat an unfinished enrolment that keeps the device's name, tenant and service. A failure is only logged.
-
-    The service may have ended the device's earlier key and credential, although its response was lost.
-    """
-    try:
-        with translate_disk_errors(home.root), closing(Store(home.database)) as store:
-            if not _read_requests(home, read_identity(store)):
-                return
-            with home.pause_syncing():
-                for request in _read_requests(home, read_identity(store)):  # Another process may have been faster.
-                    with suppress(NotEnrolled):
-                        _enrol(home, store, *request, is_resumed=True)
-                        _log.info("the unfinished enrolment is now complete")
-                        return
-                if home.enrolling.exists():
-                    replace_private(home.enrolling, b"")  # The service has refused every code.
-            _dismiss_failed_attempts(home, store)
-    except DeviceError as error:
-        _log.warning("an enrolment stays unfinished: %s. See `postseal device status`.", error.problem)
-
-
 def _enrol(
-    home: Home,
-    store: Store,
-    url: str,
-    tenant: str,
-    device: str,
-    code: str,
-    *,
-    skip_sync: bool = False,
-    restored: bool = False,
-    is_resumed: bool = False,
+    home: Home, store: Store, url: str, tenant: str, device: str, code: str, *, skip_sync: bool, restored: bool
 ) -> None:
     keys, attempts = KeyStore(home), _read_attempts(home)
     # A fleet code can enrol many names, but a key belongs to only one.
@@ -150,14 +116,10 @@ def _enrol(
                     _require_empty_outbox(database)
         with home.lock("renewing"):
             key, is_own_name = _key_for_code(home, keys, attempt), previous is not None and not is_renamed
-            may_resume = is_own_name and not (restored or code.startswith(FLEET_CODE_PREFIX))
-            _mark_unfinished(home, previous, [(url, tenant, device, code)] if may_resume else [])
-            wait_s = 0.0 if is_resumed else RATE_LIMIT_WAIT_S
-            identity, next_sequences = _redeem(url, key, tenant, device, code, wait_s, is_own_name=is_own_name)
+            replace_private(home.enrolling, b"")
+            identity, next_sequences = _redeem(url, key, tenant, device, code, is_own_name=is_own_name)
         is_same_tenant = previous is None or restored or previous.is_same_tenant(identity)
         is_replacement = is_renamed or not is_same_tenant
-        if is_replacement and is_resumed:
-            raise DeviceError("another service answers at this device's URL")
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
             held.enter_context(_suggesting_restored(tenant))
             _require_invitation(tenant, device, code)
@@ -184,12 +146,8 @@ def _enrol(
                     write_waiting(home, [])  # Any remaining results may belong to another service.
                 discard_snapshot(home.database)  # It is rewritten after the commit, but that can fail.
             _finish(home, store)
-    _finish_rotation(home, store, keys)
-
-
-def _finish_rotation(home: Home, store: Store, keys: KeyStore) -> None:
-    if (identity := read_identity(store)).rotating:
-        with closing(HttpClient(StoredSession(store, keys, identity))) as http:
+    if identity.rotating:
+        with closing(HttpClient(StoredSession(store, keys, read_identity(store)))) as http:
             Renewer(home, store, keys, http).renew_if_due(threading.Event())
 
 
@@ -369,22 +327,6 @@ def _read_attempts(home: Home) -> dict[str, str]:
     return {}
 
 
-def _read_requests(home: Home, identity: Identity) -> list[_Request]:
-    """Return the unfinished enrolments that would keep the identity's name, tenant and URL, newest first."""
-    with suppress(FileNotFoundError, ValueError):
-        requests = msgspec.json.decode(read_file(home.enrolling)[0], type=list[_Request])
-        own = (identity.url.rstrip("/"), identity.tenant, identity.device)
-        return [each for each in requests if (each[0].rstrip("/"), *each[1:3]) == own]
-    return []
-
-
-def _mark_unfinished(home: Home, previous: Identity | None, added: list[_Request]) -> None:
-    """Keep the earlier requests, because a mistyped code must not displace a code that the service has accepted."""
-    requests = _read_requests(home, previous) if previous else []
-    requests = [each for each in added if each not in requests] + requests
-    replace_private(home.enrolling, msgspec.json.encode(requests[:MAX_KEPT_CODES]))
-
-
 def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
     """After a lost response, the service accepts the code again only with the same key."""
     code_hash, attempts = hashlib.sha256(code.encode()).hexdigest(), _read_attempts(home)
@@ -396,13 +338,13 @@ def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
 
 
 def _redeem(
-    url: str, key: SigningKey, tenant: str, device: str, code: str, wait_s: float, *, is_own_name: bool
+    url: str, key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool
 ) -> tuple[Identity, dict[str, int]]:
     """Return the new identity, and the service's next sequence for each project."""
     session = Session(url)
     with closing(HttpClient(session)) as http:
         document = {"code": code, "device": device, **key.registration(tenant, device, code)}
-        response = _post_enrolment(http, document, wait_s)
+        response = _post_enrolment(http, document)
         if response.reason in (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID):
             raise _explain_refusal(tenant, device, code, is_own_name=is_own_name)
         if response.reason == Reason.METHOD_NOT_ALLOWED:
@@ -435,9 +377,9 @@ def _redeem(
     return identity, next_sequences
 
 
-def _post_enrolment(http: HttpClient, document: dict[str, str], wait_s: float) -> Response:
+def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
     """Wait for the rate limit, which a fleet behind one address exceeds when its devices are installed together."""
-    backoff, deadline_s = Backoff(), time.monotonic() + wait_s
+    backoff, deadline_s = Backoff(), time.monotonic() + RATE_LIMIT_WAIT_S
     while True:
         try:
             response = http.post("/v1/enrolments", document)

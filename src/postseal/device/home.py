@@ -191,7 +191,7 @@ class Home:
         self.database = self.root / "device.db"
         self.keys = self.root / "keys"
         self.keyring = self.root / "keyring"  # Exists if the private keys are in the system's keyring.
-        self.enrolling = self.root / "enrolling"  # Exists while an enrolment is unfinished, and may hold its code.
+        self.enrolling = self.root / "enrolling"  # Exists while an enrolment is unfinished.
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.progress = self.root / "progress"  # A sync stamps this file at its start, and every few seconds.
