@@ -302,6 +302,8 @@ async def test_retry_after_outlasts_an_outage_that_ends_the_lease_or_the_batch(
     make_destination(access, queued=1)
     faulty.fails = set(range(SETTLE, 100_000))
     one = batch_worker(faulty, answering(AttemptResult(Code.RATE_LIMITED, 3600.0)), clock=clock)
+    # A release that waits for another transaction must not delay the pause.
+    one._deferred.append(worker._DeferredWrite("acme", Mock(side_effect=Unavailable("waits")), float("inf")))
     batch = asyncio.create_task(run_batch(one))
     await until_async(lambda: faulty.exchanges > SETTLE)
     if ending == "batch":

@@ -505,7 +505,8 @@ class Worker:
         for push in pushes:
             if push.paused_until_s > self._clock():
                 store = partial(self._store_pause, batch.tenant, self._decide(push), push.paused_until_s)
-                self._deferred.append(_DeferredWrite(batch.tenant, store, push.paused_until_s))
+                # The pause goes first, because the tenant's releases may wait for other transactions.
+                self._deferred.insert(0, _DeferredWrite(batch.tenant, store, push.paused_until_s))
 
     async def _store_pause(self, tenant: str, result: Settlement, until_s: float, connection: Connection) -> None:
         """Store the rest of a pause. The attempt is refunded, as it is when a lease expires."""
