@@ -36,7 +36,7 @@ from postseal.device import (
     trust,
 )
 from postseal.device.connection import Connection
-from postseal.device.home import GIVE_WAY_S, FileLock
+from postseal.device.home import GIVE_WAY_S, FileLock, IdentityChanged
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
@@ -591,6 +591,53 @@ def test_a_single_receive_serves_other_projects_after_a_lost_settlement(plane: P
         with pytest.raises(Unreachable, match="cannot be settled"):
             device.receive(print)
     assert (plane.states("sensor").count("delivered"), plane.cursor("sensor", "zeus"), len(lost)) == (3, (3, 3), 1)
+
+
+def test_a_single_receive_ends_when_no_project_can_settle(plane: Plane, tmp_path: Path, opened: Opened):
+    """Regression: in a silent outage, three more requests timed out."""
+    plane.enrol(home := tmp_path / "single", "single", "apollo")
+    device, silent, lost = opened(home), threading.Event(), list[bytes]()
+    plane.deliver("single")
+    with listening(between(plane.url, lambda each: lost.append(each) or b"" if silent.is_set() else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            device.receive(lambda _: silent.set())
+    assert {request.split()[1] for request in lost if b" /v1/deliveries/" in request} == {b"/v1/deliveries/settle"}
+
+
+def test_a_throttled_settlement_backs_off_and_claims_wait_for_it(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a device sent a claim every second, and a settlement every two, to a gateway that refused them."""
+    monkeypatch.setattr(receive, "Backoff", lambda: SimpleNamespace(pause_s=lambda _: 20.0))
+    receiver, waits = device._workers.receiver, list[int]()
+    plane.deliver("sensor")
+    with listening(between(plane.url, lambda each: answer("429 No", b"") if b"/settle" in each else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
+        monkeypatch.setattr(receiver._claims, "claim", lambda _, wait_s: waits.append(wait_s))
+        receiver.receive(print, wait_s=30, stop=threading.Event(), in_threads=True)
+    assert 2 < waits[-1] <= 22
+
+
+def test_a_sync_clears_the_failed_settlement_of_a_process_that_has_ended(home: Path, device: Device):
+    run_program(home, 'Device(home)._home.conditions.report("settling in apollo", "unreachable", "no response")')
+    assert len(device.status().conditions) == 1
+    device.sync()
+    assert device.status().conditions == []
+
+
+def test_a_change_of_identity_ends_a_settlement_quietly(plane: Plane, device: Device):
+    """Regression: the project's thread ended with a traceback, which pytest reports as an error."""
+    plane.deliver("sensor")
+    with suppress(IdentityChanged):
+        device._workers.receiver.receive(
+            lambda _: device._store.write("UPDATE device SET device = 'other'"),
+            wait_s=0,
+            stop=threading.Event(),
+            in_threads=True,
+        )
+    assert plane.states("sensor") == ["pending"]
 
 
 def test_a_download_that_a_gateway_keeps_timing_out_is_reported_within_its_lease(

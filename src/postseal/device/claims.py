@@ -11,7 +11,8 @@ A lease that the device never settles costs its command an attempt. These rules 
    row, the device therefore repeats the second one instead. It counts as lost only if the repeat shows that it arrived.
 6. Only a claim makes the service count a lease that has run out. Claims therefore leave out a project while an outage
    or a rate limit delays its download, and each later try starts with a renewal.
-7. A gateway's 429 or 503 may be about one command. The device gives up PATIENCE_S after the lease, if claims work.
+7. A gateway's 429 or 503 may be about one command. If claims work, the device abandons the lease PATIENCE_S
+   after it ends.
 
 Only the receiver's main thread claims and renews. Any thread may download.
 """
@@ -186,8 +187,8 @@ class Claims:
         request = {"number": self._number, "token": token, "only": list[str]()}
         return self._repeat(request | {"renew": True} if renew else request, self._http)
 
-    def recover(self, resting: Container[str]) -> list[Download]:
-        """Return the downloads of the lost claim, or else the delayed ones outside `resting`. Their leases are running.
+    def recover(self, paused: Container[str]) -> list[Download]:
+        """Return the downloads of the lost claim, or else the delayed ones outside `paused`. Their leases are running.
 
         Raises Unreachable if the claim stays lost.
         """
@@ -198,7 +199,7 @@ class Claims:
             self.downloads |= found
             return list(found.values())
         renewed: list[Download] = []
-        for download in [each for project, each in self.downloads.copy().items() if project not in resting]:
+        for download in [each for project, each in self.downloads.copy().items() if project not in paused]:
             try:
                 self._renew(download.claim)
             except Unreachable as error:  # The next claim reports an outage.

@@ -278,13 +278,13 @@ class Connection:
             found = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
             is_first = not self._addresses
             self._addresses = deque(dict.fromkeys(each for each in [*self._addresses, *found] if each in found))
-            last = self._addresses[-1]
+            last_choice = self._addresses[-1]  # If this address is used, all others have failed or lost the race.
             # A short job ends before a timeout. Later connections do not race, or a fast but faulty server could
             # win every time.
             raced = self._race(found) if is_first and len(found) > 1 else None
-        final, tls_error = self._addresses[-1], None  # The race's losers are tried after its winner.
+        last_tried, tls_error = self._addresses[-1], None  # The race's losers are tried after its winner.
         while True:
-            is_last = self._addresses[0] == last
+            is_last = self._addresses[0] == last_choice
             try:
                 with self._connecting():
                     sock = raced or socket.create_connection((self._addresses[0], port), CONNECT_TIMEOUT_S)
@@ -297,7 +297,7 @@ class Connection:
                 # The error of another address must not hide a TLS error, which has better advice.
                 if type(error) in (ssl.SSLError, ssl.SSLCertVerificationError):
                     tls_error = tls_error or error
-                if self._addresses[0] == final or self.aborted.is_set():
+                if self._addresses[0] == last_tried or self.aborted.is_set():
                     raise tls_error or error from None
             self.disconnect(has_failed=True)
 
@@ -324,7 +324,9 @@ class Connection:
                 if not (ready := selector.select(NEXT_ADDRESS_S if untried else CONNECT_TIMEOUT_S)) and not untried:
                     raise TimeoutError
                 for key, _ in ready:
-                    address = attempts.pop(sock := selector.unregister(key.data).data)
+                    sock = key.data
+                    selector.unregister(sock)
+                    address = attempts.pop(sock)
                     if not (number := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
                         self._addresses.rotate(-self._addresses.index(address))
                         return socket.socket(sock.family, fileno=sock.detach())

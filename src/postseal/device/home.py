@@ -511,11 +511,12 @@ class Conditions:
             raise
         if not stop.is_set():
             self.clear(subject)
-            for other in ("sending", "receiving"):
+            settling = [file.name.removeprefix("condition.") for file in self._folder.glob("condition.settling*")]
+            for other in ("sending", "receiving", *settling):
                 # A process that has exited cannot clear its own condition.
                 stale = self.get(other)  # A full disk or another PID namespace leaves no process id.
                 if stale and stale.code not in KEY_CODES and not (stale.pid and system.is_running(stale.pid)):
-                    if other == "receiving" and stale.code in SHARED_CODES:
+                    if other != "sending" and stale.code in SHARED_CODES:
                         self.clear(other)
                     self.expire(other, ABANDONED_S)
 

@@ -7,7 +7,7 @@ receives at a time.
 A connected device handles each project's commands in a thread of their own. While that thread runs, claims skip the
 project, which keeps its commands in order and leaves their attempts unused. That thread also downloads the commands
 of a lost claim and settles, on connections of its own, because either request may hang.
-Without threads, a project whose request fails rests until the call ends, and the call then raises that error.
+Without threads, a project whose request fails is paused until the call ends, and the call then raises that error.
 
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
@@ -49,7 +49,7 @@ MAX_CLAIM_SIZE: Final = 20
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
-RETRY_PAUSE_S: Final = 2.0  # Between a project's failed request and the next thread that repeats it.
+RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it counts as lost after this time.
@@ -126,7 +126,7 @@ class Receiver:
         self._conditions, self._keys = home.conditions, TrustedKeys(store, http, home.conditions)
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
-        self._retry_s: dict[str, float] = {}  # When a thread may repeat a project's failed request.
+        self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self._settlements = Settlements(self._claims, http)
         self._call, self._watcher = _Call(), Watcher(home)
 
@@ -154,7 +154,7 @@ class Receiver:
                 return report
         report, is_short_poll = ReceiveReport(), in_threads and uptime_s() < self._claims.short_polls_until_s
         if self._settlements.unconfirmed and FileLock(self._home.root / "receiving").is_held():
-            self._settlements.repeat_blindly()  # The process that has taken the lock does not know them.
+            self._settlements.repeat_without_lock()  # The process that has taken the lock does not know them.
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (
             self._conditions.watch("receiving", stop),
@@ -254,7 +254,7 @@ class Receiver:
             may_have_more = self._watcher.crashed_projects or any(item.ordered for item in claim.items)
             all_deferred = self._call.report.deferred + len(claim.items)
             self._handle_claim(claim)
-            is_stuck = self._call.report.deferred == all_deferred
+            is_stuck = self._call.report.deferred == all_deferred or self._call.errors.keys() >= self._list_projects()
             if is_stuck or self._call.handler is None or self._call.has_threads or not may_have_more:
                 return
 
@@ -307,8 +307,9 @@ class Receiver:
         orphaned = self._find_orphans()
         if call.threads:
             wait_s = 0  # A thread's project gets its next command only from a new claim.
-        elif orphaned or self._claims.downloads or self._settlements.unconfirmed:
-            wait_s = min(wait_s, math.ceil(BUSY_POLL_S))
+        elif unfinished := {*orphaned, *self._claims.downloads, *self._settlements.unconfirmed}:
+            retry_s = min(self._retries[each][0] if each in self._retries else 0 for each in unfinished)
+            wait_s = min(wait_s, math.ceil(max(BUSY_POLL_S, retry_s - time.monotonic())))
         skipped.update(orphaned, call.threads, call.postponed, self._left_to_application, self._find_waiting_projects())
         skipped.update(self._claims.downloads.copy(), self._settlements.find_late_projects())
         projects, streams = {"skip": sorted(skipped)}, self._outbox.streams()
@@ -365,14 +366,14 @@ class Receiver:
                 self._conditions.clear(subject)
         return orphaned
 
-    def _find_resting_projects(self) -> set[str]:
+    def _find_paused_projects(self) -> set[str]:
         """Return the projects whose download or settlements must not be repeated now."""
-        paused = [project for project, retry_s in self._retry_s.copy().items() if time.monotonic() < retry_s]
+        paused = [project for project, (retry_s, _) in self._retries.copy().items() if time.monotonic() < retry_s]
         return {*self._call.threads, *paused} if self._call.has_threads else {*self._call.errors}
 
     def _recover_claim(self) -> bool:
         """Download and handle the commands of lost claims, and return whether there are any."""
-        downloads = {each.first.project: each for each in self._claims.recover(self._find_resting_projects())}
+        downloads = {each.first.project: each for each in self._claims.recover(self._find_paused_projects())}
         if downloads and not self._call.has_threads:  # Each download may hang. A thread reports its own failure.
             text = f"receiving: commands of {name_projects(downloads)} were lost in transit"
             advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
@@ -380,12 +381,12 @@ class Receiver:
         # A project that failed before goes last, because its request may take until the other leases end.
         for project in sorted(downloads, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
             if self._call.has_threads:
-                self._start_thread(project, partial(self._download_apart, downloads[project]))
+                self._start_thread(project, partial(self._download_on_own_connection, downloads[project]))
             elif claim := self._download(downloads[project], self._http):
                 self._handle_claim(claim)
         return bool(downloads)
 
-    def _download_apart(self, download: Download) -> Claim | None:
+    def _download_on_own_connection(self, download: Download) -> Claim | None:
         http = self._call.downloads[download.first.project] = HttpClient(self._http.session)
         try:
             return self._download(download, http)
@@ -491,7 +492,8 @@ class Receiver:
 
         def pause(error: DeviceError) -> None:
             retry_after_s = error.retry_after_s if isinstance(error, Unreachable) else None
-            self._retry_s[project] = time.monotonic() + RETRY_PAUSE_S + min(retry_after_s or 0, LONGEST_PAUSE_S)
+            pause_s = RETRY_PAUSE_S + min(backoff.pause_s(retry_after_s), LONGEST_PAUSE_S)
+            self._retries[project] = time.monotonic() + pause_s, backoff
 
         def run() -> None:
             downloaded = None
@@ -505,8 +507,9 @@ class Receiver:
             finally:
                 try:
                     if project in self._settlements.unconfirmed:
-                        with self._conditions.watch(f"settling in {project}", self._claims.stop):
-                            self._settlements.send_apart(project)
+                        subject = f"settling in {project}"
+                        with suppress(IdentityChanged), self._conditions.watch(subject, self._claims.stop):
+                            self._settlements.send_on_own_connection(project)
                 except DeviceError as error:
                     pause(error)
                 finally:
@@ -514,16 +517,17 @@ class Receiver:
 
         with self._call.lock:  # `_has_room` must count the new thread.
             if project not in self._call.threads:
+                _, backoff = self._retries.pop(project, (0, Backoff()))
                 start_timer(0, run)
                 if not self._call.threads:
                     self._call.busy_since_s = uptime_s()
                 self._call.threads[project] = uptime_s()
 
     def _settle(self, settlements: list[Settlement]) -> None:
-        """Send these settlements, and the unconfirmed ones of the projects that do not rest."""
+        """Send these settlements, and the unconfirmed ones of the projects that are not paused."""
         self._settlements.add(settlements)
-        resting, failures = self._find_resting_projects() - {item["project"] for _, item in settlements}, 0
-        for project in [project for project in self._settlements.unconfirmed.copy() if project not in resting]:
+        paused, failures = self._find_paused_projects() - {item["project"] for _, item in settlements}, 0
+        for project in [project for project in self._settlements.unconfirmed.copy() if project not in paused]:
             if self._call.has_threads:
                 self._start_thread(project, lambda: None)
                 continue

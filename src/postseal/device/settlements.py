@@ -47,7 +47,7 @@ class Settlements:
     def __init__(self, claims: Claims, http: HttpClient) -> None:
         self._claims = claims
         self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The latest failure is last.
-        self.connections: dict[str, HttpClient] = {}  # The requests of `send_apart`, by project.
+        self.connections: dict[str, HttpClient] = {}  # The requests of `send_on_own_connection`, by project.
         self.spare, self._spare_lock = HttpClient(http.session), threading.Lock()  # Saves a handshake per command.
 
     def add(self, settlements: Iterable[Settlement]) -> None:
@@ -88,7 +88,7 @@ class Settlements:
             if left:
                 self.unconfirmed[project] = left
 
-    def send_apart(self, project: str) -> None:
+    def send_on_own_connection(self, project: str) -> None:
         """Send on a connection that no other request waits for."""
         has_spare = self._spare_lock.acquire(blocking=False)
         http = self.connections[project] = self.spare if has_spare else HttpClient(self.spare.session)
@@ -101,7 +101,7 @@ class Settlements:
             else:
                 http.close()
 
-    def repeat_blindly(self) -> None:
+    def repeat_without_lock(self) -> None:
         """Send the settlements of running leases, and keep them. Only the `receiving` lock's holder may change them."""
         items = [item for own in self.unconfirmed.copy().values() for ends_s, item in own if ends_s > uptime_s()]
         if items:

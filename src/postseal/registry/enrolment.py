@@ -95,7 +95,7 @@ UPDATE credentials SET expires_at = statement_timestamp() + make_interval(secs =
 WHERE tenant = %(tenant)s AND device = %(device)s
   AND expires_at > statement_timestamp() + make_interval(secs => %(overlap_s)s)
 """
-# Finds a credential from a later enrolment with other projects. It outlives the credentials that this enrolment ended.
+# Finds a credential from a later enrolment with other projects. It outlives every credential that its enrolment ended.
 FIND_SUCCESSOR: LiteralString = """
 SELECT FROM credentials own JOIN credentials later USING (tenant, device)
 WHERE tenant = %s AND own.credential_id = %s AND later.created_at > own.created_at AND later.projects <> own.projects
