@@ -13,7 +13,9 @@ Script = Callable[[socket.socket], None]
 
 
 @contextmanager
-def listening(script: Script, context: ssl.SSLContext | None = None) -> Generator[int]:
+def listening(
+    script: Script, context: ssl.SSLContext | None = None, at: tuple[str, int] = ("127.0.0.1", 0)
+) -> Generator[int]:
     """Serve each connection in its own thread, and yield the port."""
     held: list[socket.socket] = []
     threads: list[threading.Thread] = []
@@ -34,7 +36,7 @@ def listening(script: Script, context: ssl.SSLContext | None = None) -> Generato
                 threads.append(threading.Thread(target=converse, args=[connection]))
                 threads[-1].start()
 
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.create_server(at) as listener:
         accepting = threading.Thread(target=accept)
         accepting.start()
         try:

@@ -312,7 +312,6 @@ def test_a_short_job_does_not_wait_for_a_silent_address(plane: Plane, device: De
 def test_an_address_that_accepts_and_then_hangs_is_avoided(
     two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, scheme: str
 ):
-    """A request that was sent fails. A handshake that hangs does not, because nothing was sent yet."""
     hosts, set_option = list[str](), socket.socket.setsockopt
 
     def on_connected(sock: socket.socket, level: int, *option: Any) -> None:
@@ -330,12 +329,50 @@ def test_an_address_that_accepts_and_then_hangs_is_avoided(
         socket.create_server(("127.0.0.2", port)),
         closing(HttpClient(Session(f"{scheme}://two.example:{port}"))) as client,
     ):
-        if scheme == "http":
-            with pytest.raises(RequestLost, match="timed out"):
-                client.get("/")
         for _ in range(2):
             assert client.get("/").read(dict[str, int]) == {}
     assert hosts == ["127.0.0.2", "127.0.0.1", "127.0.0.1"]
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("refusal", ["401 No", "403 No", "413 No"])
+def test_a_broken_address_costs_a_session_one_request(refusal: str):
+    """Regression: each client began at the broken address, and each refusal of a gateway led back to it."""
+    broken = list[bytes]()
+
+    def gateway(connection: socket.socket) -> None:
+        while request := read_request(connection):
+            connection.sendall(answer(refusal, b"<html>") if b"/refused" in request else answer("200 OK", b"{}"))
+
+    with listening(gateway) as port, listening(recording(broken, answer("502 No", b"<html>")), at=("127.0.0.2", port)):
+        session = Session(f"http://two.example:{port}")
+        for _ in range(2):
+            with closing(HttpClient(session)) as client:
+                assert client.get("/").read(dict[str, int]) == {}
+                with pytest.raises(RequestLost, match=refusal[:3]):
+                    client.get("/refused")
+                assert client.get("/").read(dict[str, int]) == {}
+    assert len(broken) == 1
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_an_address_that_starts_to_refuse_everything_is_left():
+    first = [answer("200 OK", b"{}")]
+
+    def decommissioned(connection: socket.socket) -> None:
+        while read_request(connection):
+            connection.sendall(first.pop() if first else answer("404 No", b"<html>"))
+
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(decommissioned, at=("127.0.0.2", port)),
+        closing(HttpClient(session := Session(f"http://two.example:{port}"))) as client,
+    ):
+        client.get("/")
+        session.responded_s -= http.RECONNECT_S
+        with pytest.raises(RequestLost, match="404"):
+            client.get("/")
+        assert client.get("/").read(dict[str, int]) == {}
 
 
 @pytest.mark.parametrize("has_certificate", [False, True])

@@ -105,12 +105,23 @@ class Connection:
         self.link_s = 0.0  # How long the latest request occupied the link, without the latency. 0 if unknown.
         self.is_closed = self.was_suspended = False
         self.aborted = threading.Event()  # Each request has its own.
+        self.preferred: str | None = None  # The address at which the first connection starts.
         self._group = group
         self._awake_s = 0.0  # When a thread last watched the running deadline.
         self._url = ""
         self._addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
         self._connection: http.client.HTTPConnection | None = None
         self._socket: socket.socket | None = None
+
+    @property
+    def address(self) -> str | None:
+        """The address in use, or the one that the next connection tries first."""
+        return self._addresses[0] if self._addresses else None
+
+    def prefer(self, address: str | None) -> None:
+        """Make the next connection try this address first, if the host has it."""
+        if address in self._addresses:
+            self._addresses.rotate(-self._addresses.index(address))
 
     def abort(self) -> None:
         """Make another thread's request fail now."""
@@ -278,10 +289,12 @@ class Connection:
             found = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
             is_first = not self._addresses
             self._addresses = deque(dict.fromkeys(each for each in [*self._addresses, *found] if each in found))
+            if is_first:
+                self.prefer(self.preferred)
             last_choice = self._addresses[-1]  # If this address is used, all others have failed or lost the race.
             # A short job ends before a timeout. Later connections do not race, or a fast but faulty server could
             # win every time.
-            raced = self._race(found) if is_first and len(found) > 1 else None
+            raced = self._race(found) if is_first and len(found) > 1 and self.preferred not in found else None
         last_tried, tls_error = self._addresses[-1], None  # The race's losers are tried after its winner.
         while True:
             is_last = self._addresses[0] == last_choice
@@ -328,7 +341,7 @@ class Connection:
                     selector.unregister(sock)
                     address = attempts.pop(sock)
                     if not (number := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
-                        self._addresses.rotate(-self._addresses.index(address))
+                        self.prefer(address)
                         return socket.socket(sock.family, fileno=sock.detach())
                     error = OSError(number, os.strerror(number))
         raise error

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import urlsplit
 from uuid import uuid4
 from weakref import WeakKeyDictionary
@@ -24,6 +24,7 @@ from postseal.device.responses import (
     LONGEST_PAUSE_S,
     MAX_RESPONSE_BYTES,
     MAX_RETRY_AFTER_S,
+    ForeignResponse,
     HiddenRefusal,
     Response,
     Throttled,
@@ -83,6 +84,8 @@ class Session:
     credential: str | None = field(default=None, repr=False)
     contact_ms: int | None = None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
+    working_address = cast("str | None", None)  # Where the service last responded.
+    responded_s = -math.inf  # When it did so.
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
 
@@ -144,6 +147,7 @@ class HttpClient:
         self._is_long_poll = self._is_throttled = False
         self._started_s = 0.0  # The start of the latest request.
         self._reconnected_s = -math.inf
+        self._may_fail_over = False  # Whether another address may serve the request that has just failed.
         _clients[self] = None
 
     def close(self) -> None:
@@ -245,9 +249,10 @@ class HttpClient:
             except Unreachable as error:
                 if isinstance(error, Throttled):
                     self._on_throttled()
-                if not (self.connection.was_suspended and self.may_repeat) or self.connection.aborted.is_set():
+                # A suspension uses up the deadline and breaks connections, so its failure is no sign of an outage.
+                is_worthwhile = self.connection.was_suspended or self._may_fail_over
+                if not (is_worthwhile and self.may_repeat) or self.connection.aborted.is_set():
                     raise
-            # A suspension uses up the deadline and breaks connections, so this failure is no sign of an outage.
             return self._exchange(method, url, path, body, headers, wait_s)
 
         with self._lock:
@@ -277,6 +282,7 @@ class HttpClient:
             echo = uuid4().hex if "?" in path else nonce  # The service echoes the query's nonce, if that arrives.
             path += f"{'&' if '?' in path else '?'}nonce={echo}"
         try:
+            self.connection.preferred = self.session.working_address
             opened, requested_s = self.connection.open(url), system.uptime_s()
             if sys.platform == "win32":  # See `Connection._open_socket`.
                 opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s)
@@ -306,9 +312,7 @@ class HttpClient:
             parsed = self._parse(response.status, response.headers, responses.decompress(response, bytes(raw)))
             responses.check_nonce(response.headers, echo, nonce)
         except BaseException as error:
-            self.failed_s, self._is_throttled = time.monotonic(), isinstance(error, Throttled)
-            # Also after a signal: the next request would read this request's response.
-            self.connection.disconnect(has_failed=True)
+            self._on_failure(error, was_connected=opened is not None)
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
                 raise
             if arriving_s >= SLOW_BODY_S and len(raw) > credit_bytes:
@@ -325,6 +329,23 @@ class HttpClient:
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
         return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s), sent_s=sent_s)
 
+    def _on_failure(self, error: BaseException, *, was_connected: bool) -> None:
+        """Disconnect, also after a signal: the next request would read this request's response.
+
+        The next request normally tries another address. It stays if a gateway refused only this request.
+        """
+        self.failed_s, self._is_throttled = time.monotonic(), isinstance(error, Throttled)
+        connection, working, failed = self.connection, self.session.working_address, self.connection.address
+        code, status = getattr(error, "code", ""), error.status if isinstance(error, ForeignResponse) else 0
+        is_refusal = code == "request_too_large" or HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
+        stays = is_refusal and failed == working and self.failed_s - self.session.responded_s < RECONNECT_S
+        connection.disconnect(has_failed=not stays)
+        if failed != working:
+            connection.prefer(working)
+        # A failure to connect has already tried all addresses, and `_transmit` repeats a throttled request itself.
+        is_outage = (was_connected or code == "proxy_failed") and not (is_refusal or self._is_throttled)
+        self._may_fail_over = is_outage and failed not in (working, connection.address)
+
     def _on_throttled(self) -> None:
         """Close the session's idle connections, because the gateway may limit the connections of an address."""
         if not self._is_long_poll:
@@ -339,7 +360,12 @@ class HttpClient:
 
     def _on_response(self, response: Response) -> None:
         self._is_throttled = False
-        if response.reason in WRONG_SERVER_REASONS and time.monotonic() - self._reconnected_s >= RECONNECT_S:
+        if response.reason not in WRONG_SERVER_REASONS:
+            self.session.working_address, self.session.responded_s = self.connection.address, time.monotonic()
+            return
+        if self.session.working_address == self.connection.address:
+            self.session.working_address = None
+        if time.monotonic() - self._reconnected_s >= RECONNECT_S:
             self._reconnected_s = time.monotonic()
             self.connection.disconnect(has_failed=True)
 
