@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, listening, problem, recording
-from plane import Opened, Plane, beat, require_once, send
+from plane import Opened, Plane, beat, require_once, send, set_url
 
 from fleet import as_owner
 from postseal.device import Command, Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment, identity
@@ -239,6 +239,52 @@ def test_an_enrolment_clears_the_conditions(plane: Plane, home: Path, device: De
     Home(home).conditions.report("receiving", "key_revoked", "a problem")
     plane.enrol(home, "sensor", adds_key=True)
     assert codes(device) == []
+
+
+def test_an_enrolment_repeats_its_failed_reads(plane: Plane, tmp_path: Path):
+    responses = itertools.cycle([answer("502 X", b"<html>"), None, None])  # The key set takes two requests.
+    plane = plane.with_tenant("apollo", "gemini", "mercury")
+    with listening(between(plane.url, lambda request: next(responses) if request.startswith(b"GET") else None)) as port:
+        plane.enrol(tmp_path / "home", "sensor", "apollo", "gemini", "mercury", url=f"http://127.0.0.1:{port}")
+
+
+def deny_apollo(request: bytes) -> bytes | None:
+    """Act as a firewall that refuses one project's paths."""
+    return answer("403 X", b"<html>") if b"/projects/apollo/" in request else None
+
+
+@pytest.mark.parametrize("cause", ["new name", "new project", "known conflict"])
+def test_an_enrolment_names_the_stream_that_it_needs(plane: Plane, tmp_path: Path, opened: Opened, cause: str):
+    plane, home = plane.with_tenant("apollo", "gemini"), tmp_path / "home"
+    plane.enrol(home, "sensor", "gemini" if cause == "new project" else "apollo")
+    if cause == "known conflict":
+        opened(home).outbox.block("apollo", Reason.SEQUENCE_CONFLICT)
+    name = "second" if cause == "new name" else "sensor"
+    message = f"project apollo .*status 403.* GET /v1/projects/apollo/streams/{name}"
+    with listening(between(plane.url, deny_apollo)) as port, pytest.raises(Unreachable, match=message):
+        plane.enrol(home, name, adds_key=name == "sensor", url=f"http://127.0.0.1:{port}")
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_an_enrolment_leaves_the_check_of_an_unreadable_known_stream_to_the_sync(
+    plane: Plane, home: Path, device: Device, *, is_restored: bool
+):
+    sent = send(device, 1, 2)
+    device.sync()
+    device._store.write("UPDATE events SET state = 'pending' WHERE sequence = 2")  # The acknowledgement was lost.
+    if is_restored:
+        device._store.write("DELETE FROM events")
+        device._store.write("UPDATE streams SET next = 1, contiguous = 0, highest = 0")
+    plane.revoke_key(device.status().identity.keyid)
+    with listening(between(plane.url, deny_apollo)) as port:
+        plane.enrol(home, "sensor", adds_key=True, url=f"http://127.0.0.1:{port}")
+    set_url(device, plane.url)
+    sent |= send(device, 3)
+    if is_restored:
+        assert device.sync().blocked == {"apollo": Reason.SEQUENCE_CONFLICT}
+        device.recover()
+    assert device.sync().blocked == {}
+    assert [number for number in plane.numbers("sensor") if number] == list(sent.values())
 
 
 def test_a_session_follows_a_new_url(plane: Plane, tmp_path: Path, opened: Opened):

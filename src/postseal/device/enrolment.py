@@ -4,11 +4,12 @@ import hashlib
 import sqlite3
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from http import HTTPStatus
+from typing import TypeVar
 from uuid import uuid4
 
 import msgspec
@@ -44,6 +45,11 @@ from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
 RATE_LIMIT_WAIT_S = 300.0
+READ_REPEATS = 5
+READ_REPEATS_S = 10.0  # A read that still fails after this long is not repeated.
+MAX_UNREAD_STREAMS = 3  # After this many, the enrolment reads only the streams that it needs, or timeouts would add up.
+
+T = TypeVar("T")
 
 _log = get_logger("postseal.device")
 
@@ -117,7 +123,7 @@ def _enrol(
         with home.lock("renewing"):
             key, is_own_name = _key_for_code(home, keys, attempt), previous is not None and not is_renamed
             replace_private(home.enrolling, b"")
-            identity, next_sequences = _redeem(url, key, tenant, device, code, is_own_name=is_own_name)
+            identity, next_sequences = _redeem(store, url, key, tenant, device, code, is_own_name=is_own_name)
         is_same_tenant = previous is None or restored or previous.is_same_tenant(identity)
         is_replacement = is_renamed or not is_same_tenant
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
@@ -338,9 +344,9 @@ def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
 
 
 def _redeem(
-    url: str, key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool
+    store: Store, url: str, key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool
 ) -> tuple[Identity, dict[str, int]]:
-    """Return the new identity, and the service's next sequence for each project."""
+    """Return the new identity, and the next sequence for each project."""
     session = Session(url)
     with closing(HttpClient(session)) as http:
         document = {"code": code, "device": device, **key.registration(tenant, device, code)}
@@ -353,12 +359,9 @@ def _redeem(
             _Enrolment, lambda new: (new.tenant, new.device, new.keyid) == (tenant, device, key.keyid)
         )
         session.credential = enrolment.credential
-        next_sequences = {
-            project: read_stream(http.get(f"/v1/projects/{project}/streams/{device}"), project, device).highest + 1
-            for project in enrolment.projects
-        }
+        next_sequences = _read_next_sequences(store, http, enrolment)
         try:
-            signing_keys = fetch_keyset(http, tenant, {}, 0)
+            signing_keys = _repeat_read(partial(fetch_keyset, http, tenant, {}, 0))
         except KeysetRefused as refused:
             raise HomeUnusable(f"the tenant's key set is not valid: {refused}", "Ask the service's operator.") from None
     identity = Identity(
@@ -375,6 +378,51 @@ def _redeem(
         contact_ms=session.contact_ms,
     )
     return identity, next_sequences
+
+
+def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) -> dict[str, int]:
+    """Return the service's next sequence for each project, or the home's own if the service's cannot be read.
+
+    The home's sequence counts only for a stream that the same device already uses, and that has no known conflict.
+    A sync compares that stream with the service's before it sends, and blocks the stream if the home is behind.
+    """
+    select = """
+        SELECT project, next FROM streams, device d
+        WHERE open AND blocked IS NOT ? AND (d.tenant, d.tenant_created_at_us, d.device) = (?, ?, ?)"""
+    device, unread = enrolment.device, 0
+    own = store.query(select, Reason.SEQUENCE_CONFLICT, enrolment.tenant, enrolment.tenant_created_at_us, device)
+    sequences: dict[str, int] = {project: sequence for project, sequence in own if project in enrolment.projects}
+
+    def read(path: str, project: str) -> int:
+        return read_stream(http.get(path), project, device).highest + 1
+
+    for project in enrolment.projects:
+        if project in sequences and unread >= MAX_UNREAD_STREAMS:
+            continue
+        path = f"/v1/projects/{project}/streams/{device}"
+        try:
+            sequences[project] = _repeat_read(partial(read, path, project))
+        except Unreachable as error:
+            problem = f"the stream of project {project} cannot be read: {error.problem}"
+            if project not in sequences:
+                advice = f"{error.advice} A proxy must allow GET {path}.".lstrip()
+                raise Unreachable(problem, error.retry_after_s, advice, code=error.code) from None
+            _log.warning("%s. The next sync checks the stream. A proxy must allow GET %s.", problem, path)
+            unread += 1
+    return sequences
+
+
+def _repeat_read(read: Callable[[], T]) -> T:
+    """Repeat a failed read. An enrolment needs one for each project, so some fail on an unreliable link."""
+    backoff, deadline_s = Backoff(), time.monotonic() + READ_REPEATS_S
+    for _ in range(READ_REPEATS):
+        try:
+            return read()
+        except Unreachable as error:
+            if time.monotonic() + (pause_s := backoff.pause_s(error.retry_after_s)) > deadline_s:
+                raise
+        time.sleep(pause_s)
+    return read()
 
 
 def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
