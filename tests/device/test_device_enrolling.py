@@ -235,10 +235,16 @@ def test_a_fleet_code_works_for_another_name_after_a_lost_response(plane: Plane,
     assert Device.inspect(home).identity.device == "second"
 
 
-def test_an_enrolment_clears_the_conditions(plane: Plane, home: Path, device: Device):
-    Home(home).conditions.report("receiving", "key_revoked", "a problem")
-    plane.enrol(home, "sensor", adds_key=True)
-    assert codes(device) == []
+@pytest.mark.parametrize("name", ["sensor", "second"])
+def test_an_enrolment_clears_only_the_conditions_that_it_may_have_ended(plane: Plane, tmp_path: Path, name: str):
+    plane, home = plane.with_tenant("apollo", "gemini"), Home(tmp_path / "home")
+    plane.enrol(home.root, "sensor", "apollo", "gemini")
+    kept = {"command 1 in apollo": "handler_died", "commands of apollo": "handler_failed", "outbox": "outbox_full"}
+    ended = {"receiving": "key_revoked", "commands of gemini": "handler_failed", "settling in apollo": "key_revoked"}
+    for subject, code in (kept | ended).items():
+        home.conditions.report(subject, code, "a problem")
+    plane.enrol(home.root, name, adds_key=name == "sensor")
+    assert {each.subject: each.code for each in home.conditions.current()} == (kept if name == "sensor" else {})
 
 
 def test_an_enrolment_repeats_its_failed_reads(plane: Plane, tmp_path: Path):

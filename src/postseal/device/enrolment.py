@@ -4,7 +4,7 @@ import hashlib
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -48,6 +48,9 @@ RATE_LIMIT_WAIT_S = 300.0
 READ_REPEATS = 5
 READ_REPEATS_S = 10.0  # A read that still fails after this long is not repeated.
 MAX_UNREAD_STREAMS = 3  # After this many, the enrolment reads only the streams that it needs, or timeouts would add up.
+# An enrolment of the same device does not end these conditions. The subject of each of the codes ends with a project.
+LASTING_CODES = ("handler_failed", "handler_died", "handler_hangs", "program_running", "delivery_invalid")
+LASTING_SUBJECTS = ("outbox", "results", "damaged results", "receiver")
 
 T = TypeVar("T")
 
@@ -151,7 +154,7 @@ def _enrol(
                 if previous is None or is_replacement:
                     write_waiting(home, [])  # Any remaining results may belong to another service.
                 discard_snapshot(home.database)  # It is rewritten after the commit, but that can fail.
-            _finish(home, store)
+            _finish(home, store, next_sequences.keys(), is_same_device=previous is not None and not is_replacement)
     if identity.rotating:
         with closing(HttpClient(StoredSession(store, keys, read_identity(store)))) as http:
             Renewer(home, store, keys, http).renew_if_due(threading.Event())
@@ -171,13 +174,16 @@ def _require_invitation(tenant: str, device: str, code: str) -> None:
         raise DeviceError("the home stays with its service", f"A fleet code cannot move it there. {advice}")
 
 
-def _finish(home: Home, store: Store) -> None:
+def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_device: bool) -> None:
     """Erase the previous identity, the attempts, and the conditions that an enrolment may have ended."""
     store.finish_enrolment()
     home.enrolling.unlink(missing_ok=True)
     home.attempts.unlink(missing_ok=True)
     for condition in home.conditions.current():
-        home.conditions.clear(condition.subject)
+        is_own_project = condition.subject.rpartition(" ")[2] in projects
+        is_lasting = condition.subject in LASTING_SUBJECTS or (condition.code in LASTING_CODES and is_own_project)
+        if not (is_same_device and is_lasting):
+            home.conditions.clear(condition.subject)
 
 
 def _own_keyids(store: Store) -> list[str]:
