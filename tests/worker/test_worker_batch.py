@@ -40,6 +40,8 @@ from postseal.delivery.worker import Counts
 from postseal.errors import Unavailable
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult, Backoff, Code
+from postseal.service.worker import worker_config
+from postseal.settings import Settings
 from turns import record_turns
 from until import until_async, waits_for_lock
 
@@ -95,6 +97,10 @@ async def test_a_stopped_worker_claims_nothing(access: Access, database: Databas
     one.stop()
     assert await run_batch(one) == Counts()
     assert row_of(access, 1)["attempt"] == 0
+
+
+def test_the_limit_on_a_devices_envelopes_does_not_limit_pushes():
+    assert worker_config(Settings(sync_permits_per_s=1, sync_burst=100)) == worker_config(Settings())
 
 
 async def test_a_rate_limited_tenant_does_not_delay_the_next_tenant(access: Access, database: Database):

@@ -26,6 +26,7 @@ MAX_WORKER_CONNECTIONS = 10
 MIN_PUSH_CONNECTIONS = 16
 PUSHES_PER_BATCH = 512
 """More than four full claims, so that one tenant, whose share is a quarter, can keep the worker busy."""
+TENANT_CLAIMS = Rate(per_s=500, burst=5_000)
 SPARE_FILES = 128  # for DNS lookups and draining responses, or the database and logs
 
 NewScheduler = Callable[[Database], TenantScheduler]
@@ -132,7 +133,7 @@ def worker_config(settings: Settings) -> WorkerConfig:
         batch_timeout_s=settings.batch_timeout_s,
         stop_grace_s=settings.stop_grace_s,
         poll_s=settings.poll_s,
-        rate=Rate(settings.sync_permits_per_s, settings.sync_burst),
+        rate=TENANT_CLAIMS,
     )
 
 
