@@ -274,7 +274,10 @@ class _ResponseReader:
         self._header_size += len(name) + len(value)
         if self._header_size > MAX_HEAD_BYTES:
             raise ResponseTooLarge
-        self._headers[name.decode("latin-1").lower()] = value[:MAX_VALUE_BYTES].decode("latin-1")
+        key, text = name.decode("latin-1").lower(), value.decode("latin-1")
+        if key == "retry-after" and key in self._headers:
+            text = f"{self._headers[key]},{text}"
+        self._headers[key] = text[:MAX_VALUE_BYTES]
 
     def on_headers_complete(self) -> None:
         status = self._parser.get_status_code()

@@ -300,12 +300,15 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
 
 
 def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:
-    """Read Retry-After (seconds or a date), or for status 429 RateLimit-Reset (seconds or Unix time)."""
-    retry_after = headers.get("retry-after", "").strip()
-    if _SECONDS.fullmatch(retry_after):
-        return min(float(retry_after), MAX_RETRY_AFTER_S)
-    if (until_s := _parse_date(retry_after)) is not None:
-        return min(max(0.0, until_s - receiver_now_s), MAX_RETRY_AFTER_S)
+    """Read the longest Retry-After (seconds or a date), or for status 429 RateLimit-Reset (seconds or Unix time)."""
+    waits_s: list[float] = []
+    for value in headers.get("retry-after", "").split(","):  # This cuts off a date's weekday, which is optional.
+        if number := _SECONDS.fullmatch(value.strip()):
+            waits_s.append(float(number[0]))
+        elif (until_s := _parse_date(value)) is not None:
+            waits_s.append(until_s - receiver_now_s)
+    if waits_s:
+        return min(max(0.0, *waits_s), MAX_RETRY_AFTER_S)
     reset = headers.get("ratelimit-reset", headers.get("x-ratelimit-reset", "")).strip()
     if status != HTTPStatus.TOO_MANY_REQUESTS or not _SECONDS.fullmatch(reset):
         return None
