@@ -144,10 +144,11 @@ class LoopShare:
         """Call `read`, which processes data from `transport`. A tenant's reads get one time slice in each pass.
 
         A later read waits with its transport paused, so that neither more data nor the end of file overtakes it.
-        It is discarded if the transport closes meanwhile.
+        It runs even if a failed write closes the transport meanwhile, so `connection_lost` must queue here too.
         """
         if self._read_s >= TIME_SLICE_S:
-            transport.pause_reading()
+            if not transport.is_closing():
+                transport.pause_reading()
             self._reads.append((transport, read))
             return
         if not self._read_s:
@@ -166,7 +167,7 @@ class LoopShare:
             transport, read = self._reads.popleft()
             if not transport.is_closing():
                 transport.resume_reading()
-                self.read(transport, read)
+            self.read(transport, read)
 
     def charge(self) -> bool:
         """Add the current step so far to the debt, and return whether the tenant is busy."""

@@ -233,6 +233,31 @@ async def test_responses_that_arrive_together_are_read_one_time_slice_per_pass(
 
 
 @pytest.mark.parametrize("anyio_backend", LOOPS)
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_early_response_that_waits_for_its_turn_outlasts_a_failed_write(authority: Authority, scheme: str):
+    """The receiver refused a large body and reset the connection. Its Retry-After was lost."""
+    writers: list[asyncio.StreamWriter] = []
+
+    async def hold(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+
+    tls = authority.serving("DNS:a.example") if scheme == "https" else None
+    async with receiving(hold, tls=tls, parse=False) as receiver, local_sender(ca_file=authority.file) as sender:
+        request, share = to(f"{scheme}://a.example:{receiver.port}/", body=bytes(16 << 20)), limits.share_of("acme")
+        result = asyncio.create_task(sender.send(request))
+        await until_async(lambda: writers and not share._read_s)
+        [connection], share._read_s = sender._pool.open, math.inf
+        writers[0].write(response(429, "Retry-After: 60"))
+        await until_async(lambda: share._reads)
+        writers[0].transport.abort()
+        await until_async(connection.transport.is_closing)
+        await asyncio.sleep(0)  # The transport reports the loss in the next pass.
+        share._begin_slice()
+        assert (await result).retry_after_s == 60
+        await until_async(lambda: not sender._pool.open)
+
+
+@pytest.mark.parametrize("anyio_backend", LOOPS)
 async def test_unsolicited_data_that_waits_for_its_turn_acknowledges_nothing(authority: Authority):
     may_send, tls = asyncio.Event(), authority.serving("DNS:a.example")
     async with (

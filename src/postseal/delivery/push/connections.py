@@ -169,8 +169,8 @@ class Connection(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Leave the pool."""
-        self.close(exc)
+        """Leave the pool, after any response that waits for its time slice."""
+        read_in_slice(self.tenant, self.transport, partial(self.close, exc))
 
     def data_received(self, data: bytes) -> None:
         """Parse response data. Invalid, excessive or unsolicited data closes the connection."""

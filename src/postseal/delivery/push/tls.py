@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import NamedTuple, cast
@@ -162,7 +163,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         self._tls = context.wrap_bio(self._admitted, self._outgoing, server_hostname=host)
         self._allowance = MAX_HANDSHAKE_BYTES
         self._reads = self._record_cost = self._missing_bytes = 0
-        self._is_established = False
+        self._is_established = self._is_aborted = False
         self._has_news = asyncio.Event()
 
     @property
@@ -203,6 +204,10 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         self._protocol.connection_made(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Close the connection, after any records that wait for their time slice."""
+        read_in_slice(self.tenant, self._transport, partial(self._close, exc))
+
+    def _close(self, exc: Exception | None) -> None:
         """Close the connection and tell the protocol once."""
         self.abort()
         self._has_news.set()
@@ -221,7 +226,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
 
     def _decrypt(self) -> None:
         try:
-            while not self.is_closing():
+            while not self._is_aborted:
                 try:
                     data = self._tls.read(_MAX_RECORD_BYTES)
                 except ssl.SSLWantReadError:
@@ -232,10 +237,10 @@ class Layer(asyncio.Protocol, asyncio.Transport):
                 if data:
                     self._protocol.data_received(data)
                 else:
-                    self.connection_lost(None)
+                    self._close(None)
         except ssl.SSLError as error:
             error.__traceback__ = error.__context__ = None
-            self.connection_lost(error)
+            self._close(error)
         self._flush()
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
@@ -245,7 +250,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
             while rest:
                 rest = rest[self._tls.write(rest) :]
         except ssl.SSLError as error:
-            self.connection_lost(error.with_traceback(None))
+            self._close(error.with_traceback(None))
         self._allowance, self._reads = min(self._allowance + MIN_RECORD_BYTES, MAX_CONTROL_BYTES), 0
         self._flush()
 
@@ -267,6 +272,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
 
     def abort(self) -> None:
         """Close the socket at once."""
+        self._is_aborted = True
         self._transport.abort()
 
     def _flush(self) -> None:
