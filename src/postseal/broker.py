@@ -36,16 +36,15 @@ def check_url(url: str) -> None:
     )
 
 
-async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client":
-    """Open a connection that never reconnects, so it buffers nothing during an outage.
-
-    The connection ignores incoming messages above `max_message_bytes`, and all headers except the status.
-    Raises OSError or the library's errors.
-    """
+def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) -> "Client":
     from nats.aio.client import Client  # noqa: PLC0415
 
     class GuardedClient(Client):
         """Limits parsing, because a publisher chooses the headers and the library parses them on the event loop."""
+
+        @property
+        def ssl_context(self) -> ssl.SSLContext:
+            return tls or super().ssl_context  # The library's option `tls` would also require TLS for nats://.
 
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
             status = STATUS_LINE.match(headers or b"")
@@ -57,9 +56,18 @@ async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client"
                 subject, reply = (name if name.isascii() else b"" for name in (subject, reply))
                 await super()._process_msg(sid, subject, reply, data, headers)
 
+    return GuardedClient()
+
+
+async def connect(url: str, *, max_message_bytes: int | None = None, tls: ssl.SSLContext | None = None) -> "Client":
+    """Open a connection that never reconnects, so it buffers nothing during an outage.
+
+    The connection ignores incoming messages above `max_message_bytes`, and all headers except the status.
+    If the connection uses TLS, `tls` replaces a new default context. Raises OSError or the library's errors.
+    """
     parts = urlsplit(url)
     login, port = "".join(parts.netloc.rpartition("@")[:2]), parts.port or DEFAULT_PORT
-    winner, failures = asyncio.Future[Client](), list[Exception]()
+    winner, failures = asyncio.Future["Client"](), list[Exception]()
 
     async def on_error(error: Exception) -> None:
         """Replace the library's logging. The library reports each cause here, but may then raise NoServersError."""
@@ -68,7 +76,7 @@ async def connect(url: str, *, max_message_bytes: int | None = None) -> "Client"
 
     async def attempt(address: str, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
-        client, host = GuardedClient(), f"[{address}]" if ":" in address else address
+        client, host = _create_client(max_message_bytes, tls), f"[{address}]" if ":" in address else address
         try:
             await client.connect(
                 [f"{parts.scheme}://{login}{host}:{port}"],

@@ -519,7 +519,7 @@ async def test_sender_spends_no_attempt_on_a_broker_restart(broker: Broker, clie
     async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
         assert (await sender.send(push("a"))).delivered
         broker.close()
-        await until_async(lambda: sender._client.is_closed)
+        await until_async(lambda: sender._connections["a"]._client.is_closed)
         failed = await sender.send(push("a"))
         assert (failed.code, failed.ours) == (Code.CONNECT_FAILED, True)
         broker.start()

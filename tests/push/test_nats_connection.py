@@ -1,14 +1,15 @@
-"""The connection that all attempts to publish to NATS share."""
+"""The connection that a tenant's attempts to publish to NATS share."""
 
 import asyncio
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from receivers import to
 from structlog.testing import capture_logs
 
 from postseal import broker
+from postseal.delivery.push.http import PushRequest
 from postseal.delivery.push.nats import configured_sender
 from postseal.http import nats
 from postseal.settings import Settings
@@ -20,18 +21,42 @@ async def test_an_attempt_that_ends_does_not_cancel_the_connection(monkeypatch: 
     """The next attempt started again with the little time that it had left, so a slow connection never opened."""
     clients, may_end = list[object](), asyncio.Event()
 
-    async def connect(_url: str, **_limits: int) -> object:
+    async def connect(_url: str, **_options: object) -> object:
         clients.append(SimpleNamespace(is_connected=True))
         await may_end.wait()
         return clients[-1]
 
     monkeypatch.setattr(broker, "connect", connect)
     async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 1) as sender:
-        leaving, staying = (asyncio.create_task(sender._connect()) for _ in range(2))
+        monkeypatch.setattr(sender, "_publish", AsyncMock(side_effect=lambda client, *_: client))
+        leaving, staying = (asyncio.create_task(sender.send(to("nats:orders"))) for _ in range(2))
         await until_async(lambda: bool(clients))
         leaving.cancel()
         may_end.set()
         assert await staying is clients[0]
+
+
+@pytest.mark.anyio
+async def test_each_tenant_has_its_own_connection_within_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    may_end = asyncio.Event()
+
+    async def publish(client: object, request: PushRequest, _name: str) -> object:
+        if request.body == b"slow":
+            await may_end.wait()
+        return client
+
+    monkeypatch.setattr(broker, "connect", AsyncMock(side_effect=lambda *_, **_options: AsyncMock()))
+    async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 2) as sender:
+        monkeypatch.setattr(sender, "_publish", publish)
+        slow = asyncio.create_task(sender.send(to("nats:orders", tenant="a", body=b"slow")))
+        a, b, b_again, c = [await sender.send(to("nats:orders", tenant=tenant)) for tenant in "abbc"]
+        assert len({a, b, c}) == 3
+        assert b_again is b
+        await until_async(lambda: b.close.called)  # The new connection replaces the idle one, not the busy one.
+        may_end.set()
+        assert await slow is a
+        assert not a.close.called
+    assert [client.close.call_count for client in (a, b, c)] == [1, 1, 1]
 
 
 @pytest.mark.anyio

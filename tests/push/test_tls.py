@@ -194,7 +194,31 @@ async def test_reading_a_response_is_charged_to_the_requests_tenant(
             charged.clear()
             assert await sender.send(to(f"{scheme}://a.example:{receiver.port}/", tenant=tenant)) == DELIVERED
             assert set(charged) == {tenant}
-    assert receiver.connections == 1
+
+
+@pytest.mark.parametrize("by_proxy", [False, True])
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_tenants_share_no_connection_or_tls_session(authority: Authority, scheme: str, by_proxy: bool):
+    """A body that the receiver had not read stayed on the connection, and failed another tenant's next push."""
+    ports: list[int] = []
+    resumed: list[bool] = []
+
+    async def record(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        ports.append(writer.get_extra_info("peername")[1])
+        resumed.append(scheme == "https" and writer.get_extra_info("ssl_object").session_reused)
+        writer.write(NO_CONTENT)
+
+    async with (
+        receiving(record, tls=authority.serving("DNS:a.example") if scheme == "https" else None) as receiver,
+        receiving(tunnel(receiver.port) if scheme == "https" else record) as proxy,
+        local_sender(ca_file=authority.file, proxy=proxy.origin if by_proxy else None) as sender,
+    ):
+        for is_test in (False, True):
+            for tenant in ("acme", "other"):
+                request = to(f"{scheme}://a.example:{receiver.port}/", tenant=tenant, is_test=is_test)
+                assert await sender.send(request) == DELIVERED
+    assert ports[0] == ports[2] != ports[1] == ports[3]
+    assert not any(resumed)
 
 
 @pytest.mark.parametrize("anyio_backend", LOOPS)

@@ -18,7 +18,7 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
-from typing import NamedTuple, cast
+from typing import NamedTuple, Protocol, cast
 from urllib.parse import unquote, urlsplit
 
 import httptools
@@ -101,12 +101,16 @@ class Response(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """The pool's key. TLS is verified for `host`; a proxy is asked to connect to `address`, if set."""
+    """The pool's key. TLS is verified for `host`; a proxy is asked to connect to `address`, if set.
+
+    The key includes the tenant, because a request can leave data on a connection, such as an unread body.
+    """
 
     tls: bool
     host: str
     port: int
     address: str | None = None
+    tenant: str = ""
 
     @classmethod
     def parse(cls, url: str) -> "Origin":
@@ -124,6 +128,17 @@ class Origin(NamedTuple):
         return text if default_port else text.removesuffix(":443" if self.tls else ":80")
 
 
+class Pooled(Protocol):
+    """A connection that counts towards the pool's limits."""
+
+    origin: Origin
+    opened_s: float
+
+    def close(self) -> None:
+        """Close the connection and remove it from the pool."""
+        ...
+
+
 class Connection(asyncio.Protocol):
     """Carries one request at a time. It discards the response body in the background, then returns to the pool."""
 
@@ -133,17 +148,17 @@ class Connection(asyncio.Protocol):
     def __init__(self, pool: "Pool", origin: Origin) -> None:
         self.origin = origin
         self.opened_s = time.monotonic()
-        self.tenant = ""  # Of the latest request. Reading the response counts against its share of the event loop.
+        self.tenant = origin.tenant  # Reading a response counts against its share of the event loop.
         self._pool = pool
         self._reader: _ResponseReader | None = None
         self._is_connect = False
 
-    async def request(self, request: bytes, tenant: str) -> Response:
+    async def request(self, request: bytes) -> Response:
         """Send a serialized request and return the response head. Raises OSError."""
         if self.transport.is_closing():
             raise NoResponse
         reader = self._reader = _ResponseReader()
-        self._is_connect, self.tenant = request.startswith(b"CONNECT "), tenant
+        self._is_connect = request.startswith(b"CONNECT ")
         self.transport.write(request)
         try:
             return await reader.head
@@ -301,11 +316,11 @@ class Pool:
     def __init__(self, tls: ssl.SSLContext, proxy_url: str | None, size: int, timeout_s: float) -> None:
         self._tls, self._size, self._timeout_s = tls, size, timeout_s
         self.proxy, self.proxy_header = (None, "") if proxy_url is None else _parse_proxy(proxy_url)
-        self.open: set[Connection] = set()
+        self.open: set[Pooled] = set()
         self._threads = HandshakeThreads()
         # Oldest first, each with the timer that closes it.
-        self._idle: dict[Origin, dict[Connection, asyncio.TimerHandle]] = {}
-        self._draining: dict[Connection, asyncio.TimerHandle] = {}
+        self._idle: dict[Origin, dict[Pooled, asyncio.TimerHandle]] = {}
+        self._draining: dict[Pooled, asyncio.TimerHandle] = {}
         self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=SILENT_FOR_S, clock=time.monotonic)
 
     def close(self) -> None:
@@ -318,7 +333,7 @@ class Pool:
         """Take the most recently used idle connection. The receiver may be about to close it."""
         if origin not in self._idle:
             return None
-        connection = next(reversed(self._idle[origin]))
+        connection = cast("Connection", next(reversed(self._idle[origin])))
         if not connection.transport.is_reading():  # Unsolicited TLS records wait for a time slice.
             connection.close()
             return None
@@ -366,7 +381,7 @@ class Pool:
         try:
             async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
                 connection = await self.connect_by_proxy(Origin(tls=False, host="", port=0), self.proxy, Caller(""))
-                await connection.request(request.encode(), "")
+                await connection.request(request.encode())
                 connection.close()
         except OSError as error:
             # A working proxy may close on this request, which does not explain a timeout.
@@ -380,7 +395,15 @@ class Pool:
         if len(self._draining) > MAX_DRAINING:
             next(iter(self._draining)).close()
 
-    def release(self, connection: Connection) -> None:
+    def use(self, connection: Pooled) -> None:
+        """Count a connection as open and busy. In a full pool, a new connection replaces an idle one."""
+        if connection not in self.open and len(self.open) >= self._size and self._idle:
+            oldest = next(iter(self._idle.values()))
+            next(iter(oldest)).close()
+        self._unlist(connection)
+        self.open.add(connection)
+
+    def release(self, connection: Pooled) -> None:
         """Keep a connection for reuse, unless it is too old."""
         self._unlist(connection)
         if time.monotonic() - connection.opened_s >= MAX_AGE_S:
@@ -389,12 +412,12 @@ class Pool:
             timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, connection.close)
             self._idle.setdefault(connection.origin, {})[connection] = timer
 
-    def remove(self, connection: Connection) -> None:
+    def remove(self, connection: Pooled) -> None:
         """Forget a closed connection."""
         self._unlist(connection)
         self.open.discard(connection)
 
-    def _unlist(self, connection: Connection) -> None:
+    def _unlist(self, connection: Pooled) -> None:
         idle = self._idle.get(connection.origin, {})
         if timer := idle.pop(connection, None) or self._draining.pop(connection, None):
             timer.cancel()
@@ -403,11 +426,8 @@ class Pool:
 
     @contextmanager
     def _opening(self, origin: Origin) -> Generator[Connection]:
-        if len(self.open) >= self._size and self._idle:
-            oldest = next(iter(self._idle.values()))
-            next(iter(oldest)).close()
         connection = Connection(self, origin)
-        self.open.add(connection)
+        self.use(connection)
         try:
             yield connection
         except BaseException:
@@ -452,7 +472,7 @@ class Pool:
         target = connection.origin.authority(default_port=True)
         request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{self.proxy_header}\r\n"
         try:
-            response = await connection.request(request.encode(), caller.tenant)
+            response = await connection.request(request.encode())
         except OSError:
             raise ProxyFailed(PROXY_SILENT) from None
         if response.status != HTTPStatus.OK:

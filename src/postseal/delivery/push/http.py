@@ -145,6 +145,11 @@ class HttpSender:
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
 
+    @property
+    def pool(self) -> Pool:
+        """The open connections."""
+        return self._pool
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -160,7 +165,7 @@ class HttpSender:
             origin, host, path = _parse_url(request.url, self._allow_http)
         except ValueError as error:
             return _blocked(Code.ADDRESS_REFUSED, str(error))
-        attempt = _Attempt(await request.sign(self._now()), origin, host, path)
+        attempt = _Attempt(await request.sign(self._now()), origin._replace(tenant=request.tenant), host, path)
         return await (self._test(attempt) if request.is_test else self._attempt(attempt))
 
     async def _test(self, attempt: _Attempt) -> AttemptResult:
@@ -254,7 +259,7 @@ class HttpSender:
             path = f"http://{connection.origin.authority()}{path}"
             headers += self._pool.proxy_header
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
-        response = await connection.request(head.encode() + request.body, request.tenant)
+        response = await connection.request(head.encode() + request.body)
         if is_relayed:
             connections.check_proxy_response(response, connection.origin, host)
         result = classify_response(response.status, response.headers, self._now())

@@ -9,13 +9,17 @@ ids per stream, and an application can choose the id of a delivery.
 
 import asyncio
 import re
+import ssl
 import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Self
 
 import structlog
 
 from postseal import broker
+from postseal.delivery.push.connections import Origin
 from postseal.delivery.push.http import HttpSender, PushRequest, http_sender
 from postseal.errors import StartupError
 from postseal.rules.delivery import AttemptResult, Code
@@ -26,7 +30,7 @@ if TYPE_CHECKING:
     from nats.aio.client import Client
 
 NATS_URL = re.compile("nats:([a-z0-9_-]{1,63})")
-HEADER_BYTES = 4096  # Headers count towards the broker's limit, and exceeding it would close the shared connection.
+HEADER_BYTES = 4096  # Headers count towards the broker's limit, and exceeding it would close the connection.
 MAX_ACK_BYTES = 4096  # A subscriber can reply in place of the stream, and the reply is parsed as JSON.
 MESSAGE_TOO_LARGE = 10054  # JetStream's error code
 
@@ -37,23 +41,55 @@ _TOO_LARGE = AttemptResult(
 )
 
 
+class _Connection:
+    """One tenant's connection, which carries its concurrent attempts. It opens on first use, and again after a loss."""
+
+    def __init__(
+        self, tenant: str, connect: Callable[[], Awaitable["Client"]], on_close: Callable[["_Connection"], None]
+    ) -> None:
+        self.origin = Origin(tls=False, host="", port=0, tenant=tenant)  # No HTTP origin has an empty host.
+        self.opened_s = time.monotonic()
+        self.attempts = 0
+        self._client: Client | None = None
+        self._connect, self._on_close = connect, on_close
+        self._connecting = SharedTask(self._reconnect)
+
+    async def get_client(self) -> "Client":
+        return self._client if self._client and self._client.is_connected else await self._connecting.run()
+
+    async def _reconnect(self) -> "Client":
+        self._client = await self._connect()
+        return self._client
+
+    def close(self) -> None:
+        self._on_close(self)
+
+    async def disconnect(self) -> None:
+        await self._connecting.stop()
+        if self._client:
+            await broker.close(self._client)
+
+
 class NatsSender:
-    """A `Sender` for `nats:` URLs that passes other URLs to `http`. Use it as an async context manager."""
+    """A `Sender` for `nats:` URLs that passes other URLs to `http`. Use it as an async context manager.
+
+    Each tenant has its own connection, because the broker slows a connection whose subscribers do not read.
+    These connections count towards the limits of the HTTP pool.
+    """
 
     def __init__(self, url: str, http: HttpSender, timeout_s: float) -> None:
         self._url, self._http, self._timeout_s = url, http, timeout_s
-        self._client: Client | None = None
+        self._tls = ssl.create_default_context()  # A context for each connection would block the event loop.
+        self._connections: dict[str, _Connection] = {}
+        self._closing: set[asyncio.Task[None]] = set()
         self._failure: str | None = None
-        self._connecting = SharedTask(self._reconnect)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self._http.__aexit__()
-        await self._connecting.stop()
-        if self._client:
-            await broker.close(self._client)
+        await asyncio.gather(*self._closing)
 
     async def send(self, request: PushRequest) -> AttemptResult:
         """Make one attempt, as `Sender` specifies. The acknowledgement of the tenant's stream is success."""
@@ -63,18 +99,34 @@ class NatsSender:
             return AttemptResult(Code.SECRET_UNUSABLE, ours=True)
         request = await request.sign(time.time())
         try:
-            async with asyncio.timeout(self._timeout_s):
-                return await self._publish(await self._connect(), request, target[1])
+            async with asyncio.timeout(self._timeout_s), self._using(request.tenant) as client:
+                return await self._publish(client, request, target[1])
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             advice = f"NATS cannot be used, because {broker.describe(error)}."
             return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=advice)
 
-    async def _connect(self) -> "Client":
-        return self._client if self._client and self._client.is_connected else await self._connecting.run()
-
-    async def _reconnect(self) -> "Client":
+    @asynccontextmanager
+    async def _using(self, tenant: str) -> AsyncGenerator["Client"]:
+        if not (connection := self._connections.get(tenant)):
+            connection = self._connections[tenant] = _Connection(tenant, self._connect, self._close)
+        self._http.pool.use(connection)
+        connection.attempts += 1
         try:
-            self._client = await broker.connect(self._url, max_message_bytes=MAX_ACK_BYTES)
+            yield await connection.get_client()
+        finally:
+            connection.attempts -= 1
+            if not connection.attempts and connection in self._http.pool.open:
+                self._http.pool.release(connection)
+
+    def _close(self, connection: _Connection) -> None:
+        del self._connections[connection.origin.tenant]
+        self._http.pool.remove(connection)
+        self._closing.add(task := asyncio.create_task(connection.disconnect()))
+        task.add_done_callback(self._closing.discard)
+
+    async def _connect(self) -> "Client":
+        try:
+            client = await broker.connect(self._url, max_message_bytes=MAX_ACK_BYTES, tls=self._tls)
         except Exception as error:
             before, self._failure = self._failure, broker.describe(error)
             if self._failure != before:
@@ -83,7 +135,7 @@ class NatsSender:
         if self._failure:
             _log.info("nats_connected")
         self._failure = None
-        return self._client
+        return client
 
     async def _publish(self, client: "Client", request: PushRequest, name: str) -> AttemptResult:
         from nats.js.errors import APIError, NoStreamResponseError  # noqa: PLC0415 - the library is optional

@@ -168,7 +168,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
 
     @property
     def tenant(self) -> str:
-        """The tenant of the latest request."""
+        """The tenant that owns the connection."""
         return getattr(self._protocol, "tenant", "")
 
     async def shake_hands(self, threads: HandshakeThreads, caller: Caller) -> None:
