@@ -7,7 +7,7 @@ import socket
 import ssl
 from contextlib import suppress
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit
 
 from postseal import names
@@ -144,3 +144,5 @@ async def close(client: "Client") -> None:
     with suppress(Exception):
         async with asyncio.timeout(CLOSE_TIMEOUT_S):
             await client.close()
+    with suppress(Exception):  # The library waits for unsent data, so a stalled broker would keep the socket open.
+        cast("Any", client)._transport._io_writer.transport.abort()  # noqa: SLF001

@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -45,7 +46,7 @@ async def test_each_tenant_has_its_own_connection_within_the_limit(monkeypatch: 
             await may_end.wait()
         return client
 
-    monkeypatch.setattr(broker, "connect", AsyncMock(side_effect=lambda *_, **_options: AsyncMock()))
+    monkeypatch.setattr(broker, "connect", AsyncMock(side_effect=lambda *_, **_options: Mock(close=AsyncMock())))
     async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 2) as sender:
         monkeypatch.setattr(sender, "_publish", publish)
         slow = asyncio.create_task(sender.send(to("nats:orders", tenant="a", body=b"slow")))
@@ -91,3 +92,26 @@ def test_a_url_whose_host_may_be_part_of_the_password_or_is_invalid_is_refused(u
     with pytest.raises(ValueError, match="write the NATS URL") as raised:
         broker.check_url(url)
     assert "cret" not in str(raised.value)
+
+
+@pytest.mark.anyio
+async def test_closing_releases_the_socket_of_a_stalled_broker(monkeypatch: pytest.MonkeyPatch):
+    """Regression: the library waited for its unsent data, and the socket stayed open."""
+    monkeypatch.setattr(broker, "CLOSE_TIMEOUT_S", 0.05)
+    writers = list[asyncio.StreamWriter]()
+
+    async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        writer.write(b'INFO {"server_id":"x","version":"2.9.10","max_payload":1048576}\r\n')
+        await reader.readuntil(b"PING\r\n")
+        writer.write(b"PONG\r\n")
+
+    async with await asyncio.start_server(stall, "127.0.0.1", 0) as server:
+        client: Any = await broker.connect(f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        sock = client._transport._io_writer.get_extra_info("socket")
+        client._transport.write(bytes(32 << 20))
+        await broker.close(client)
+        await asyncio.sleep(0)
+        is_open = sock.fileno() >= 0
+        writers[0].transport.abort()
+    assert not is_open

@@ -47,7 +47,7 @@ class _Connection:
     def __init__(
         self, tenant: str, connect: Callable[[], Awaitable["Client"]], on_close: Callable[["_Connection"], None]
     ) -> None:
-        self.origin = Origin(tls=False, host="", port=0, tenant=tenant)  # No HTTP origin has an empty host.
+        self.origin = Origin(tls=False, host="", port=0, tenant=tenant)  # A tenant's HTTP origin has a host.
         self.opened_s = time.monotonic()
         self.attempts = 0
         self._client: Client | None = None
