@@ -144,7 +144,7 @@ class LoopShare:
         """Call `read`, which processes data from `transport`. A tenant's reads get one time slice in each pass.
 
         A later read waits with its transport paused, so that neither more data nor the end of file overtakes it.
-        It runs even if a failed write closes the transport meanwhile, so `connection_lost` must queue here too.
+        A queued read runs even if a failed write closes the transport, so `connection_lost` must queue here too.
         """
         if self._read_s >= TIME_SLICE_S:
             if not transport.is_closing():

@@ -183,3 +183,17 @@ async def test_late_cancellation_spares_the_next_user_of_the_connection(monkeypa
         await asyncio.wait(tasks)
         assert (tasks[0].cancelled(), await tasks[1]) == (True, DELIVERED)
     assert (len(receiver.requests), receiver.connections) == (2, 1)
+
+
+async def test_connection_is_not_reused_after_a_server_error():
+    """Regression: every retry went to the broken address, because its connection stayed open."""
+    ports: set[int] = set()
+
+    async def fail(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        ports.add(writer.get_extra_info("peername")[1])
+        writer.write(b"HTTP/1.1 502 No\r\nContent-Length: 0\r\n\r\n")
+
+    async with receiving(fail) as receiver, local_sender() as sender:
+        for _ in range(2):
+            assert (await sender.send(to(receiver.url))).status == 502
+    assert len(ports) == 2

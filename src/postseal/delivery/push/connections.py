@@ -303,7 +303,9 @@ class _ResponseReader:
         self._headers = {}  # Keeps interim headers and trailers out of the final head.
 
     def on_message_complete(self) -> None:
-        self.is_complete, self.keep_alive = self.head.done(), self._parser.should_keep_alive()
+        # After a 5xx, the retry needs a new connection to reach another address of the host.
+        is_healthy = self._parser.get_status_code() < HTTPStatus.INTERNAL_SERVER_ERROR
+        self.is_complete, self.keep_alive = self.head.done(), is_healthy and self._parser.should_keep_alive()
 
 
 class Pool:

@@ -307,7 +307,7 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
 def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:
     """Read the longest Retry-After (seconds or a date), or for status 429 RateLimit-Reset (seconds or Unix time)."""
     waits_s: list[float] = []
-    for value in headers.get("retry-after", "").split(","):  # This cuts off a date's weekday, which is optional.
+    for value in headers.get("retry-after", "").split(",")[:16]:  # This cuts off a date's optional weekday.
         if number := _SECONDS.fullmatch(value.strip()):
             waits_s.append(float(number[0]))
         elif (until_s := _parse_date(value)) is not None:
