@@ -47,8 +47,8 @@ from postseal.wire.keyset import KeysetRefused
 RATE_LIMIT_WAIT_S = 300.0
 READ_REPEATS = 5
 READ_REPEATS_S = 10.0  # A read that still fails after this long is not repeated.
-MAX_UNREAD_STREAMS = 3  # After this many, the enrolment reads only the streams that it needs, or timeouts would add up.
-# An enrolment of the same device does not end these conditions. The subject of each of the codes ends with a project.
+MAX_UNREAD_STREAMS = 3  # After this many failures, the known streams are skipped, so that timeouts do not add up.
+# Enrolling the same device does not end these conditions. With these codes, the subject ends with a project's name.
 LASTING_CODES = ("handler_failed", "handler_died", "handler_hangs", "program_running", "delivery_invalid")
 LASTING_SUBJECTS = ("outbox", "results", "damaged results", "receiver")
 
@@ -390,7 +390,7 @@ def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) 
     """Return the service's next sequence for each project, or the home's own if the service's cannot be read.
 
     The home's sequence counts only for a stream that the same device already uses, and that has no known conflict.
-    A sync compares that stream with the service's before it sends, and blocks the stream if the home is behind.
+    If the home was restored from a backup, a later sync blocks the stream, as it would without an enrolment.
     """
     select = """
         SELECT project, next FROM streams, device d
@@ -413,7 +413,7 @@ def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) 
             if project not in sequences:
                 advice = f"{error.advice} A proxy must allow GET {path}.".lstrip()
                 raise Unreachable(problem, error.retry_after_s, advice, code=error.code) from None
-            _log.warning("%s. The next sync checks the stream. A proxy must allow GET %s.", problem, path)
+            _log.warning("%s. The device keeps its own sequence. A proxy must allow GET %s.", problem, path)
             unread += 1
     return sequences
 
