@@ -369,10 +369,55 @@ def test_an_address_that_starts_to_refuse_everything_is_left():
         closing(HttpClient(session := Session(f"http://two.example:{port}"))) as client,
     ):
         client.get("/")
-        session.responded_s -= http.RECONNECT_S
+        session.responded_s -= http.TRUST_ADDRESS_S
         with pytest.raises(RequestLost, match="404"):
             client.get("/")
         assert client.get("/").read(dict[str, int]) == {}
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_first_request_passes_an_address_without_its_database():
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(responding(answer("503 No", problem("unavailable", retryable=True))), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+    ):
+        assert client.get("/").read(dict[str, int]) == {}
+
+
+def test_a_third_address_is_reached_after_the_working_one_breaks(monkeypatch: pytest.MonkeyPatch):
+    """Regression: each failure at the second address led back to the first."""
+    resolve, hosts = socket.getaddrinfo, ["127.0.0.2", "127.0.0.3", "127.0.0.1"]
+
+    def resolve_to_three(host: str, *arguments: Any, **options: Any) -> list[Any]:
+        found = hosts if host == "three.example" else [host]
+        return [info for each in found for info in resolve(each, *arguments, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_to_three)
+    healthy, broken = answer("200 OK", b"{}"), answer("502 No", b"<html>")
+    with (
+        listening(responding(healthy)) as port,
+        listening(recording([], broken), at=("127.0.0.3", port)),
+        listening(responding(healthy, broken), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://three.example:{port}"))) as client,
+    ):
+        client.get("/")
+        with pytest.raises(RequestLost, match="502"):
+            client.get("/")
+        client.get("/")
+        assert client.connection.address == "127.0.0.1"
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_lost_claim_is_not_repeated_at_another_address():
+    """Its leases may have run out. A repeat would not show them, and the next claim would charge an attempt."""
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(responding(answer("504 No", b"<html>")), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+        pytest.raises(RequestLost, match="504"),
+    ):
+        client.post(http.CLAIM_PATH, {})
 
 
 @pytest.mark.parametrize("has_certificate", [False, True])

@@ -39,6 +39,9 @@ SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any oth
 WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
 """After these reasons the client reconnects, which resolves the host name again and tries its next address."""
 RECONNECT_S: Final = 60.0  # The shortest interval between these reconnections. A fleet must not flood a proxy.
+TRUST_ADDRESS_S: Final = (
+    15.0  # How long after a response a 4xx is no fault of the address. A consumer retries for 30 s.
+)
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
@@ -84,8 +87,8 @@ class Session:
     credential: str | None = field(default=None, repr=False)
     contact_ms: int | None = None
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
-    working_address = cast("str | None", None)  # Where the service last responded.
-    responded_s = -math.inf  # When it did so.
+    working_address = cast("str | None", None)  # Where the service last responded, until a request fails there.
+    responded_s = -math.inf  # When the service last responded.
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
 
@@ -241,16 +244,20 @@ class HttpClient:
         """
         backoff, repeats = Backoff(), THROTTLED_REPEATS if self.may_repeat and not self._is_throttled else 0
         headers = {"User-Agent": self.user_agent, **headers}
+        # A failed claim may have leased commands. Its recovery tries the next address.
+        may_fail_over = self.may_repeat and path != CLAIM_PATH
 
         def exchange() -> Response:
             self.connection.was_suspended = False
             try:
-                return self._exchange(method, url, path, body, headers, wait_s)
+                response = self._exchange(method, url, path, body, headers, wait_s)
+                if not (self._may_fail_over and may_fail_over):
+                    return response
             except Unreachable as error:
                 if isinstance(error, Throttled):
                     self._on_throttled()
                 # A suspension uses up the deadline and breaks connections, so its failure is no sign of an outage.
-                is_worthwhile = self.connection.was_suspended or self._may_fail_over
+                is_worthwhile = self.connection.was_suspended or (self._may_fail_over and may_fail_over)
                 if not (is_worthwhile and self.may_repeat) or self.connection.aborted.is_set():
                     raise
             return self._exchange(method, url, path, body, headers, wait_s)
@@ -332,19 +339,24 @@ class HttpClient:
     def _on_failure(self, error: BaseException, *, was_connected: bool) -> None:
         """Disconnect, also after a signal: the next request would read this request's response.
 
-        The next request normally tries another address. It stays if a gateway refused only this request.
+        The next request tries another address, with one exception.
+        The client keeps the address if a gateway refused only this request.
         """
         self.failed_s, self._is_throttled = time.monotonic(), isinstance(error, Throttled)
         connection, working, failed = self.connection, self.session.working_address, self.connection.address
         code, status = getattr(error, "code", ""), error.status if isinstance(error, ForeignResponse) else 0
         is_refusal = code == "request_too_large" or HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
-        stays = is_refusal and failed == working and self.failed_s - self.session.responded_s < RECONNECT_S
+        stays = is_refusal and failed == working and self.failed_s - self.session.responded_s < TRUST_ADDRESS_S
         connection.disconnect(has_failed=not stays)
         if failed != working:
             connection.prefer(working)
+        elif not stays:
+            self.session.working_address = None
         # A failure to connect has already tried all addresses, and `_transmit` repeats a throttled request itself.
         is_outage = (was_connected or code == "proxy_failed") and not (is_refusal or self._is_throttled)
-        self._may_fail_over = is_outage and failed not in (working, connection.address)
+        # After the working address has failed too, the link is the likely cause of a timeout, and two would add up.
+        is_link_suspect = not status and working is None and self.session.responded_s > -math.inf
+        self._may_fail_over = is_outage and not is_link_suspect and failed not in (working, connection.address)
 
     def _on_throttled(self) -> None:
         """Close the session's idle connections, because the gateway may limit the connections of an address."""
@@ -359,15 +371,19 @@ class HttpClient:
                     client._lock.release()  # noqa: SLF001
 
     def _on_response(self, response: Response) -> None:
-        self._is_throttled = False
+        self._is_throttled = self._may_fail_over = False
+        address = self.connection.address
         if response.reason not in WRONG_SERVER_REASONS:
-            self.session.working_address, self.session.responded_s = self.connection.address, time.monotonic()
+            self.session.working_address, self.session.responded_s = address, time.monotonic()
             return
-        if self.session.working_address == self.connection.address:
+        if self.session.working_address == address:
             self.session.working_address = None
         if time.monotonic() - self._reconnected_s >= RECONNECT_S:
             self._reconnected_s = time.monotonic()
             self.connection.disconnect(has_failed=True)
+            # A process that makes a single call would otherwise never get past this address.
+            is_first = self.session.responded_s == -math.inf and response.reason == Reason.UNAVAILABLE
+            self._may_fail_over = is_first and self.connection.address != address
 
     def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes) -> Response:
         """Parse a response, and let it report the service's time to the session once it is verified."""
