@@ -5,7 +5,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
 ARGS ?=
-WORKERS ?= 3
+WORKERS ?= 4
 
 .PHONY: bench-device bench-parts bench-fleet bench-sweep help install setup demo test soak check bench bench-large bench-growing bench-outbox lock clean
 .PHONY: bench-console bench-enqueue bench-feed dist dist-files dist-test ha
