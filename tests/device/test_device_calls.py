@@ -385,6 +385,35 @@ def test_a_first_request_passes_an_address_without_its_database():
         assert client.get("/").read(dict[str, int]) == {}
 
 
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize(("refusal", "failures"), [("429 No", 0), ("413 No", 2)])
+def test_repeated_refusals_of_the_working_address_lead_to_the_next(refusal: str, failures: int):
+    def gateway(connection: socket.socket) -> None:
+        while request := read_request(connection):
+            connection.sendall(answer(refusal, b"<html>") if b"/large" in request else answer("200 OK", b"{}"))
+
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(gateway, at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+    ):
+        client.get("/")
+        for _ in range(failures):
+            with pytest.raises(RequestLost):
+                client.get("/large")
+            client.get("/")
+        assert client.get("/large").read(dict[str, int]) == {}
+
+
+def test_an_earlier_failure_does_not_repeat_a_batch_that_took_another_way(monkeypatch: pytest.MonkeyPatch):
+    """Regression: after an HTTP outage, each batch was published to NATS twice."""
+    client, exchanges = HttpClient(Session("http://127.0.0.1:1")), list[None]()
+    client._may_fail_over = True
+    monkeypatch.setattr(client, "_exchange", lambda *_: exchanges.append(None) or SimpleNamespace(problem=None))
+    client.get("/")
+    assert len(exchanges) == 1
+
+
 def test_a_third_address_is_reached_after_the_working_one_breaks(monkeypatch: pytest.MonkeyPatch):
     """Regression: each failure at the second address led back to the first."""
     resolve, hosts = socket.getaddrinfo, ["127.0.0.2", "127.0.0.3", "127.0.0.1"]

@@ -39,9 +39,7 @@ SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any oth
 WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
 """After these reasons the client reconnects, which resolves the host name again and tries its next address."""
 RECONNECT_S: Final = 60.0  # The shortest interval between these reconnections. A fleet must not flood a proxy.
-TRUST_ADDRESS_S: Final = (
-    15.0  # How long after a response a 4xx is no fault of the address. A consumer retries for 30 s.
-)
+TRUST_ADDRESS_S: Final = 15.0  # How long after a response a 4xx is no fault of the address.
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
@@ -150,6 +148,7 @@ class HttpClient:
         self._is_long_poll = self._is_throttled = False
         self._started_s = 0.0  # The start of the latest request.
         self._reconnected_s = -math.inf
+        self._has_stayed = False  # Whether the previous failure kept the address.
         self._may_fail_over = False  # Whether another address may serve the request that has just failed.
         _clients[self] = None
 
@@ -248,7 +247,7 @@ class HttpClient:
         may_fail_over = self.may_repeat and path != CLAIM_PATH
 
         def exchange() -> Response:
-            self.connection.was_suspended = False
+            self.connection.was_suspended = self._may_fail_over = False
             try:
                 response = self._exchange(method, url, path, body, headers, wait_s)
                 if not (self._may_fail_over and may_fail_over):
@@ -339,14 +338,15 @@ class HttpClient:
     def _on_failure(self, error: BaseException, *, was_connected: bool) -> None:
         """Disconnect, also after a signal: the next request would read this request's response.
 
-        The next request tries another address, with one exception.
-        The client keeps the address if a gateway refused only this request.
+        The next request tries another address. After a gateway's 4xx at the working address, the request is the
+        likely cause, so the client stays there, but never twice in a row.
         """
         self.failed_s, self._is_throttled = time.monotonic(), isinstance(error, Throttled)
         connection, working, failed = self.connection, self.session.working_address, self.connection.address
         code, status = getattr(error, "code", ""), error.status if isinstance(error, ForeignResponse) else 0
         is_refusal = code == "request_too_large" or HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
-        stays = is_refusal and failed == working and self.failed_s - self.session.responded_s < TRUST_ADDRESS_S
+        is_trusted = failed == working and self.failed_s - self.session.responded_s < TRUST_ADDRESS_S
+        stays = self._has_stayed = is_refusal and is_trusted and not (self._is_throttled or self._has_stayed)
         connection.disconnect(has_failed=not stays)
         if failed != working:
             connection.prefer(working)
@@ -371,7 +371,7 @@ class HttpClient:
                     client._lock.release()  # noqa: SLF001
 
     def _on_response(self, response: Response) -> None:
-        self._is_throttled = self._may_fail_over = False
+        self._is_throttled = False
         address = self.connection.address
         if response.reason not in WRONG_SERVER_REASONS:
             self.session.working_address, self.session.responded_s = address, time.monotonic()
