@@ -82,7 +82,7 @@ def pytest_configure(config: pytest.Config) -> None:
         root = Path(tempfile.mkdtemp(prefix="postseal-tests-", dir=_quick_place()))
         root.chmod(0o711)
         os.environ[ROOT_VARIABLE] = str(root)
-        # Devices sync every write. Only the long campaigns wait for a real disk, and meet its file system.
+        # Devices sync every write. Only the long campaigns use a real disk, because it is slow.
         if config.option.basetemp is None and config.option.markexpr != "soak":
             config.option.basetemp = str(root / "tmp")
         data = root / "data"

@@ -182,7 +182,7 @@ class Claims:
         return response
 
     def list_leases(self, token: str, *, renew: bool) -> Claim:
-        """List the token's leases in `omitted`. `renew` restarts them, and includes those that have run out."""
+        """List the token's leases in `omitted`. `renew` restarts them, and includes expired leases."""
         self._number += 1
         request = {"number": self._number, "token": token, "only": list[str]()}
         return self._repeat(request | {"renew": True} if renew else request, self._http)

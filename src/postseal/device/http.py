@@ -39,7 +39,7 @@ SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any oth
 WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
 """After these reasons the client reconnects, which resolves the host name again and tries its next address."""
 RECONNECT_S: Final = 60.0  # The shortest interval between these reconnections. A fleet must not flood a proxy.
-TRUST_ADDRESS_S: Final = 15.0  # How long after a response a 4xx is no fault of the address.
+TRUST_ADDRESS_S: Final = 15.0  # For this long after a response, the client blames a 4xx on the request.
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
