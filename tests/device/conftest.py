@@ -1,13 +1,17 @@
 """Device fixtures: one service per module and one tenant per test."""
 
+import socket
+import ssl
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from plane import Opened, Plane, open_pools, running_plane
 
+from certificates import make_authority
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.device import Device, batches, client, http, sync
@@ -69,3 +73,18 @@ def device(home: Path, opened: Opened) -> Device:
 def unordered(plane: Plane, home: Path) -> None:
     """Let `sensor` claim several commands at once, and past a failing one."""
     plane.operate(change_destination, DestinationChange("apollo", "sensor", unordered=True))
+
+
+@pytest.fixture
+def two_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
+    """Resolve two.example and three.example, both with 127.0.0.1 last. Return a server's context for two.example."""
+    authority, resolve = make_authority(tmp_path), socket.getaddrinfo
+    hosts = {"two.example": ["127.0.0.2", "127.0.0.1"], "three.example": ["127.0.0.2", "127.0.0.3", "127.0.0.1"]}
+
+    def resolve_to_several(host: str, *arguments: Any, **options: Any) -> list[Any]:
+        return [info for each in hosts.get(host, [host]) for info in resolve(each, *arguments, **options)]
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    monkeypatch.setenv("no_proxy", "*")
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_to_several)
+    return authority.serving("DNS:two.example")

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from http.client import HTTPResponse
 from itertools import count, repeat
@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from hostile import Script, answer, between, listening, problem, read_request, recording, responding
-from plane import Plane, run_program, send, set_url
+from plane import Plane, run_program, set_url
 
 from certificates import make_authority
 from postseal.consumer.transport import _Client
@@ -277,212 +277,6 @@ def test_the_pause_after_a_throttled_request_can_be_aborted(monkeypatch: pytest.
     assert time.monotonic() - started_s < WAIT_LIMIT_S
 
 
-@pytest.fixture
-def two_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
-    """Resolve two.example to 127.0.0.2 and 127.0.0.1, and return a server's context for that name."""
-    authority, resolve = make_authority(tmp_path), socket.getaddrinfo
-
-    def resolve_to_two(host: str, *arguments: Any, **options: Any) -> list[Any]:
-        found = ["127.0.0.2", "127.0.0.1"] if host == "two.example" else [host]
-        return [info for each in found for info in resolve(each, *arguments, **options)]
-
-    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
-    monkeypatch.setenv("no_proxy", "*")
-    monkeypatch.setattr(socket, "getaddrinfo", resolve_to_two)
-    return authority.serving("DNS:two.example")
-
-
-@pytest.mark.usefixtures("two_addresses")
-def test_a_short_job_does_not_wait_for_a_silent_address(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    """Regression: each run ended before the first address had timed out."""
-    monkeypatch.setattr("postseal.device.connection.CONNECT_TIMEOUT_S", 2 * WAIT_LIMIT_S)
-    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
-    port = int(plane.url.rpartition(":")[2])
-    set_url(device, f"http://two.example:{port}")
-    with (
-        socket.create_server(("127.0.0.2", port), backlog=0) as full,
-        socket.create_connection(full.getsockname()),  # The kernel now drops further attempts.
-        device.connected(),
-    ):
-        send(device, 1)
-    assert plane.numbers("sensor") == [1]
-
-
-@pytest.mark.parametrize("scheme", ["http", "https"])
-def test_an_address_that_accepts_and_then_hangs_is_avoided(
-    two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, scheme: str
-):
-    hosts, set_option = list[str](), socket.socket.setsockopt
-
-    def on_connected(sock: socket.socket, level: int, *option: Any) -> None:
-        set_option(sock, level, *option)
-        if level != socket.IPPROTO_TCP:
-            return
-        hosts.append(sock.getpeername()[0])
-        name = "connection.CONNECT_TIMEOUT_S" if scheme == "https" else "http.RESPONSE_TIMEOUT_S"
-        monkeypatch.setattr(f"postseal.device.{name}", 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
-
-    monkeypatch.setattr(socket.socket, "setsockopt", on_connected)
-    context = two_addresses if scheme == "https" else None
-    with (
-        listening(responding(answer("200 OK", b"{}", "Connection: close")), context) as port,
-        socket.create_server(("127.0.0.2", port)),
-        closing(HttpClient(Session(f"{scheme}://two.example:{port}"))) as client,
-    ):
-        for _ in range(2):
-            assert client.get("/").read(dict[str, int]) == {}
-    assert hosts == ["127.0.0.2", "127.0.0.1", "127.0.0.1"]
-
-
-@pytest.mark.usefixtures("two_addresses")
-@pytest.mark.parametrize("refusal", ["401 No", "403 No", "413 No"])
-def test_a_broken_address_costs_a_session_one_request(refusal: str):
-    """Regression: each client began at the broken address, and each refusal of a gateway led back to it."""
-    broken = list[bytes]()
-
-    def gateway(connection: socket.socket) -> None:
-        while request := read_request(connection):
-            connection.sendall(answer(refusal, b"<html>") if b"/refused" in request else answer("200 OK", b"{}"))
-
-    with listening(gateway) as port, listening(recording(broken, answer("502 No", b"<html>")), at=("127.0.0.2", port)):
-        session = Session(f"http://two.example:{port}")
-        for _ in range(2):
-            with closing(HttpClient(session)) as client:
-                assert client.get("/").read(dict[str, int]) == {}
-                with pytest.raises(RequestLost, match=refusal[:3]):
-                    client.get("/refused")
-                assert client.get("/").read(dict[str, int]) == {}
-    assert len(broken) == 1
-
-
-@pytest.mark.usefixtures("two_addresses")
-def test_an_address_that_starts_to_refuse_everything_is_left():
-    first = [answer("200 OK", b"{}")]
-
-    def decommissioned(connection: socket.socket) -> None:
-        while read_request(connection):
-            connection.sendall(first.pop() if first else answer("404 No", b"<html>"))
-
-    with (
-        listening(responding(answer("200 OK", b"{}"))) as port,
-        listening(decommissioned, at=("127.0.0.2", port)),
-        closing(HttpClient(session := Session(f"http://two.example:{port}"))) as client,
-    ):
-        client.get("/")
-        session.responded_s -= http.TRUST_ADDRESS_S
-        with pytest.raises(RequestLost, match="404"):
-            client.get("/")
-        assert client.get("/").read(dict[str, int]) == {}
-
-
-@pytest.mark.usefixtures("two_addresses")
-def test_a_first_request_passes_an_address_without_its_database():
-    with (
-        listening(responding(answer("200 OK", b"{}"))) as port,
-        listening(responding(answer("503 No", problem("unavailable", retryable=True))), at=("127.0.0.2", port)),
-        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
-    ):
-        assert client.get("/").read(dict[str, int]) == {}
-
-
-@pytest.mark.usefixtures("two_addresses")
-@pytest.mark.parametrize(("refusal", "failures"), [("429 No", 0), ("413 No", 2)])
-def test_repeated_refusals_of_the_working_address_lead_to_the_next(refusal: str, failures: int):
-    def gateway(connection: socket.socket) -> None:
-        while request := read_request(connection):
-            connection.sendall(answer(refusal, b"<html>") if b"/large" in request else answer("200 OK", b"{}"))
-
-    with (
-        listening(responding(answer("200 OK", b"{}"))) as port,
-        listening(gateway, at=("127.0.0.2", port)),
-        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
-    ):
-        client.get("/")
-        for _ in range(failures):
-            with pytest.raises(RequestLost):
-                client.get("/large")
-            client.get("/")
-        assert client.get("/large").read(dict[str, int]) == {}
-
-
-def test_an_earlier_failure_does_not_repeat_a_batch_that_took_another_way(monkeypatch: pytest.MonkeyPatch):
-    """Regression: after an HTTP outage, each batch was published to NATS twice."""
-    client, exchanges = HttpClient(Session("http://127.0.0.1:1")), list[None]()
-    client._may_fail_over = True
-    monkeypatch.setattr(client, "_exchange", lambda *_: exchanges.append(None) or SimpleNamespace(problem=None))
-    client.get("/")
-    assert len(exchanges) == 1
-
-
-def test_a_third_address_is_reached_after_the_working_one_breaks(monkeypatch: pytest.MonkeyPatch):
-    """Regression: each failure at the second address led back to the first."""
-    resolve, hosts = socket.getaddrinfo, ["127.0.0.2", "127.0.0.3", "127.0.0.1"]
-
-    def resolve_to_three(host: str, *arguments: Any, **options: Any) -> list[Any]:
-        found = hosts if host == "three.example" else [host]
-        return [info for each in found for info in resolve(each, *arguments, **options)]
-
-    monkeypatch.setattr(socket, "getaddrinfo", resolve_to_three)
-    healthy, broken = answer("200 OK", b"{}"), answer("502 No", b"<html>")
-    with (
-        listening(responding(healthy)) as port,
-        listening(recording([], broken), at=("127.0.0.3", port)),
-        listening(responding(healthy, broken), at=("127.0.0.2", port)),
-        closing(HttpClient(Session(f"http://three.example:{port}"))) as client,
-    ):
-        client.get("/")
-        with pytest.raises(RequestLost, match="502"):
-            client.get("/")
-        client.get("/")
-        assert client.connection.address == "127.0.0.1"
-
-
-@pytest.mark.usefixtures("two_addresses")
-def test_a_lost_claim_is_not_repeated_at_another_address():
-    """Its leases may have run out. A repeat would not show them, and the next claim would charge an attempt."""
-    with (
-        listening(responding(answer("200 OK", b"{}"))) as port,
-        listening(responding(answer("504 No", b"<html>")), at=("127.0.0.2", port)),
-        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
-        pytest.raises(RequestLost, match="504"),
-    ):
-        client.post(http.CLAIM_PATH, {})
-
-
-@pytest.mark.parametrize("has_certificate", [False, True])
-def test_an_address_whose_handshake_fails_is_skipped(
-    two_addresses: ssl.SSLContext, tmp_path_factory: pytest.TempPathFactory, *, has_certificate: bool
-):
-    """A TCP load balancer without a backend closes the connection. Another host has a wrong certificate."""
-    wrong = make_authority(tmp_path_factory.mktemp("wrong")).serving("DNS:other.example")
-
-    def hang_up(server: socket.socket) -> None:
-        with server.accept()[0] as connection, suppress(OSError):
-            if has_certificate:
-                wrong.wrap_socket(connection, server_side=True).close()
-            connection.recv(65536)
-
-    with (
-        listening(responding(answer("200 OK", b"{}")), two_addresses) as port,
-        socket.create_server(("127.0.0.2", port)) as balancer,
-        closing(HttpClient(Session(f"https://two.example:{port}"))) as client,
-    ):
-        threading.Thread(target=hang_up, args=[balancer], daemon=True).start()
-        assert client.get("/").read(dict[str, int]) == {}
-
-
-def test_a_wrong_certificate_is_reported_although_the_next_address_refuses(
-    two_addresses: ssl.SSLContext, tmp_path: Path
-):
-    (tmp_path / "empty").touch()
-    with listening(responding(b""), two_addresses) as port, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SSL_CERT_FILE", str(tmp_path / "empty"))
-        with closing(HttpClient(Session(f"https://two.example:{port}"))) as client:
-            for _ in range(2):  # Each address is first once.
-                with pytest.raises(Unreachable, match="certificate is not valid"):
-                    client.get("/")
-
-
 @pytest.mark.parametrize("proxy", [True, False])
 def test_a_proxy_or_handshake_may_take_longer_than_connecting(
     two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, *, proxy: bool
@@ -650,31 +444,6 @@ def test_oversized_truncated_or_non_http_response_counts_as_unreachable(
 
 
 LOGIN = b"<html>Log in to this network"
-
-
-@pytest.mark.parametrize(
-    ("status", "reason", "reconnect_s", "connections"),
-    [
-        (503, "unavailable", 0, 3),
-        (401, "unauthenticated", 0, 3),
-        (503, "unavailable", 600, 2),
-        (404, "not_found", 0, 1),
-    ],
-)
-def test_a_server_that_lacks_the_tenant_does_not_keep_the_connection(
-    monkeypatch: pytest.MonkeyPatch, status: int, reason: str, reconnect_s: float, connections: int
-):
-    """Regression: after a move, the retries kept the connection to the old cell open, so DNS was never asked again."""
-    monkeypatch.setattr(http, "RECONNECT_S", reconnect_s)
-    accepted = list[socket.socket]()
-
-    def script(connection: socket.socket) -> None:
-        accepted.append(connection)
-        responding(answer(f"{status} X", problem(reason)))(connection)
-
-    with calling(script) as client:
-        assert [client.post_anonymously("/", {}).reason for _ in range(3)] == [reason] * 3
-    assert len(accepted) == connections
 
 
 def test_a_throttled_request_closes_the_idle_connections_of_its_session(monkeypatch: pytest.MonkeyPatch):

@@ -11,6 +11,7 @@ from uuid import uuid4
 from msgspec import Struct
 
 from postseal.consumer.transport import Transport, cancellation, run_in_thread
+from postseal.device.failover import LastResponse
 from postseal.errors import PATTERNS, PostsealError, Refused, Unavailable
 from postseal.wire.payload import IDEMPOTENCY_KEY
 
@@ -128,7 +129,9 @@ class Commands:
     def __init__(
         self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False
     ) -> None:
-        self._connect = partial(Transport, url, credential, project, retry_for_s=retry_for_s, allow_http=allow_http)
+        self._connect = partial(
+            Transport, url, credential, project, LastResponse(), retry_for_s=retry_for_s, allow_http=allow_http
+        )
         self._transports = [self._connect()]
         self._idle = list(self._transports)
         self._closed = threading.Event()

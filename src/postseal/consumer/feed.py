@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from postseal.consumer.events import Cursor, Event, Missing, Verifier
 from postseal.consumer.transport import Transport, log, require_names, run_in_thread
+from postseal.device.failover import LastResponse
 from postseal.device.http import upkeep_pause_s
 from postseal.errors import REPEATED_PAGE, Refused, Unavailable
 
@@ -97,7 +98,7 @@ class _Reader:
             raise ValueError("Partitions count from 1. Pass partition=(i, n) with 1 <= i <= n.")
         if subscription is not None and check:
             raise ValueError("A subscription keeps its own cursor. Pass either subscription, or after and check.")
-        self._new_transport = partial(Transport, url, credential, project, allow_http=allow_http)
+        self._new_transport = partial(Transport, url, credential, project, LastResponse(), allow_http=allow_http)
         self._transport = self._new_transport(retry_for_s=retry_for_s)
         self._verifier = Verifier(self._transport, project) if verify else None
         self._subscription_path = "" if subscription is None else f"/subscriptions/{subscription}"

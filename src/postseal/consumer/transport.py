@@ -17,6 +17,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
+from postseal.device.failover import MAX_ADDRESSES, LastResponse
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.logs import get_logger
 from postseal.device.responses import Response
@@ -39,6 +40,14 @@ class _Client(HttpClient):
     max_response_bytes = 64 << 20  # An operator's page can hold many large results.
     may_repeat = False  # Not every operation is safe to repeat, and a gateway may have forwarded the request.
 
+    def request(self, method: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
+        """Try the next address after `unauthenticated`, which has no effect. The tenant may have left this cell."""
+        for _ in range(MAX_ADDRESSES - 1):
+            response = super().request(method, path, body, headers, wait_s)
+            if not (response.reason == Reason.UNAUTHENTICATED and self.failover.should_repeat):
+                return response
+        return super().request(method, path, body, headers, wait_s)
+
     def _parse(self, status: int, headers: HTTPMessage, raw: bytes) -> Response:
         if status == HTTPStatus.NO_CONTENT:
             response = Response(None, b"null", None, None, lambda: None)
@@ -52,9 +61,21 @@ class _Client(HttpClient):
 
 
 class Transport:
-    """One connection, used by one thread at a time. Raises ValueError for an unusable argument."""
+    """One connection, used by one thread at a time. Raises ValueError for an unusable argument.
 
-    def __init__(self, url: str, credential: str, project: str | None, *, retry_for_s: float, allow_http: bool) -> None:
+    Transports with the same `last_response` start at the address that works.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        credential: str,
+        project: str | None,
+        last_response: LastResponse | None = None,
+        *,
+        retry_for_s: float,
+        allow_http: bool,
+    ) -> None:
         if not is_allowed_url(url, allow_http=allow_http):
             raise ValueError("The URL must start with https://. For http:// beyond localhost, pass allow_http=True.")
         if urlsplit(url).path.rstrip("/").endswith("/v1"):
@@ -64,7 +85,7 @@ class Transport:
             raise ValueError("The credential is empty or malformed. Create one with `postseal credential create`.")
         require_names(project=project)
         self.closed = threading.Event()
-        self._client = _Client(Session(url))
+        self._client = _Client(Session(url, last_response=last_response or LastResponse()))
         self._authorization = f"Bearer {credential}"
         self._prefix = "" if project is None else f"/v1/projects/{project}"
         self._retry_for_s = retry_for_s
@@ -122,8 +143,10 @@ class Transport:
                     if scaled:
                         self._scale, self._losses = min(self._scale * 9 / 8, 1.0), 0
                     return result
+                # The address that has accepted the credential decides whether it is still valid.
+                is_temporary = problem.reason == Reason.UNAUTHENTICATED and self._client.failover.is_stranger
                 # A full queue empties only when its device returns. Waiting would delay the calls for other devices.
-                if not problem.retryable or problem.reason == Reason.DESTINATION_FULL:
+                if not (problem.retryable or is_temporary) or problem.reason == Reason.DESTINATION_FULL:
                     raise _refusal(problem.reason, problem.detail, doubt)
                 reason, detail = problem.reason, problem.detail and f" ({problem.detail.rstrip('.')})"
                 raise Unreachable(f"the service responded with {reason}{detail}", response.retry_after_s)

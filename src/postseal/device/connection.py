@@ -109,19 +109,19 @@ class Connection:
         self._group = group
         self._awake_s = 0.0  # When a thread last watched the running deadline.
         self._url = ""
-        self._addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
+        self.addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
         self._connection: http.client.HTTPConnection | None = None
         self._socket: socket.socket | None = None
 
     @property
     def address(self) -> str | None:
         """The address in use, or the one that the next connection tries first."""
-        return self._addresses[0] if self._addresses else None
+        return self.addresses[0] if self.addresses else None
 
     def prefer(self, address: str | None) -> None:
         """Make the next connection try this address first, if the host has it."""
-        if address in self._addresses:
-            self._addresses.rotate(-self._addresses.index(address))
+        if address in self.addresses:
+            self.addresses.rotate(-self.addresses.index(address))
 
     def abort(self) -> None:
         """Make another thread's request fail now."""
@@ -256,7 +256,7 @@ class Connection:
         def queue() -> list[_Handshake]:  # An aborted connection may hang in a lookup.
             return [each for each in _handshakes.copy() if each.key == own.key and not each.aborted.is_set()]
 
-        own = _Handshake(self, (id(self._group), url), self.aborted, self._addresses)
+        own = _Handshake(self, (id(self._group), url), self.aborted, self.addresses)
         try:
             _handshakes.append(own)
             while (first := queue()[:1]) != [own] and not own.error:
@@ -264,7 +264,7 @@ class Connection:
                 self.busy_until_s = first[0].connection.busy_until_s if first else self.busy_until_s
                 if self.aborted.wait(HANDSHAKE_POLL_S):
                     raise ConnectionAbortedError
-            self.is_queued, self._addresses = False, own.addresses
+            self.is_queued, self.addresses = False, own.addresses
             if own.error:
                 raise own.error
             try:
@@ -275,7 +275,7 @@ class Connection:
                         each.error = error
                 raise
             for each in queue():
-                each.addresses = self._addresses.copy()
+                each.addresses = self.addresses.copy()
         finally:
             self.is_queued = False
             with suppress(ValueError):  # A signal may have come before the handshake was queued.
@@ -287,20 +287,20 @@ class Connection:
             infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
             # Unlike the plain address, the numeric name includes an IPv6 scope.
             found = {socket.getnameinfo(each[4], NUMERIC)[0]: (each[0], each[4]) for each in infos}
-            is_first = not self._addresses
-            self._addresses = deque(dict.fromkeys(each for each in [*self._addresses, *found] if each in found))
+            is_first = not self.addresses
+            self.addresses = deque(dict.fromkeys(each for each in [*self.addresses, *found] if each in found))
             if is_first:
                 self.prefer(self.preferred)
-            last_choice = self._addresses[-1]  # If this address is used, all others have failed or lost the race.
+            last_choice = self.addresses[-1]  # If this address is used, all others have failed or lost the race.
             # A short job ends before a timeout. Later connections do not race, or a fast but faulty server could
             # win every time.
             raced = self._race(found) if is_first and len(found) > 1 and self.preferred not in found else None
-        last_tried, tls_error = self._addresses[-1], None  # The race's losers are tried after its winner.
+        last_tried, tls_error = self.addresses[-1], None  # The race's losers are tried after its winner.
         while True:
-            is_last = self._addresses[0] == last_choice
+            is_last = self.addresses[0] == last_choice
             try:
                 with self._connecting():
-                    sock = raced or socket.create_connection((self._addresses[0], port), CONNECT_TIMEOUT_S)
+                    sock = raced or socket.create_connection((self.addresses[0], port), CONNECT_TIMEOUT_S)
                     self._socket, raced = sock, None
                 # `deadline` takes over. On Windows, its shutdown may not wake a thread that waits for a silent peer.
                 sock.settimeout(3 * HANDSHAKE_TIMEOUT_S if sys.platform == "win32" else None)
@@ -310,14 +310,14 @@ class Connection:
                 # The error of another address must not hide a TLS error, which has better advice.
                 if type(error) in (ssl.SSLError, ssl.SSLCertVerificationError):
                     tls_error = tls_error or error
-                if self._addresses[0] == last_tried or self.aborted.is_set():
+                if self.addresses[0] == last_tried or self.aborted.is_set():
                     raise tls_error or error from None
             self.disconnect(has_failed=True)
 
     def _race(self, targets: dict[str, tuple[socket.AddressFamily, Any]]) -> socket.socket:
         """Return the first connection made, and move its address to the front. IPv6 and IPv4 take turns (RFC 8305)."""
         families = [[each for each in targets if (":" in each) == is_ipv6] for is_ipv6 in (True, False)]
-        families.sort(key=lambda family: self._addresses[0] not in family)
+        families.sort(key=lambda family: self.addresses[0] not in family)
         untried = [each for pair in zip_longest(*families) for each in pair if each]
         error, attempts = OSError(), dict[socket.socket, str]()
         with _create_selector() as selector, ExitStack() as losers:
@@ -401,7 +401,7 @@ class Connection:
     def disconnect(self, *, has_failed: bool = False) -> None:
         """Close the socket. After a failure, the next connection tries another address first."""
         if has_failed:
-            self._addresses.rotate(-1)
+            self.addresses.rotate(-1)
         resources = (self._connection, self._socket)
         self._connection = self._socket = None
         for resource in filter(None, resources):

@@ -9,8 +9,9 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, cast
+from typing import Any, Final
 from urllib.parse import urlsplit
 from uuid import uuid4
 from weakref import WeakKeyDictionary
@@ -20,11 +21,11 @@ import msgspec
 from postseal import tracing
 from postseal.device import responses, system
 from postseal.device.connection import Connection, network_error
+from postseal.device.failover import Failover, LastResponse, choose_outcome
 from postseal.device.responses import (
     LONGEST_PAUSE_S,
     MAX_RESPONSE_BYTES,
     MAX_RETRY_AFTER_S,
-    ForeignResponse,
     HiddenRefusal,
     Response,
     Throttled,
@@ -36,10 +37,6 @@ RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 CLAIM_PATH: Final = "/v1/deliveries/claim"  # Only its response can be much longer than the request.
 SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any other response normally is.
-WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
-"""After these reasons the client reconnects, which resolves the host name again and tries its next address."""
-RECONNECT_S: Final = 60.0  # The shortest interval between these reconnections. A fleet must not flood a proxy.
-TRUST_ADDRESS_S: Final = 15.0  # For this long after a response, the client blames a 4xx on the request.
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
@@ -84,9 +81,8 @@ class Session:
     url: str = ""
     credential: str | None = field(default=None, repr=False)
     contact_ms: int | None = None
+    last_response: LastResponse = field(default_factory=LastResponse)
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
-    working_address = cast("str | None", None)  # Where the service last responded, until a request fails there.
-    responded_s = -math.inf  # When the service last responded.
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
 
@@ -144,12 +140,10 @@ class HttpClient:
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.session, self.connection = session, Connection(group=session)
+        self.failover = Failover(self.connection, session.last_response)
         self._lock = threading.Lock()
         self._is_long_poll = self._is_throttled = False
         self._started_s = 0.0  # The start of the latest request.
-        self._reconnected_s = -math.inf
-        self._has_stayed = False  # Whether the previous failure kept the address.
-        self._may_fail_over = False  # Whether another address may serve the request that has just failed.
         _clients[self] = None
 
     def close(self) -> None:
@@ -243,24 +237,7 @@ class HttpClient:
         """
         backoff, repeats = Backoff(), THROTTLED_REPEATS if self.may_repeat and not self._is_throttled else 0
         headers = {"User-Agent": self.user_agent, **headers}
-        # A failed claim may have leased commands. Its recovery tries the next address.
-        may_fail_over = self.may_repeat and path != CLAIM_PATH
-
-        def exchange() -> Response:
-            self.connection.was_suspended = self._may_fail_over = False
-            try:
-                response = self._exchange(method, url, path, body, headers, wait_s)
-                if not (self._may_fail_over and may_fail_over):
-                    return response
-            except Unreachable as error:
-                if isinstance(error, Throttled):
-                    self._on_throttled()
-                # A suspension uses up the deadline and breaks connections, so its failure is no sign of an outage.
-                is_worthwhile = self.connection.was_suspended or (self._may_fail_over and may_fail_over)
-                if not (is_worthwhile and self.may_repeat) or self.connection.aborted.is_set():
-                    raise
-            return self._exchange(method, url, path, body, headers, wait_s)
-
+        exchange = partial(self._try_addresses, method, url, path, body, headers, wait_s)
         with self._lock:
             try:
                 self.connection.aborted = aborted = threading.Event()
@@ -275,6 +252,30 @@ class HttpClient:
             finally:
                 self._is_long_poll = False
 
+    def _try_addresses(
+        self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
+    ) -> Response:
+        """Repeat the request at the next address, as long as `Failover` blames the address for the failure."""
+        outcomes, may_resume = list[Response | Unreachable](), True
+        self.failover.start_request()
+        while True:
+            self.connection.was_suspended = self.failover.should_repeat = False
+            try:
+                outcome = self._exchange(method, url, path, body, headers, wait_s)
+            except Unreachable as error:
+                outcome = error
+            if isinstance(outcome, Throttled):
+                self._on_throttled()
+            may_repeat = self.may_repeat and not self.connection.aborted.is_set()
+            # A suspension uses up the deadline and breaks connections, so its failure is no sign of an outage.
+            if may_repeat and may_resume and self.connection.was_suspended and isinstance(outcome, Unreachable):
+                may_resume = False
+                continue
+            outcomes.append(outcome)
+            # A failed claim may have leased commands. Its recovery tries the next address.
+            if not (may_repeat and self.failover.should_repeat and path != CLAIM_PATH):
+                return choose_outcome(outcomes)
+
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
@@ -288,7 +289,7 @@ class HttpClient:
             echo = uuid4().hex if "?" in path else nonce  # The service echoes the query's nonce, if that arrives.
             path += f"{'&' if '?' in path else '?'}nonce={echo}"
         try:
-            self.connection.preferred = self.session.working_address
+            self.connection.preferred = self.session.last_response.working_address
             opened, requested_s = self.connection.open(url), system.uptime_s()
             if sys.platform == "win32":  # See `Connection._open_socket`.
                 opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s)
@@ -318,7 +319,9 @@ class HttpClient:
             parsed = self._parse(response.status, response.headers, responses.decompress(response, bytes(raw)))
             responses.check_nonce(response.headers, echo, nonce)
         except BaseException as error:
-            self._on_failure(error, was_connected=opened is not None)
+            self.failed_s, self._is_throttled = time.monotonic(), isinstance(error, Throttled)
+            # This disconnects also after a signal, because the next request would read this request's response.
+            self.failover.on_failure(error, was_connected=opened is not None)
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
                 raise
             if arriving_s >= SLOW_BODY_S and len(raw) > credit_bytes:
@@ -330,33 +333,23 @@ class HttpClient:
                 advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
                 raise RequestLost(problem, advice=advice, code="link_too_slow") from None
             raise network_error(target.hostname, error, is_connected=opened is not None) from None
-        self._on_response(parsed)
-        limit_s = math.inf if "postseal-nonce" in response.headers else LONGEST_PAUSE_S  # It may be a proxy's.
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
-        return replace(parsed, retry_after_s=parsed.retry_after_s and min(parsed.retry_after_s, limit_s), sent_s=sent_s)
+        return self._on_response(replace(parsed, sent_s=sent_s), has_nonce="postseal-nonce" in response.headers)
 
-    def _on_failure(self, error: BaseException, *, was_connected: bool) -> None:
-        """Disconnect, also after a signal: the next request would read this request's response.
+    def _on_response(self, response: Response, *, has_nonce: bool) -> Response:
+        self._is_throttled = False
+        self.failover.on_response(response.reason)
+        limit_s = math.inf if has_nonce else LONGEST_PAUSE_S  # It may be a proxy's.
+        retry_after_s = response.retry_after_s and min(response.retry_after_s, limit_s)
+        return replace(response, retry_after_s=retry_after_s, on_foreign=self._on_foreign_body)
 
-        The next request tries another address. After a gateway's 4xx at the working address, the request is the
-        likely cause, so the client stays there, but never twice in a row.
-        """
-        self.failed_s, self._is_throttled = time.monotonic(), isinstance(error, Throttled)
-        connection, working, failed = self.connection, self.session.working_address, self.connection.address
-        code, status = getattr(error, "code", ""), error.status if isinstance(error, ForeignResponse) else 0
-        is_refusal = code == "request_too_large" or HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
-        is_trusted = failed == working and self.failed_s - self.session.responded_s < TRUST_ADDRESS_S
-        stays = self._has_stayed = is_refusal and is_trusted and not (self._is_throttled or self._has_stayed)
-        connection.disconnect(has_failed=not stays)
-        if failed != working:
-            connection.prefer(working)
-        elif not stays:
-            self.session.working_address = None
-        # A failure to connect has already tried all addresses, and `_transmit` repeats a throttled request itself.
-        is_outage = (was_connected or code == "proxy_failed") and not (is_refusal or self._is_throttled)
-        # After the working address has failed too, the link is the likely cause of a timeout, and two would add up.
-        is_link_suspect = not status and working is None and self.session.responded_s > -math.inf
-        self._may_fail_over = is_outage and not is_link_suspect and failed not in (working, connection.address)
+    def _on_foreign_body(self, error: RequestLost) -> None:
+        """Leave a server that responds with some other JSON document. Only the caller can tell that."""
+        if self._lock.acquire(blocking=False):
+            try:
+                self.failover.on_failure(error, was_connected=True)
+            finally:
+                self._lock.release()
 
     def _on_throttled(self) -> None:
         """Close the session's idle connections, because the gateway may limit the connections of an address."""
@@ -369,21 +362,6 @@ class HttpClient:
                     client.connection.disconnect()
                 finally:
                     client._lock.release()  # noqa: SLF001
-
-    def _on_response(self, response: Response) -> None:
-        self._is_throttled = False
-        address = self.connection.address
-        if response.reason not in WRONG_SERVER_REASONS:
-            self.session.working_address, self.session.responded_s = address, time.monotonic()
-            return
-        if self.session.working_address == address:
-            self.session.working_address = None
-        if time.monotonic() - self._reconnected_s >= RECONNECT_S:
-            self._reconnected_s = time.monotonic()
-            self.connection.disconnect(has_failed=True)
-            # A process that makes a single call would otherwise never get past this address.
-            is_first = self.session.responded_s == -math.inf and response.reason == Reason.UNAVAILABLE
-            self._may_fail_over = is_first and self.connection.address != address
 
     def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes) -> Response:
         """Parse a response, and let it report the service's time to the session once it is verified."""

@@ -248,6 +248,7 @@ class StoredSession(Session):
     """
 
     def __init__(self, store: Store, keys: KeyStore, owner: Identity | None) -> None:
+        super().__init__()
         self._store, self._keys, self._owner = store, keys, owner
         self._offset_ms: float | None = None  # From the monotonic clock to the service's.
         self._refused: str | None = None  # The credential of a `switch_credential` that the disk did not store.

@@ -54,6 +54,7 @@ class Response:
     now_ms: int | None  # By the service's clock.
     on_verified: Callable[[], None] = field(repr=False)
     sent_s: float = 0.0  # When the service sent the headers, by `system.uptime_s`.
+    on_foreign: Callable[[RequestLost], None] = field(default=lambda _: None, repr=False)  # The body is unexpected.
 
     @property
     def reason(self) -> str:
@@ -71,7 +72,7 @@ class Response:
         """Decode exactly `count` documents, one per line. Raises like `read`."""
         documents = self.body.removesuffix(b"\n").split(b"\n", count)
         if not self.problem and len(documents) != count:
-            raise foreign_response(HTTPStatus.OK)
+            raise self._reject()
         return self._decode(documents, schema, matches)
 
     def _decode(self, documents: list[bytes], schema: type[T], matches: Callable[[list[T]], bool]) -> list[T]:
@@ -95,11 +96,15 @@ class Response:
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
         except (ValueError, RecursionError):
-            raise foreign_response(HTTPStatus.OK) from None
+            raise self._reject() from None
         if not matches(decoded):
-            raise foreign_response(HTTPStatus.OK)
+            raise self._reject()
         self.on_verified()
         return decoded
+
+    def _reject(self) -> RequestLost:
+        self.on_foreign(error := foreign_response(HTTPStatus.OK))
+        return error
 
 
 def printable(detail: str) -> str:

@@ -1,0 +1,119 @@
+"""Decides when a client leaves one of the service's addresses, and when it repeats a request at the next one.
+
+1. A failure makes the client leave the address. It goes to the address that works for its session, or else to the next.
+2. A gateway's 4xx at an address that has just worked is probably about the request. The client stays, but never twice
+   in a row.
+3. After `unavailable` or `unauthenticated`, the client leaves at most once in RECONNECT_S. In a database outage, the
+   whole fleet gets these responses, and its new connections must not flood the proxy. The limit does not apply while
+   another address works, or if another address has accepted the credential last.
+4. Until the service has responded to the session, a failed request is repeated at up to MAX_ADDRESSES addresses.
+   A process that makes a single call would otherwise never get past a broken address.
+5. Later, a failed request is repeated once: at the working address if it failed elsewhere, or else after a gateway's
+   5xx. A timeout is then probably the link's fault, and two timeouts would add up.
+"""
+
+import math
+import time
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Final
+
+from postseal.device.connection import Connection
+from postseal.device.responses import ForeignResponse, Response, Throttled
+from postseal.errors import Reason, Unreachable
+
+MAX_ADDRESSES: Final = 3  # For one request.
+RECONNECT_S: Final = 60.0
+TRUST_ADDRESS_S: Final = 15.0  # An address "has just worked" for this long after a response.
+WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
+"""A server without its database responds with these reasons, and so does a cell that the tenant has left."""
+
+
+@dataclass(slots=True)
+class LastResponse:
+    """Where and when the service last served a request. The clients of a session share it."""
+
+    address: str | None = None
+    at_s: float = -math.inf
+    has_failed: bool = False  # Whether a request has failed at the address since then.
+
+    @property
+    def working_address(self) -> str | None:
+        """The address at which a new connection should start."""
+        return None if self.has_failed else self.address
+
+
+class Failover:
+    """Applies the module's rules to one client's connection."""
+
+    def __init__(self, connection: Connection, last: LastResponse) -> None:
+        self.should_repeat = False  # Whether the next address may serve the request that has just failed.
+        self.is_stranger = False  # The latest response came from another of the host's addresses than `last`.
+        self._connection, self._last = connection, last
+        self._failed: set[str | None] = set()  # The addresses at which the current request has failed.
+        self._left_s: dict[str | None, float] = {}  # The recent departures of rule 3, by address.
+        self._has_stayed = False  # Whether the previous failure kept the address.
+
+    def start_request(self) -> None:
+        """Forget the addresses that the previous request has tried."""
+        self._failed.clear()
+
+    def on_failure(self, error: BaseException, *, was_connected: bool) -> None:
+        """Disconnect, and choose the next address."""
+        address, working = self._connection.address, self._last.working_address
+        is_trusted = address == working and time.monotonic() - self._last.at_s < TRUST_ADDRESS_S
+        self._has_stayed = _is_refusal(error) and is_trusted and not self._has_stayed
+        if self._has_stayed:
+            self._connection.disconnect()
+            return
+        self._leave(is_outage=isinstance(error, ForeignResponse) and not _is_refusal(error))
+        # A failure to connect has already tried all addresses, and `HttpClient` repeats a throttled request itself.
+        if isinstance(error, Throttled) or not (was_connected or getattr(error, "code", "") == "proxy_failed"):
+            self.should_repeat = False
+
+    def on_response(self, reason: str) -> None:
+        """Record a response in the service's format. `reason` is empty for a success."""
+        address, last, now_s = self._connection.address, self._last, time.monotonic()
+        self.is_stranger = address != last.address and last.address in self._connection.addresses
+        if reason not in WRONG_SERVER_REASONS:
+            last.address, last.at_s, last.has_failed = address, now_s, False
+            return
+        self._left_s = {each: left_s for each, left_s in self._left_s.items() if now_s - left_s < RECONNECT_S}
+        is_due = address not in self._left_s and len(self._left_s) < (MAX_ADDRESSES if last.address is None else 1)
+        if is_due or (self.is_stranger and (reason == Reason.UNAUTHENTICATED or not last.has_failed)):
+            self._left_s[address] = now_s
+            self._leave(is_outage=False)
+        last.has_failed |= address == last.address
+
+    def _leave(self, *, is_outage: bool) -> None:
+        """Disconnect from the address, and apply rules 4 and 5."""
+        connection, last = self._connection, self._last
+        address, working = connection.address, last.working_address
+        self._failed.add(address)
+        last.has_failed |= address == last.address
+        connection.disconnect(has_failed=True)
+        connection.prefer(last.working_address)
+        if connection.address in self._failed:
+            self.should_repeat = False
+        elif last.address is None:
+            self.should_repeat = len(self._failed) < MAX_ADDRESSES
+        else:
+            self.should_repeat = len(self._failed) == 1 and (is_outage if working is None else address != working)
+
+
+def choose_outcome(outcomes: list[Response | Unreachable]) -> Response:
+    """Return or raise the most definite outcome of one request. A broken address must not hide a refusal."""
+
+    def rank(outcome: Response | Unreachable) -> tuple[bool, bool]:
+        return isinstance(outcome, Response) and outcome.reason != Reason.UNAVAILABLE, _is_refusal(outcome)
+
+    if isinstance(outcome := max(reversed(outcomes), key=rank), Unreachable):
+        raise outcome
+    return outcome
+
+
+def _is_refusal(outcome: object) -> bool:
+    """Whether a gateway responded with a 4xx other than its rate limit."""
+    if isinstance(outcome, ForeignResponse) and not isinstance(outcome, Throttled):
+        return HTTPStatus.BAD_REQUEST <= outcome.status < HTTPStatus.INTERNAL_SERVER_ERROR
+    return getattr(outcome, "code", "") == "request_too_large"

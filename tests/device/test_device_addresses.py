@@ -1,0 +1,362 @@
+"""The clients of devices and consumers get past broken addresses of the service."""
+
+import re
+import socket
+import ssl
+import threading
+from contextlib import closing, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hostile import Script, answer, between, forward, listening, problem, read_request, recording, responding
+from plane import PROJECT, Opened, Plane, beat, send, set_url
+
+from certificates import make_authority
+from fleet import issue
+from postseal.consumer import Commands, Feed, Refused
+from postseal.device import Device, Unreachable, failover, http
+from postseal.device.http import HttpClient, Session
+from postseal.errors import RequestLost
+from until import WAIT_LIMIT_S
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_short_job_does_not_wait_for_a_silent_address(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each run ended before the first address had timed out."""
+    monkeypatch.setattr("postseal.device.connection.CONNECT_TIMEOUT_S", 2 * WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    port = port_of(plane)
+    set_url(device, f"http://two.example:{port}")
+    with (
+        socket.create_server(("127.0.0.2", port), backlog=0) as full,
+        socket.create_connection(full.getsockname()),  # The kernel now drops further attempts.
+        device.connected(),
+    ):
+        send(device, 1)
+    assert plane.numbers("sensor") == [1]
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_an_address_that_accepts_and_then_hangs_is_avoided(
+    two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch, scheme: str
+):
+    hosts, set_option = list[str](), socket.socket.setsockopt
+
+    def on_connected(sock: socket.socket, level: int, *option: Any) -> None:
+        set_option(sock, level, *option)
+        if level != socket.IPPROTO_TCP:
+            return
+        hosts.append(sock.getpeername()[0])
+        name = "connection.CONNECT_TIMEOUT_S" if scheme == "https" else "http.RESPONSE_TIMEOUT_S"
+        monkeypatch.setattr(f"postseal.device.{name}", 0.05 if hosts[-1] == "127.0.0.2" else WAIT_LIMIT_S)
+
+    monkeypatch.setattr(socket.socket, "setsockopt", on_connected)
+    context = two_addresses if scheme == "https" else None
+    with (
+        listening(responding(answer("200 OK", b"{}", "Connection: close")), context) as port,
+        socket.create_server(("127.0.0.2", port)),
+        closing(HttpClient(Session(f"{scheme}://two.example:{port}"))) as client,
+    ):
+        for _ in range(2):
+            assert client.get("/").read(dict[str, int]) == {}
+    assert hosts == ["127.0.0.2", "127.0.0.1", "127.0.0.1"]
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("refusal", ["401 No", "403 No", "413 No"])
+def test_a_broken_address_costs_a_session_one_request(refusal: str):
+    """Regression: each client began at the broken address, and each refusal of a gateway led back to it."""
+    broken = list[bytes]()
+
+    def gateway(connection: socket.socket) -> None:
+        while request := read_request(connection):
+            connection.sendall(answer(refusal, b"<html>") if b"/refused" in request else answer("200 OK", b"{}"))
+
+    with listening(gateway) as port, listening(recording(broken, answer("502 No", b"<html>")), at=("127.0.0.2", port)):
+        session = Session(f"http://two.example:{port}")
+        for _ in range(2):
+            with closing(HttpClient(session)) as client:
+                assert client.get("/").read(dict[str, int]) == {}
+                with pytest.raises(RequestLost, match=refusal[:3]):
+                    client.get("/refused")
+                assert client.get("/").read(dict[str, int]) == {}
+    assert len(broken) == 1
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_an_address_that_starts_to_refuse_everything_is_left():
+    first = [answer("200 OK", b"{}")]
+
+    def decommissioned(connection: socket.socket) -> None:
+        while read_request(connection):
+            connection.sendall(first.pop() if first else answer("404 No", b"<html>"))
+
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(decommissioned, at=("127.0.0.2", port)),
+        closing(HttpClient(session := Session(f"http://two.example:{port}"))) as client,
+    ):
+        client.get("/")
+        session.last_response.at_s -= failover.TRUST_ADDRESS_S
+        with pytest.raises(RequestLost, match="404"):
+            client.get("/")
+        assert client.get("/").read(dict[str, int]) == {}
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_first_request_passes_an_address_without_its_database():
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(responding(answer("503 No", problem("unavailable", retryable=True))), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+    ):
+        assert client.get("/").read(dict[str, int]) == {}
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize(("refusal", "failures"), [("429 No", 0), ("413 No", 2)])
+def test_repeated_refusals_of_the_working_address_lead_to_the_next(refusal: str, failures: int):
+    def gateway(connection: socket.socket) -> None:
+        while request := read_request(connection):
+            connection.sendall(answer(refusal, b"<html>") if b"/large" in request else answer("200 OK", b"{}"))
+
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(gateway, at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+    ):
+        client.get("/")
+        for _ in range(failures):
+            with pytest.raises(RequestLost):
+                client.get("/large")
+            client.get("/")
+        assert client.get("/large").read(dict[str, int]) == {}
+
+
+def test_an_earlier_failure_does_not_repeat_a_batch_that_took_another_way(monkeypatch: pytest.MonkeyPatch):
+    """Regression: after an HTTP outage, each batch was published to NATS twice."""
+    client, exchanges = HttpClient(Session("http://127.0.0.1:1")), list[None]()
+    client.failover.should_repeat = True
+    monkeypatch.setattr(client, "_exchange", lambda *_: exchanges.append(None) or SimpleNamespace(problem=None))
+    client.get("/")
+    assert len(exchanges) == 1
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_third_address_is_reached_after_the_working_one_breaks():
+    """Regression: each failure at the second address led back to the first."""
+    healthy, broken = answer("200 OK", b"{}"), answer("502 No", b"<html>")
+    with (
+        listening(responding(healthy)) as port,
+        listening(recording([], broken), at=("127.0.0.3", port)),
+        listening(responding(healthy, broken), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://three.example:{port}"))) as client,
+    ):
+        client.get("/")
+        with pytest.raises(RequestLost, match="502"):
+            client.get("/")
+        client.get("/")
+        assert client.connection.address == "127.0.0.1"
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_lost_claim_is_not_repeated_at_another_address():
+    """Its leases may have run out. A repeat would not show them, and the next claim would charge an attempt."""
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(responding(answer("504 No", b"<html>")), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+        pytest.raises(RequestLost, match="504"),
+    ):
+        client.post(http.CLAIM_PATH, {})
+
+
+@pytest.mark.parametrize("has_certificate", [False, True])
+def test_an_address_whose_handshake_fails_is_skipped(
+    two_addresses: ssl.SSLContext, tmp_path_factory: pytest.TempPathFactory, *, has_certificate: bool
+):
+    """A TCP load balancer without a backend closes the connection. Another host has a wrong certificate."""
+    wrong = make_authority(tmp_path_factory.mktemp("wrong")).serving("DNS:other.example")
+
+    def hang_up(server: socket.socket) -> None:
+        with server.accept()[0] as connection, suppress(OSError):
+            if has_certificate:
+                wrong.wrap_socket(connection, server_side=True).close()
+            connection.recv(65536)
+
+    with (
+        listening(responding(answer("200 OK", b"{}")), two_addresses) as port,
+        socket.create_server(("127.0.0.2", port)) as balancer,
+        closing(HttpClient(Session(f"https://two.example:{port}"))) as client,
+    ):
+        threading.Thread(target=hang_up, args=[balancer], daemon=True).start()
+        assert client.get("/").read(dict[str, int]) == {}
+
+
+def test_a_wrong_certificate_is_reported_although_the_next_address_refuses(
+    two_addresses: ssl.SSLContext, tmp_path: Path
+):
+    (tmp_path / "empty").touch()
+    with listening(responding(b""), two_addresses) as port, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SSL_CERT_FILE", str(tmp_path / "empty"))
+        with closing(HttpClient(Session(f"https://two.example:{port}"))) as client:
+            for _ in range(2):  # Each address is first once.
+                with pytest.raises(Unreachable, match="certificate is not valid"):
+                    client.get("/")
+
+
+@pytest.mark.parametrize(
+    ("status", "reason", "reconnect_s", "connections"),
+    [
+        (503, "unavailable", 0, 3),
+        (401, "unauthenticated", 0, 3),
+        (503, "unavailable", 600, 2),
+        (404, "not_found", 0, 1),
+    ],
+)
+def test_a_server_that_lacks_the_tenant_does_not_keep_the_connection(
+    monkeypatch: pytest.MonkeyPatch, status: int, reason: str, reconnect_s: float, connections: int
+):
+    """Regression: after a move, the retries kept the connection to the old cell open, so DNS was never asked again."""
+    monkeypatch.setattr(failover, "RECONNECT_S", reconnect_s)
+    accepted = list[socket.socket]()
+
+    def script(connection: socket.socket) -> None:
+        accepted.append(connection)
+        responding(answer(f"{status} X", problem(reason)))(connection)
+
+    with listening(script) as port, closing(HttpClient(Session(f"http://127.0.0.1:{port}"))) as client:
+        assert [client.post_anonymously("/", {}).reason for _ in range(3)] == [reason] * 3
+    assert len(accepted) == connections
+
+
+BROKEN = {
+    "502": answer("502 No", b"<html>"),
+    "404": answer("404 No", b"<html>"),
+    "login page": answer("200 OK", b"<html>"),
+    "no database": answer("503 No", problem("unavailable", retryable=True)),
+    "another cell": answer("401 No", problem("unauthenticated")),
+}
+
+
+def echoing(response: bytes) -> Script:
+    """Send the response with the request's nonce, as a server of another cell does."""
+
+    def script(connection: socket.socket) -> None:
+        while request := read_request(connection):
+            [nonce] = re.findall(rb"nonce=(\w+)", request) or re.findall(rb"Postseal-Nonce: (\w+)", request)
+            connection.sendall(response.replace(b"\r\n", b"\r\nPostseal-Nonce: " + nonce + b"\r\n", 1))
+
+    return script
+
+
+def port_of(plane: Plane) -> int:
+    return int(plane.url.rpartition(":")[2])
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("fault", BROKEN)
+def test_single_calls_pass_two_broken_addresses(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, fault: str
+):
+    """Regression: each process began at the first address, and gave up at the second."""
+    monkeypatch.setattr("postseal.device.enrolment.is_allowed_url", bool)
+    port, broken = port_of(plane), responding(BROKEN[fault])
+    with listening(broken, at=("127.0.0.2", port)), listening(broken, at=("127.0.0.3", port)):
+        plane.enrol(tmp_path / "home", "sensor", url=f"http://three.example:{port}")
+        opened(tmp_path / "home").rotate_key()
+        plane.deliver("sensor")
+        opened(tmp_path / "home").receive(lambda _: None)
+    assert plane.states("sensor") == ["delivered"]
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("other", ["502", "no database"])
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_broken_address_does_not_hide_a_refusal(other: str, *, is_first: bool):
+    """The device must see a gateway's 401 to look for a credential that works."""
+    scripts = [responding(answer("401 No", b"<html>")), responding(BROKEN[other])]
+    with (
+        listening(scripts[is_first]) as port,
+        listening(scripts[not is_first], at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+        pytest.raises(RequestLost, match="401"),
+    ):
+        client.get("/")
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_server_with_other_json_documents_is_left():
+    """Regression: the response counted as the service's, so the client kept its connection for good."""
+    with (
+        listening(responding(answer("200 OK", b'{"count": 1}'))) as port,
+        listening(responding(answer("200 OK", b'{"status": "maintenance"}')), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+    ):
+        with pytest.raises(RequestLost, match="not from the service"):
+            client.get("/").read(dict[str, int])
+        assert client.get("/").read(dict[str, int]) == {"count": 1}
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("fault", ["no database", "another cell"])
+def test_a_control_plane_passes_two_wrong_servers(plane: Plane, device: Device, fault: str):
+    port, wrong = port_of(plane), echoing(BROKEN[fault])
+    credential = issue(plane.access, plane.tenant, None, [PROJECT], "sender").reveal()
+    with (
+        listening(wrong, at=("127.0.0.2", port)),
+        listening(wrong, at=("127.0.0.3", port)),
+        Commands(f"http://three.example:{port}", credential, PROJECT, allow_http=True) as commands,
+    ):
+        commands.send("sensor", "heartbeat", beat(1))
+    assert device.receive(lambda _: None).handled == 1
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_the_refusal_of_another_cell_does_not_end_a_feed(plane: Plane, device: Device):
+    """Regression: after one lost request, the feed moved to another cell's address, and stopped at its refusal."""
+    credential, faults = issue(plane.access, plane.tenant, None, [PROJECT], "consumer").reveal(), list[bytes]()
+    gateway = between(plane.url, lambda _: faults.pop() if faults else None)
+    with (
+        listening(echoing(BROKEN["another cell"])) as port,
+        listening(gateway, at=("127.0.0.2", port)),
+        Feed(f"http://two.example:{port}", credential, project=PROJECT, allow_http=True) as feed,
+    ):
+        for number in (1, 2):
+            send(device, number)
+            device.sync()
+            assert next(feed).sequence == number
+            faults += [BROKEN["502"]] * 2
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_revoked_credential_is_refused_at_every_address(plane: Plane, device: Device):
+    credential, is_revoked = issue(plane.access, plane.tenant, None, [PROJECT], "sender").reveal(), False
+    gateway = between(plane.url, lambda it: forward(plane.url, it.replace(b"Bearer", b"Other")) if is_revoked else None)
+    with (
+        listening(gateway) as port,
+        listening(gateway, at=("127.0.0.2", port)),
+        Commands(f"http://two.example:{port}", credential, PROJECT, allow_http=True) as commands,
+    ):
+        commands.send("sensor", "heartbeat", beat(1))
+        is_revoked = True
+        for _ in range(3):
+            with pytest.raises(Refused, match="unauthenticated"):
+                commands.send("sensor", "heartbeat", beat(2))
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_feed_saves_its_cursor_at_the_working_address(plane: Plane, device: Device):
+    """Regression: the last request began at the broken address again, and had no time for another one."""
+    port, broken = port_of(plane), list[bytes]()
+    credential = issue(plane.access, plane.tenant, None, [PROJECT], "consumer").reveal()
+    send(device, 1)
+    device.sync()
+    with (
+        listening(recording(broken, BROKEN["502"]), at=("127.0.0.2", port)),
+        Feed(f"http://two.example:{port}", credential, project=PROJECT, subscription="s", allow_http=True) as feed,
+    ):
+        feed.ack(next(feed))
+    assert len(broken) == 1
