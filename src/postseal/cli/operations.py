@@ -8,7 +8,6 @@ from inspect import Parameter, Signature
 from pathlib import Path
 from time import monotonic, sleep
 from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
-from urllib.parse import urlsplit
 from uuid import uuid4
 
 import msgspec
@@ -410,7 +409,7 @@ class RemoteService:
         from postseal.consumer.transport import Transport  # noqa: PLC0415 - local commands start faster without it
         from postseal.device.http import is_allowed_url  # noqa: PLC0415 - the same
 
-        if not (_is_token(url) and is_allowed_url(url, allow_http=True)) or "@" in urlsplit(url).netloc:
+        if not (_is_token(url) and is_allowed_url(url, allow_http=True)):
             fail("the URL of the service is not valid: write https://host[:port]")
         if not is_allowed_url(url):
             fail("http:// would send the credential unencrypted: use https://")

@@ -77,7 +77,7 @@ class Transport:
         allow_http: bool,
     ) -> None:
         if not is_allowed_url(url, allow_http=allow_http):
-            raise ValueError("The URL must start with https://. For http:// beyond localhost, pass allow_http=True.")
+            raise ValueError("Use an https:// URL without a login. For http:// beyond localhost, pass allow_http=True.")
         if urlsplit(url).path.rstrip("/").endswith("/v1"):
             raise ValueError("The URL ends in /v1, which the client adds itself. Remove /v1 from the URL.")
         credential = credential.strip()

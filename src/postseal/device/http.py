@@ -382,10 +382,13 @@ system.register_at_fork(after_in_child=HttpClient.after_fork)
 
 
 def is_allowed_url(url: str, *, allow_http: bool = False) -> bool:
-    """Return whether a credential may be sent to `url`. Plain HTTP is always allowed to this machine."""
+    """Return whether a credential may be sent to `url`. Plain HTTP is always allowed to this machine.
+
+    The clients never send a login in the URL, and it would appear in their messages.
+    """
     with suppress(ValueError):
         parts = urlsplit(url)
         allow_http = allow_http or parts.hostname in ("localhost", "127.0.0.1", "::1")
-        if parts.hostname and parts.port != 0:
+        if parts.hostname and parts.port != 0 and "@" not in parts.netloc:
             return parts.scheme == "https" or (parts.scheme == "http" and allow_http)
     return False
