@@ -6,6 +6,7 @@ import os
 import re
 import resource
 import signal
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -342,6 +343,19 @@ def test_inherited_signal_state_limits_and_closed_streams_do_not_affect_the_prog
     words = [POSTSEAL, "device", "receive", "--home", device.home, "--exec", f'{sys.executable} -c "{program}"']
     ran = subprocess.run(words, preexec_fn=inherit, stderr=subprocess.PIPE, text=True, check=False)
     assert (ran.returncode, "SIGTERM" in ran.stderr) == (1, True), ran.stderr
+    assert "raise_signal" not in ran.stderr, "an argument may be a secret"
+
+
+def test_a_terminated_sync_shows_in_the_status(device: Machine):
+    """Regression: under a short time limit and behind a silent gateway, no run left any trace."""
+    device("send", "heartbeat", HEARTBEAT)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        with client.Device(device.home) as opened:
+            opened._store.write("UPDATE device SET url = ?", f"http://127.0.0.1:{silent.getsockname()[1]}")
+        with started("device", "sync", "--home", str(device.home)) as (running, _, _), silent.accept()[0]:
+            running.terminate()
+            assert running.wait(DEADLINE_S) == 128 + signal.SIGTERM
+    assert [each["code"] for each in device("status", "--json").document["conditions"]] == ["interrupted"]
 
 
 def test_receive_refuses_to_print_commands_to_a_closed_stdout(device: Machine, monkeypatch: pytest.MonkeyPatch):
@@ -411,6 +425,7 @@ WRONG = {
     "open quote": (["receive", "--exec", "cat '"], "not a valid command line"),
     "no way": (["init", "acme", "d1", "--url", "http://127.0.0.1:1", "--code", "c"], "the code is still valid"),
     "no TLS": (["init", "acme", "d1", "--url", "http://example.net", "--code", "c"], "must be https://"),
+    "password": (["init", "acme", "d1", "--url", "https://me:secret@localhost:1", "--code", "c"], "without a login"),
 }
 
 

@@ -160,6 +160,8 @@ def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: p
     [condition] = device.status().conditions
     assert (condition.code, "for 2 hours" in condition.text) == ("unattended", True)
     assert condition.text.startswith("by this machine's clock")
+    os.utime(device._home.root / "syncing")  # A sync started, and was killed.
+    assert problems(device) == {"sending": "interrupted"}
     device.sync()
     assert problems(device) == {}
 
@@ -428,20 +430,17 @@ def test_condition_is_logged_once_per_process_and_keeps_its_start_time(
 
 def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """A sparse file needs no block."""
-    write = Path.write_bytes
-
-    def full(file: Path, content: bytes) -> int:
-        if content:
-            raise OSError(28, "No space left on device")
-        return write(file, content)
-
-    monkeypatch.setattr(Path, "write_bytes", full)
+    monkeypatch.setattr(Path, "replace", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     conditions = Conditions(tmp_path)
     conditions.report("sending", "unreachable", "no route")
     conditions.report("receiving", "key_revoked", "revoked")
     conditions.report("other", "rare", "rare")
     assert [condition.code for condition in conditions.current()] == ["disk_full", "key_revoked", "unreachable"]
     assert all(" full, so" in condition.text for condition in conditions.current())
+    (victim := tmp_path / "victim").write_text("original")
+    (tmp_path / "condition.linked").symlink_to(victim)
+    conditions.report("linked", "unreachable", "no route")
+    assert victim.read_text() == "original"
 
 
 def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog: pytest.LogCaptureFixture):

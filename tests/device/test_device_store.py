@@ -98,41 +98,6 @@ def test_home_on_a_group_accessible_volume_is_made_private(home: Path, opened: O
     assert stat.S_IMODE(home.stat().st_mode) & 0o077 == 0
 
 
-def test_an_administrators_commands_leave_no_files_of_root(home: Path):
-    """After `sudo postseal device …` the service's own account can still use everything."""
-    owner = 4321 if os.geteuid() == 0 else os.geteuid()
-    for path in (home, *home.rglob("*")):
-        os.chown(path, owner, -1)
-    for name in ("syncing", "receiving", "renewing", "writing", "device.db-copy"):
-        (home / name).unlink(missing_ok=True)
-    with Device(home) as device:
-        send(device, 1)
-        device.sync()
-        device.rotate_key()
-        device.receive(lambda _event: None)
-        os.truncate(home / "device.db", 0)
-    with Device(home) as device:
-        send(device, 1)
-        found = list(home.rglob("*"))
-        assert {"device.db-wal", "damaged-1", "renewing", "device.db-copy"} <= {path.name for path in found}
-        assert {path.stat().st_uid for path in found} == {owner}
-
-
-def test_root_switches_only_to_a_key_that_the_owner_can_read(home: Path, device: Device):
-    """Regression: after a restore by root, a rotation succeeded and left the owner without a key."""
-    owner = 4321 if os.geteuid() == 0 else os.geteuid()
-    for path in (home, *home.rglob("*")):
-        os.chown(path, owner, -1)
-    device._store.write("UPDATE device SET rotating = ?", keyid := device._keys.generate().keyid)
-    os.chown(file := home / "keys" / f"{keyid}.pem", os.geteuid(), -1)
-    assert (device.rotate_key(), file.stat().st_uid) == (keyid, owner)
-    if os.geteuid() == 0:
-        os.chown(file.parent, 0, -1)
-        with pytest.raises(HomeUnusable, match="chown -R"):
-            device.rotate_key()
-        assert (device.status().identity.keyid, device.status().identity.rotating) == (keyid, None)
-
-
 @pytest.mark.parametrize("name", ["device.db", "device.db-wal", "keys"])
 def test_a_file_of_another_account_is_named(home: Path, name: str):
     """Regression: after a restore by root, the error reported a full disk or asked for a new code."""

@@ -13,6 +13,7 @@ import select
 import shlex
 import shutil
 import signal
+import stat
 import subprocess
 import sys
 import threading
@@ -31,6 +32,7 @@ from postseal.cli import ON_DEVICE
 from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
 from postseal.device import Command, Device, Event, Reject, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
+from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
 from postseal.device.enrolment import enrol
 from postseal.device.handling import remove_markers
@@ -76,6 +78,7 @@ def run(words: Sequence[str]) -> None:
     _configure_log(args)
     try:
         with one_line_errors():
+            _become_owner(Home(args.home))
             try:
                 args.handler(args)
             except Unreachable as error:
@@ -87,6 +90,30 @@ def run(words: Sequence[str]) -> None:
     except BrokenPipeError:
         _discard_stdout()
         sys.exit(1)
+
+
+def _become_owner(home: Home) -> None:
+    """Switch from root to the home's owner, who could otherwise direct root's writes to any file with a link."""
+    if sys.platform == "win32" or os.geteuid() != 0:
+        return
+    import pwd  # noqa: PLC0415 - Windows lacks it
+
+    try:
+        uid = home.root.lstat().st_uid or home.root.stat().st_uid
+        parents = [each.stat() for each in home.root.parents]
+    except OSError:  # The command creates the home, or reports the error.
+        return
+    # A container's root often keeps a volume of the host's user under /root, where that user cannot reach it.
+    if uid == 0 or any(each.st_uid == each.st_gid == 0 and not each.st_mode & stat.S_IXOTH for each in parents):
+        return
+    load_lazy_modules()  # The owner may have no access to root's Python.
+    gid, groups = uid, list[int]()
+    with suppress(KeyError):
+        account = pwd.getpwuid(uid)
+        gid, groups = account.pw_gid, os.getgrouplist(account.pw_name, account.pw_gid)
+    for change in (partial(os.setgroups, groups), partial(os.setgid, gid), partial(os.setuid, uid)):
+        with suppress(OSError):  # A confined root lacks the right, or its user namespace lacks the id.
+            change()
 
 
 def _discard_stdout() -> None:
@@ -228,6 +255,7 @@ def _sync(args: Namespace) -> None:
         if args.follow:
             _stay_connected(device, None)
             return
+        signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))  # The status then shows it.
         try:
             report = device.sync(retry_for_s=args.retry_for)
         except Unreachable as error:
@@ -307,7 +335,7 @@ def _program_handler(line: str, home: Home) -> Handler:
         if exit_code == REJECT_EXIT_CODE:
             raise Reject(*(answer or f"the program exited with code {REJECT_EXIT_CODE}").split(": ", 1))
         if exit_code:
-            raise subprocess.CalledProcessError(exit_code, program)
+            raise subprocess.CalledProcessError(exit_code, program[0])  # The arguments may contain a secret.
         if answer.startswith("{"):
             with suppress(ValueError, RecursionError):
                 return json.loads(answer)

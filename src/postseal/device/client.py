@@ -43,6 +43,9 @@ UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that 
 MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
+INTERRUPTED_ADVICE: Final = (
+    "The next sync sends them. If this persists, call `sync()` or run `postseal device sync`, and allow it two minutes."
+)
 MAX_SKEW_S: Final = 10
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
 
@@ -227,7 +230,11 @@ class Device:
         An attempt that gets no response times out within 40 s. The call then waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
         """
-        return self._sync_now(retry_for_s)
+        try:
+            return self._sync_now(retry_for_s)
+        except (KeyboardInterrupt, SystemExit):
+            self._report_interruption()
+            raise
 
     def _sync_now(self, retry_for_s: float, needed: set[str] | None = None) -> SyncReport:
         stop = threading.Event()
@@ -291,10 +298,7 @@ class Device:
         Raises DeviceError if the process cannot start a thread or open a file.
         """
         try:
-            # Import now what the threads would import later. A child that is forked during an import deadlocks on it.
-            read_version()
-            for encoding in ("ascii", "idna"):
-                codecs.lookup(encoding)
+            load_lazy_modules()  # A child that is forked during a thread's import deadlocks on it.
         except OSError as error:
             raise file_error(self._home.root, "read", error) from None
         return _Connection(partial(self._connect, handler))
@@ -334,9 +338,8 @@ class Device:
         with suppress(DeviceError):
             pending = sum(stream.pending for stream in self.outbox.streams())
             if pending and not self._home.conditions.get("sending"):
-                text = f"sending: the application disconnected during a sync (pending events: {pending})"
-                advice = "The next sync sends them. If this persists, call `sync()`, or run `postseal device sync`."
-                self._home.conditions.report("sending", "interrupted", text, advice)
+                text = f"sending: a sync was stopped before it had a result (pending events: {pending})"
+                self._home.conditions.report("sending", "interrupted", text, INTERRUPTED_ADVICE)
 
     def status(self) -> Status:
         """Return the state and all current problems, without using the network. Raises NotEnrolled."""
@@ -371,6 +374,13 @@ class Device:
         with self._home.pause_syncing():  # A device has a limited number of keys, so the lock comes first.
             self.rotate_key()
             self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))
+
+
+def load_lazy_modules() -> None:
+    """Import the modules that a device would otherwise import on first use. Raises OSError."""
+    read_version()
+    for encoding in ("ascii", "idna", "utf-8-sig"):
+        codecs.lookup(encoding)
 
 
 def _wake(wakeup: threading.Lock) -> None:
@@ -585,7 +595,15 @@ def _status(
         )
         advice = "Start the application that stays connected, or run `postseal device sync`."
         conditions.append(Condition("sending", "unattended", text, advice))
+    elif pending_age_s > UNATTENDED_S and not _is_backlog_explained(home, streams, sending):
+        text = "by this machine's clock, events have been pending for over an hour, and the last sync had no result"
+        conditions.append(Condition("sending", "interrupted", text, INTERRUPTED_ADVICE))
     return Status(identity, streams, rejected, [*conditions, *past_repairs(home.database)])
+
+
+def _is_backlog_explained(home: Home, streams: list[Stream], sending: Condition | None) -> bool:
+    """A sync that is killed leaves no condition."""
+    return bool(sending) or any(stream.blocked for stream in streams) or FileLock(home.root / "syncing").is_held()
 
 
 def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition]:

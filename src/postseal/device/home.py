@@ -322,7 +322,8 @@ class FileLock:
     def __init__(
         self, file: Path, explain: Callable[[OSError], Exception] = lambda error: error, *, records_holder: bool = False
     ) -> None:
-        self._file, self._explain, self._records_holder = file.resolve(), explain, records_holder
+        self._file = file.parent.resolve() / file.name  # `open_private` must see a link in the file's place.
+        self._explain, self._records_holder = explain, records_holder
         self.holder_pid = self.held_since_s = 0  # The other process at the last failed attempt, if known.
         self.refused_since_s = math.inf  # Since then, every attempt has found another process's lock.
 
@@ -432,16 +433,15 @@ class Conditions:
         file, code = self._file(condition.subject), condition.code
         temporary = file.with_name(f".{file.name}.{condition.pid_namespace}.{condition.pid}")
         try:
-            os.close(open_private(temporary))  # The home's owner must be able to read a file that root wrote.
-            temporary.write_bytes(msgspec.json.encode(condition))
+            with os.fdopen(open_private(temporary, os.O_TRUNC), "wb") as opened:
+                opened.write(msgspec.json.encode(condition))
             temporary.replace(file)
         except OSError as error:
             with suppress(OSError):
                 temporary.unlink()
             if error.errno in NO_SPACE:
-                with suppress(OSError):
-                    file.write_bytes(b"")
-                    os.truncate(file, 1 + (SPARSE_CODES.index(code) if code in SPARSE_CODES else 0))
+                with suppress(OSError), os.fdopen(open_private(file, os.O_TRUNC), "wb") as opened:
+                    opened.truncate(1 + (SPARSE_CODES.index(code) if code in SPARSE_CODES else 0))
 
     def get(self, subject: str) -> Condition | None:
         """Return the subject's condition, if it has one."""

@@ -245,14 +245,14 @@ def _apply_wal(damaged: Path) -> None:
         return
     wal, _ = read_file(Path(f"{damaged}-wal"))
     pages, page_count = _committed_pages(wal, damaged.stat().st_size // PAGE)
-    with damaged.open("r+b") as database:
+    with os.fdopen(open_private(damaged), "r+b") as database:
         for number, content in pages:
             database.seek((number - 1) * PAGE)
             database.write(content)
     if page_count is None:  # An old copy may be the only one.
         return
     logged = {_identify_rows(content) for _, content in pages}
-    with damaged.open("r+b", buffering=0) as database:
+    with os.fdopen(open_private(damaged), "r+b", buffering=0) as database:
         for number in range(page_count + 1, damaged.stat().st_size // PAGE + 1):
             if (rows := _identify_rows(_read_page(database.fileno(), number))) and rows in logged:
                 database.seek((number - 1) * PAGE)
