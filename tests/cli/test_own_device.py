@@ -33,7 +33,7 @@ from postseal.device import Status, Unreachable, client
 from postseal.device.home import condition_log
 from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
-from postseal.device.sync import SyncReport
+from postseal.device.sender import SyncReport
 from postseal.errors import RETRIES
 from until import until
 
@@ -184,7 +184,7 @@ def test_receive_fails_while_the_destination_is_disabled(device: Machine, operat
 def test_receive_says_why_it_cannot_send_a_result(device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch):
     """Regression: the command printed nothing, so a device that cron drives looked healthy."""
     refusal = Unreachable("uploads are refused", advice=f"{RETRIES} ask.")
-    monkeypatch.setattr("postseal.device.sync.post_batch", Mock(side_effect=refusal))
+    monkeypatch.setattr("postseal.device.sender.post_batch", Mock(side_effect=refusal))
     decide()
     ran = device("receive", "--exec", "true")
     assert ran.err == "postseal: sending: uploads are refused. The next run retries. If this persists, ask.\n"

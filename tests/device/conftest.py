@@ -14,7 +14,7 @@ from plane import Opened, Plane, open_pools, running_plane
 from certificates import make_authority
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Device, batches, client, http, sync
+from postseal.device import Device, batches, client, http, sender, sync
 from postseal.http import device as web_device
 from postseal.limits import Rate
 from postseal.registry import enrolment
@@ -46,6 +46,7 @@ def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "FAST_BATCH_S", 600.0)
     monkeypatch.setattr(batches, "MAX_QUEUE_S", 600.0)
     monkeypatch.setattr(sync, "ROUND_S", 600.0)
+    monkeypatch.setattr(sender, "LATER_EVENTS_S", 600.0)
     monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.002)
 
 

@@ -15,7 +15,7 @@ import pytest
 from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, beat, send, set_url
 
-from postseal.device import Command, Device, Event, Unreachable, batches, client, connection, http, sync
+from postseal.device import Command, Device, Event, Unreachable, batches, client, connection, http, sender, sync
 from postseal.device.responses import LONGEST_PAUSE_S, Response
 from postseal.wire.envelope import unwrap
 from until import until
@@ -108,7 +108,7 @@ def test_a_large_event_gets_more_time_after_a_timeout(
 ):
     """Regression: an event that took more than 30 s to upload never arrived. `L` is a large event."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
-    for module in (sync, batches):
+    for module in (sync, sender, batches):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
     [uploader] = device._workers.syncer._idle
@@ -182,7 +182,7 @@ def test_a_large_event_that_timed_out_waits_only_for_the_backlog(
 ):
     """Regression: it was skipped for as long as each request found a new event, and readers waited at its gap."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
-    for module in (sync, batches):
+    for module in (sync, sender, batches):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
     monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.0)
@@ -214,7 +214,7 @@ def test_batches_grow_again_after_a_limit_is_lifted(plane: Plane, device: Device
 def test_batches_stay_below_a_size_that_hangs(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: behind a path MTU black hole, batches grew to that size again within a second of each timeout."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
-    for module in (sync, batches):
+    for module in (sync, sender, batches):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
 
@@ -301,7 +301,7 @@ def test_events_that_a_proxy_damages_stay_pending(plane: Plane, device: Device, 
 def test_event_that_is_always_damaged_is_rejected_only_while_others_arrive(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(sync, "MAX_CONTROLS", 1)
+    monkeypatch.setattr(sender, "MAX_CONTROLS", 1)
     monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.0)
     send(device, 1, idempotency_key=LONG_KEY)
     send(device, 2)
@@ -311,7 +311,7 @@ def test_event_that_is_always_damaged_is_rejected_only_while_others_arrive(
 
     with damaging(device, plane, damage_first), pytest.raises(Unreachable, match="event 1 of apollo"):
         device.sync(retry_for_s=0)
-    monkeypatch.setattr(sync, "MAX_GAP_S", -60.0)
+    monkeypatch.setattr(sender, "MAX_GAP_S", -60.0)
     with damaging(device, plane, lambda line: line[:-1] + b" "), pytest.raises(Unreachable):
         device.sync(retry_for_s=0)
     with damaging(device, plane, damage_first):
@@ -438,6 +438,7 @@ def test_two_events_that_a_firewall_refuses_stop_no_others(plane: Plane, device:
 def test_a_steady_flow_holds_up_nothing(plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):
     """Each request finds a new event, so a round without a time limit would never end."""
     monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    monkeypatch.setattr(sender, "LATER_EVENTS_S", 0.0)
     plane = plane.with_tenant("apollo", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
     device, requests = opened(tmp_path / "home"), list[bytes]()
@@ -465,6 +466,7 @@ def test_a_backlog_is_sent_whole_and_delays_neither_status_nor_report(
     """The first round ends during the second batch, when the device knows that the network works."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
     monkeypatch.setattr(sync, "time", clock)
+    monkeypatch.setattr(sender, "time", clock)
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
     device._home.conditions.report("sending", "unreachable", "the network was down")
     seen: list[tuple[bool, list[Any]]] = []
@@ -486,6 +488,7 @@ def test_a_backlog_is_sent_whole_and_delays_neither_status_nor_report(
 
 def test_a_backlog_passes_a_stuck_event_in_short_rounds(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    monkeypatch.setattr(sender, "LATER_EVENTS_S", 0.0)
     send(device, 1, idempotency_key=LONG_KEY)
     device.send_all([Event("heartbeat", beat(number)) for number in range(2, 21)])
     with (
@@ -535,6 +538,7 @@ def test_a_failed_project_is_retried_after_a_short_round(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    monkeypatch.setattr(sender, "LATER_EVENTS_S", 0.0)
     plane = plane.with_tenant("apollo", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
     device, responses = opened(tmp_path / "home"), [b""]
@@ -586,7 +590,7 @@ def test_an_outage_is_not_held_against_single_events(
 ):
     """Regression: the first events stayed paused for ten minutes after the outage, and readers waited at the gap."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
-    for module in (sync, batches, http):
+    for module in (sync, sender, batches, http):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(batches, "FIRST_BATCH_BYTES", 1)  # One event arrives before the outage.
     send(device, *range(1 + count))
@@ -604,7 +608,7 @@ def test_an_event_that_keeps_failing_while_others_arrive_gets_long_pauses(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
-    for module in (sync, batches, http):
+    for module in (sync, sender, batches, http):
         monkeypatch.setattr(module, "time", clock)
     send(device, 1, idempotency_key=LONG_KEY)
     with through(device, plane, lambda body: answer("413 X", PAGE) if b"a2tra2tra2tr" in body else None) as sizes:

@@ -28,7 +28,7 @@ from postseal.device import Command, Device, OutboxFull, Unreachable, store
 from postseal.device import home as home_module
 from postseal.device.home import Conditions, FileLock
 from postseal.device.receive import Receiver
-from postseal.device.sync import SyncReport
+from postseal.device.sender import SyncReport
 from postseal.errors import Busy
 from until import WAIT_LIMIT_S, until
 
@@ -203,7 +203,7 @@ def test_a_lock_holder_is_stuck_only_if_no_sync_progresses_while_the_machine_run
         assert problems(device) == {}
 
 
-@pytest.mark.parametrize("call", ["socket.getaddrinfo", "postseal.device.sync.post_batch"])
+@pytest.mark.parametrize("call", ["socket.getaddrinfo", "postseal.device.sender.post_batch"])
 def test_a_job_that_hangs_is_a_condition(device: Device, monkeypatch: pytest.MonkeyPatch, call: str):
     """The sync gives up only if the job has no connection yet. Any other job may still change the outbox."""
     may_return = threading.Event()
@@ -216,6 +216,7 @@ def test_a_job_that_hangs_is_a_condition(device: Device, monkeypatch: pytest.Mon
     send(device, 1)
     monkeypatch.setattr("postseal.device.sync.POLL_S", 0.01)
     monkeypatch.setattr("postseal.device.sync.ROUND_S", 0.1)
+    monkeypatch.setattr("postseal.device.sender.LATER_EVENTS_S", 0.1)
     monkeypatch.setattr(call, hang)
     with ThreadPoolExecutor() as pool:
         try:
@@ -243,6 +244,7 @@ def test_a_request_within_its_deadline_is_no_hang(device: Device, monkeypatch: p
     send(device, 1)
     monkeypatch.setattr("postseal.device.sync.POLL_S", 0.01)
     monkeypatch.setattr("postseal.device.sync.ROUND_S", 0)
+    monkeypatch.setattr("postseal.device.sender.LATER_EVENTS_S", 0)
     monkeypatch.setattr(HTTPConnection, "getresponse", respond_late)
     assert device._workers.syncer.sync(retry_for_s=0, stop=threading.Event(), upkeep=rounds.release).acknowledged == 1
 
@@ -306,7 +308,7 @@ def test_receive_retries_the_upload_of_a_result(plane: Plane, device: Device, mo
     """A device that never calls `sync` kept the result until its next command."""
     plane.deliver("sensor")
     with monkeypatch.context() as outage:
-        outage.setattr("postseal.device.sync.post_batch", Mock(side_effect=Unreachable("the gateway is down")))
+        outage.setattr("postseal.device.sender.post_batch", Mock(side_effect=Unreachable("the gateway is down")))
         assert device.receive(lambda _: None).handled == 1
     assert (len(plane.retained("sensor")), problems(device)) == (0, {"sending": "unreachable"})
     assert device.receive(lambda _: None).claimed == 0

@@ -30,6 +30,7 @@ from postseal.device import (
     http,
     receive,
     responses,
+    sender,
     settlements,
     sync,
     system,
@@ -1044,7 +1045,7 @@ def test_timeouts_do_not_add_up_and_starve_no_project(
     monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
     monkeypatch.setattr(sync, "POLL_S", 600.0)  # During a slow job, a project whose pause has ended starts again.
     clock = SimpleNamespace(monotonic=lambda: 30.0 * len(timeouts), time_ns=time.time_ns)
-    for module in (sync, batches):
+    for module in (sync, sender, batches):
         monkeypatch.setattr(module, "time", clock)
 
     def time_out(request: bytes) -> bytes | None:
@@ -1096,6 +1097,7 @@ def test_projects_take_turns_on_a_link_that_carries_one_upload_at_a_time(
     monkeypatch.setattr(batches, "FAST_BATCH_S", 0.0)
     monkeypatch.setattr(batches, "FIRST_BATCH_BYTES", 1)
     monkeypatch.setattr(sync, "POLL_S", 0.01)
+    monkeypatch.setattr(sender, "TURN_POLL_S", 0.01)
     together, link, collisions = threading.Barrier(3), threading.Lock(), list[bytes]()
     waiting = {*PROJECTS[:3]}
 
@@ -1227,8 +1229,8 @@ def test_an_outage_does_not_multiply_the_upkeep(plane: Plane, device: Device, mo
     device.sync()
     syncer, requests = device._workers.syncer, list[bytes]()
     syncer._kinds_due_s = device._workers._reporter._sent_s = -1e9
-    for sender in syncer._senders.values():
-        sender.checked_s -= 600
+    for each in syncer._senders.values():
+        each.checked_s -= 600
     send(device, 1, project="apollo")
     with listening(between(plane.url, lambda request: requests.append(request) or FORBIDDEN)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
@@ -1269,6 +1271,7 @@ def test_receive_does_not_wait_for_the_upload_of_another_project(
 ):
     monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    monkeypatch.setattr(sender, "LATER_EVENTS_S", 0.0)
     monkeypatch.setattr(sync, "POLL_S", 0.02)
     may_end, timeouts = threading.Event(), list[bytes]()
 

@@ -10,7 +10,7 @@ from plane import PROJECT, Plane, beat
 
 from fleet import issue
 from postseal.consumer import Commands, transport
-from postseal.device import Device, OutboxFull, Reject, sync
+from postseal.device import Device, OutboxFull, Reject, sender
 from postseal.device.home import condition_log
 
 
@@ -26,10 +26,12 @@ def test_a_failing_log_handler_does_not_repeat_a_command(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, outcome: object
 ):
     add_handler(monkeypatch, emit := Mock(side_effect=OutboxFull("the disk is full")))
-    with Commands(plane.url, issue(plane.access, plane.tenant, None, [PROJECT], "sender").reveal(), PROJECT) as sender:
-        command = sender.send("sensor", "heartbeat", beat(1))
+    with Commands(
+        plane.url, issue(plane.access, plane.tenant, None, [PROJECT], "sender").reveal(), PROJECT
+    ) as commands:
+        command = commands.send("sensor", "heartbeat", beat(1))
         device.receive(Mock(side_effect=[outcome]))
-        assert sender.status(command).done
+        assert commands.status(command).done
     [record] = emit.call_args.args
     assert (record.name, record.filename) == ("postseal.device", "commands.py")
 
@@ -67,7 +69,7 @@ def test_a_forwarded_log_line_that_is_rejected_causes_no_further_line(
     device.sync()
     assert device.status().rejected == 2
     monkeypatch.setattr(logging.getLogger("postseal"), "handlers", [])
-    monkeypatch.setattr(sync, "REJECTED_LOG_INTERVAL_S", 0.0)
+    monkeypatch.setattr(sender, "REJECTED_LOG_INTERVAL_S", 0.0)
     device.send("acme.thing", {})
     device.sync()
     assert [line.partition(".")[0] for line in caplog.messages] == ["rejected events: 1", "rejected events: 2"]

@@ -18,7 +18,7 @@ from plane import PROJECT, Opened, Plane, require_once, running_plane, send, set
 from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.device import Command, Device, DeviceError, batches, client, http, outbox, sync
+from postseal.device import Command, Device, DeviceError, batches, client, http, outbox, sender, sync
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import FileLock, Home
@@ -231,9 +231,9 @@ def test_restored_device_is_not_renamed_with_events_that_have_arrived(plane: Pla
 
 def test_a_check_that_overlaps_a_sync_leaves_nothing_due(device: Device):
     """The background sender looped without a pause, because no sync took up the request."""
-    [(sender, _)] = (syncer := device._workers.syncer)._streams()
-    sender.request_reconcile()
-    sender._reconciled_inode = device._store.inode  # as by a job that began before the request
+    [(project, _)] = (syncer := device._workers.syncer)._streams()
+    project.request_reconcile()
+    project._reconciled_inode = device._store.inode  # as by a job that began before the request
     device.sync()
     assert not syncer.has_due()
 
@@ -620,11 +620,11 @@ def test_a_left_project_is_quiet_and_keeps_its_events_for_a_week(
         plane.enrol(home, "sensor", PROJECT, adds_key=True)
     device._store.write("UPDATE events SET ended_ms = ended_ms - (9 - 1.5 * sequence) * 86400000")
     device = opened(home)
-    assert device.sync() == sync.SyncReport()
+    assert device.sync() == sender.SyncReport()
     assert [entry.sequence for entry in device.outbox.entries("acknowledged")] == [2]
     status = device.status()
     assert ([stream.project for stream in status.streams], status.conditions) == ([PROJECT], [])
-    with patch.object(sync, "_fetch_stream", wraps=sync._fetch_stream) as fetch:
+    with patch.object(sender, "fetch_stream", wraps=sender.fetch_stream) as fetch:
         device.sync()
         assert fetch.call_count == 0
         with patch.object(sync, "RECONCILE_INTERVAL_S", 0):
@@ -718,7 +718,7 @@ def test_a_left_project_keeps_its_events_until_the_others_are_checked_or_it_is_d
         if project == PROJECT:
             raise Unreachable("the service is down")
 
-    with patch.object(sync, "_fetch_stream", fetch), pytest.raises(Unreachable):
+    with patch.object(sender, "fetch_stream", fetch), pytest.raises(Unreachable):
         device.sync(retry_for_s=0)
     assert device.sync().blocked == {"zeus": "service_restored"}
     device.send("acme.unknown", {})

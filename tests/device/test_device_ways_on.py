@@ -17,7 +17,7 @@ from plane import PROJECT, Plane, send, set_url
 
 from fleet import issue
 from postseal.consumer import Feed
-from postseal.device import Device, Unreachable, http, identity, report, responses, sync
+from postseal.device import Device, Unreachable, http, identity, report, responses, sender, sync
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -59,7 +59,7 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
     clock = SimpleNamespace(
         monotonic=time.monotonic, time=lambda: now() + shift_s, time_ns=lambda: now_ns() + shift_s * 10**9
     )
-    for module in ("sync", "outbox", "identity"):
+    for module in ("sender", "outbox", "identity"):
         monkeypatch.setattr(f"postseal.device.{module}.time", clock)
 
     def refuses(request: bytes) -> bool:
@@ -71,7 +71,7 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
         with pytest.raises(Unreachable):
             device.sync(retry_for_s=0)
         has_failed = is_down
-        for passed in hours + [0] * sync.MIN_LOSSES:
+        for passed in hours + [0] * sender.MIN_LOSSES:
             device._store.write("UPDATE events SET ended_ms = ended_ms - ?", passed * 3_600_000)
             for pause in device._workers.syncer._senders[PROJECT].batcher.paused.values():
                 pause.until_s = 0
@@ -104,6 +104,7 @@ def test_a_settlement_that_never_gets_through_holds_back_no_others(plane: Plane,
 
 def test_a_failure_is_shown_before_a_long_round_ends(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    monkeypatch.setattr(sender, "LATER_EVENTS_S", 0.0)
     shown: list[list[str]] = []
 
     def refuses(request: bytes) -> bool:
@@ -160,7 +161,7 @@ def test_a_long_request_for_the_kinds_delays_the_next_by_at_most_a_minute(
     device.send("acme.unknown", {})
     device.sync()
     clock, requests = SimpleNamespace(now_s=time.monotonic() + 60), list[bytes]()
-    for module in (sync, http):
+    for module in (sync, sender, http):
         monkeypatch.setattr(module, "time", SimpleNamespace(**vars(time) | {"monotonic": lambda: clock.now_s}))
 
     def takes_a_day(request: bytes) -> bool:

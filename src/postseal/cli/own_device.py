@@ -39,8 +39,8 @@ from postseal.device.handling import remove_markers
 from postseal.device.home import Home, condition_log, file_error
 from postseal.device.identity import read_identity
 from postseal.device.repair import can_repair
+from postseal.device.sender import EVENTS_LOST, explain_blocked, rejected_condition
 from postseal.device.store import Store
-from postseal.device.sync import EVENTS_LOST, explain_blocked, rejected_condition
 from postseal.device.system import start_timer
 from postseal.errors import RETRIES, DeviceError, EventInvalid, NotEnrolled, Unreachable
 from postseal.private_files import open_private

@@ -5,7 +5,7 @@ from postseal.device.commands import Command, Reject
 from postseal.device.events import Event, Sent
 from postseal.device.home import Condition
 from postseal.device.receive import ReceiveReport
-from postseal.device.sync import SyncReport
+from postseal.device.sender import SyncReport
 from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 
 __all__ = [

@@ -27,8 +27,9 @@ from postseal.device.receive import Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
 from postseal.device.report import Reporter, read_version
 from postseal.device.results import Results
+from postseal.device.sender import SyncReport, rejected_condition
 from postseal.device.store import RESERVE_BYTES, Store
-from postseal.device.sync import Syncer, SyncReport, rejected_condition
+from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
 from postseal.device.trust import TrustedKeys
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable

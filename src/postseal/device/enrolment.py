@@ -35,9 +35,10 @@ from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.repair import can_repair, discard_snapshot
 from postseal.device.responses import ForeignResponse, Response
 from postseal.device.results import Results, write_waiting
+from postseal.device.sender import explain_blocked, read_stream
 from postseal.device.settlements import confirm_settlements
 from postseal.device.store import Store, retry_repaired
-from postseal.device.sync import Syncer, explain_blocked, read_stream
+from postseal.device.sync import Syncer
 from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private

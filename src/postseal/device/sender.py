@@ -1,0 +1,548 @@
+"""Sends the events of one project to the service, in order and in batches.
+
+1. Reconcile the stream with the service, once. If the service was restored, resend the events that it lost. If it is
+   ahead of the device, block the stream: the device was cloned or restored. No event leaves before this check, because
+   verdicts do not reveal a copy whose sequences fall into a gap, or below the replay floor.
+2. Send batches, and apply the verdict for each event. After a failure the project pauses with backoff.
+
+The process may crash at any point: events without a recorded acknowledgement are sent again.
+"""
+
+import math
+import random
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from contextvars import copy_context
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from http import HTTPStatus
+from typing import Final
+
+import msgspec
+
+from postseal.device.batches import Batcher, Pause, Verdict, post_batch
+from postseal.device.database import Inode
+from postseal.device.events import PendingEvent
+from postseal.device.home import Condition, condition_log
+from postseal.device.http import NEW_CODE, Backoff, HttpClient
+from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
+from postseal.device.outbox import RESTORED, Outbox, Stream
+from postseal.device.responses import HiddenRefusal, Response, Unsigned
+from postseal.device.store import Store, retry_repaired
+from postseal.device.system import start_timer
+from postseal.errors import (
+    RETRIES,
+    DeviceError,
+    HomeUnusable,
+    OutboxFull,
+    Reason,
+    Refused,
+    RequestLost,
+    Unreachable,
+)
+from postseal.rules.sending import RefusalAction
+
+TURN_POLL_S: Final = 0.2
+LATER_EVENTS_S: Final = 2.0  # How long a job also sends the events that came after the start of its sync.
+MAX_GAP_S: Final = 3_600.0  # How long an event that never gets through may hold back later events.
+MIN_LOSSES: Final = 5  # Losses that must depend on the event itself before it is rejected.
+MAX_CONTROLS: Final = 16  # The most control requests before each of these losses.
+TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
+REJECTED_LOG_INTERVAL_S: Final = 60.0  # The shortest time between two log lines about a project's rejected events.
+MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothing.
+# The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
+UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
+EVENTS_LOST: Final = (
+    "events missing from both the service and this device: %d. They are lost, unless they were command results"
+    " that newer results replaced. Heartbeats fill the gaps"
+)
+BLOCKED: Final = {
+    "sequence_conflict": (
+        "the service has different events from this device: it was cloned, or restored from an older backup",
+        "Run `postseal device init --recover` here. If there is a clone, ask an operator to revoke the shared key.",
+    ),
+    "stream_retired": (
+        "this device was retired",
+        "Ask for a code for a new device, and run `postseal device init TENANT NEW-NAME`. Pending events are kept.",
+    ),
+    "route_mismatch": (
+        "this device's credential is not for this project",
+        (
+            "Ask an operator for a code that names all of this device's projects. If the device has left this project"
+            " permanently, delete its unsent events: `postseal device outbox drop --project {project}`."
+        ),
+    ),
+    RESTORED: (
+        "the service was restored, and may have lost events of this project, which this device has left",
+        (
+            "The device keeps them while it has room. To resend them, enrol again with a code that adds {project}."
+            " To delete them, run `postseal device outbox drop --project {project}`."
+        ),
+    ),
+    "schema_version_unsupported": ("the service uses another protocol version", "Update this device or the service."),
+    **{reason: (problem, NEW_CODE) for reason, problem in KEY_PROBLEMS.items()},
+}
+
+
+def explain_blocked(project: str, reason: str) -> tuple[str, str]:
+    """Return the problem and the advice for a blocked stream."""
+    cause, advice = BLOCKED.get(reason, (f"the service refuses all events ({reason})", "Ask the service's operator."))
+    return f"{project} is blocked: {cause}", advice.format(project=project)
+
+
+def rejected_condition(count: int) -> Condition:
+    """Describe events that the service refused permanently."""
+    return Condition("outbox", "events_rejected", f"rejected events: {count}", "See `postseal device outbox list`.")
+
+
+@dataclass(slots=True)
+class SyncReport:
+    """The result of a sync, in numbers of events."""
+
+    acknowledged: int = 0
+    rejected: int = 0  # They stay in the outbox. Only events of an unknown kind are retried automatically.
+    lost: int = 0  # Lost by the service after it acknowledged them, and queued again.
+    filled: int = 0  # Missing on both sides, and replaced by heartbeats.
+    pending: int = 0
+    blocked: dict[str, str] = field(default_factory=dict[str, str])  # The reason, by project.
+
+    @property
+    def settled(self) -> int:
+        """The number of events with a final verdict."""
+        return self.acknowledged + self.rejected
+
+    def add(self, other: "SyncReport") -> None:
+        """Add the counts of what `other` did."""
+        self.acknowledged += other.acknowledged
+        self.rejected += other.rejected
+        self.lost += other.lost
+        self.filled += other.filled
+
+
+class _Range(msgspec.Struct, frozen=True):
+    first: Unsigned = msgspec.field(name="from")
+    last: Unsigned = msgspec.field(name="to")
+
+
+class RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
+    """The service's state of a stream."""
+
+    project: str
+    producer: str
+    replay_floor: Unsigned
+    contiguous_through: Unsigned
+    highest: Unsigned
+    missing: list[_Range]
+    retired: bool = False
+
+
+class _Step(Enum):
+    PROGRESS = auto()
+    LOST = auto()  # The request was lost: send a smaller batch, or a probe.
+    STUCK = auto()  # A single event was lost, although the requests before it arrived: try it again.
+    RETRY = auto()  # Nothing was settled, but the cause of the refusal was fixed.
+    DEFER = auto()
+    DONE = auto()
+
+
+@dataclass(slots=True)
+class Job:
+    """One run of a project's sender."""
+
+    http: HttpClient
+    renewer: Renewer
+    queue: list["Job"]  # The jobs of this sync that take turns. The first one is sending.
+    progress_s: float  # The start of the job, or the last verdict that settled an event.
+    report: SyncReport = field(default_factory=SyncReport)
+    stop: threading.Event = field(default_factory=threading.Event)
+    thread: threading.Thread | None = None
+    has_delivered: bool = False  # A batch reached the service.
+    error: BaseException | None = None  # It ends the whole sync.
+
+    @property
+    def idle_s(self) -> float:
+        """Seconds without progress."""
+        return time.monotonic() - self.progress_s
+
+    def wait(self, pause_s: float) -> bool:
+        """Pause, and return whether the job must stop."""
+        self.http.connection.busy_until_s = time.monotonic() + pause_s
+        return self.stop.wait(pause_s)
+
+    @contextmanager
+    def take_turn(self) -> Generator[None]:
+        """Wait for the jobs ahead. Stop waiting if no job in the queue makes progress, or timeouts would add up."""
+        self.queue.append(self)
+        try:
+            while self.queue[0] is not self and any(job.idle_s < TIMEOUTS_S for job in self.queue):
+                if self.wait(TURN_POLL_S):
+                    raise Unreachable("the request was aborted")
+            yield
+        finally:
+            self.queue.remove(self)
+
+    def start(self, work: Callable[[], None], on_end: Callable[[], None]) -> None:
+        """Run `work` in a new thread, and keep its exception in `error`."""
+
+        def run() -> None:
+            try:
+                work()
+            except BaseException as error:  # noqa: BLE001 - the waiting thread raises it
+                self.error = error
+            on_end()
+
+        self.thread = start_timer(0, copy_context().run, run)  # The context holds the current span.
+        self.thread.name = "postseal"
+
+
+class Sender:
+    """Sends the events of one project, in one thread at a time."""
+
+    def __init__(self, store: Store, outbox: Outbox, project: str) -> None:
+        self._store, self._outbox, self.project = store, outbox, project
+        self.batcher = Batcher(outbox, project)
+        self.pause: Pause | None = None  # Set from a failed attempt until the next progress.
+        self.checked_s = time.monotonic()  # The start of the last routine check of the stream.
+        self.check_error: Unreachable | None = None
+        self.is_retired = False  # An idle stream gets no verdict that would block it.
+        self.compared_ms = 0  # When the stream was last compared with the service's.
+        self.pruned_at: tuple[Stream, int] | None = None  # The stream and `compared_ms` at the last pruning.
+        self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
+        self._is_reconcile_due = False
+        self._is_refused = False  # The last reconciliation found no access to the project, or a sequence conflict.
+        self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
+        self._unlogged_rejections, self._rejections_logged_s = 0, -math.inf
+        self.gap_cause = ""  # Why the service has a gap that only a write to the outbox can close.
+        self.unrecorded_error: Unreachable | None = None  # What else stopped the events of an unwritable outbox.
+
+    @property
+    def is_reconciled(self) -> bool:
+        """Whether the stream was compared with the service's."""
+        return self._reconciled_inode == self._store.inode
+
+    @property
+    def is_dormant(self) -> bool:
+        """Whether the device has left the project and cannot check it. A restore of the service can undo that."""
+        return self._is_refused and self._outbox.has_left(self.project)
+
+    @property
+    def error(self) -> Unreachable | None:
+        """Why the project or one of its events waits."""
+        pauses = filter(None, [self.pause, *self.batcher.paused.values()])
+        return next((pause.error for pause in pauses), self.batcher.failure)
+
+    def request_reconcile(self) -> None:
+        """Compare the stream with the service's again, even if no event is pending."""
+        self._reconciled_inode, self._is_reconcile_due, self._is_refused = None, True, False
+
+    def check(self, http: HttpClient) -> None:
+        """Request a reconciliation if the service's stream differs. An idle stream gets no verdicts that show this."""
+        self.checked_s = time.monotonic()
+        try:
+            remote = fetch_stream(http, self._store, self.project)
+        except DeviceError as error:
+            self.check_error = Unreachable(error.problem, advice=error.advice, code=error.code)
+            return
+        last = self.batcher.read_stream().next - 1
+        self.check_error = None
+        if remote and remote.contiguous_through == remote.highest == last and remote.retired == self.is_retired:
+            self._on_compared()
+        elif not self.is_dormant or (remote and remote.highest <= last):
+            self.request_reconcile()
+
+    def _on_compared(self) -> None:
+        # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
+        self.compared_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
+        self.check_error = None
+
+    def needs_sync(self, stream: Stream) -> bool:
+        """Whether a sync that starts now includes this project."""
+        has_work = stream.pending or stream.blocked or self.error or self._is_reconcile_due
+        return bool(has_work) or not (self.is_reconciled or self.is_dormant)
+
+    def has_due(self, stream: Stream) -> bool:
+        """Whether this project is a reason to start a sync now."""
+        if pause := self.pause:
+            return not pause.is_active
+        paused = sum(pause.is_active for pause in list(self.batcher.paused.values()))
+        return self._is_reconcile_due or (stream.pending > paused and stream.blocked is None)
+
+    def send(self, job: Job, retry_for_s: float, newest: int) -> None:
+        """Send at least the events up to number `newest`. Give up after `retry_for_s` without progress."""
+        backoff, pause_s = Backoff(), 0.0  # These apply while only single events are paused.
+        while True:
+            pause_s = self.pause.until_s - time.monotonic() if self.pause else pause_s
+            if pause_s > 0 and (job.idle_s + pause_s >= retry_for_s or job.wait(pause_s)):
+                return
+            try:
+                self._attempt(job, retry_for_s, newest)
+                self.pause = None
+            except Unreachable as error:
+                if not job.stop.is_set():
+                    self.pause = Pause(error, self.pause.backoff if self.pause else Backoff())
+                    self.pause.restart()
+            if not self.error or job.idle_s >= retry_for_s or job.stop.is_set():
+                return
+            pause_s = backoff.pause_s(None)
+
+    @retry_repaired
+    def _attempt(self, job: Job, retry_for_s: float, newest: int) -> None:
+        """Send what can be sent without waiting. Raises Unreachable if the whole project must pause."""
+        batcher, stalled, deadline_s = self.batcher, 0, time.monotonic() + LATER_EVENTS_S
+        batcher.suspects, batcher.failure, self._is_reconcile_due = {}, None, False
+        if not self._reconcile(job, self.batcher.read_stream()):
+            batcher.paused = {}
+            return
+        try:
+            while not job.stop.is_set() and (step := self._send_batch(job)) is not _Step.DONE:
+                stalled = 0 if step is _Step.PROGRESS else stalled + (step is _Step.RETRY)
+                if step is _Step.DEFER or stalled > MAX_STALLED_PASSES:
+                    raise _deferred()
+                if step in (_Step.PROGRESS, _Step.STUCK):
+                    job.progress_s = time.monotonic()
+                if step is _Step.PROGRESS:
+                    self.pause, self._unrecorded, self.gap_cause = None, 0, ""
+                    if time.monotonic() >= deadline_s and not self._outbox.has_pending(self.project, newest):
+                        return  # Waiting for later events might never end.
+                elif batcher.failure and job.idle_s > max(retry_for_s, TIMEOUTS_S) and not batcher.had_more_time:
+                    raise batcher.failure
+        finally:
+            if job.has_delivered or batcher.paused:  # The events may be the cause, so later ones must not wait.
+                batcher.pause_suspects()
+            batcher.failure = None
+        if batcher.suspects:
+            raise next(iter(batcher.suspects.values())).error
+
+    def send_unrecorded(self, job: Job) -> None:
+        """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
+        self.batcher.suspects, self.batcher.failure = {}, None
+        try:
+            stream = self.batcher.read_stream()
+            if not self._outbox.pending_sizes(self.project, 1, self._unrecorded):
+                return
+            reason = stream.blocked
+            if not (reason or self.is_reconciled):
+                if (remote := fetch_stream(job.http, self._store, self.project)) is None:
+                    reason = Reason.ROUTE_MISMATCH
+                elif remote.highest > max(stream.next - 1, remote.replay_floor):
+                    reason = Reason.SEQUENCE_CONFLICT
+                elif remote.highest >= stream.next:
+                    return  # An operator has raised the replay floor, so the events need new sequences.
+            reason = reason or self._post_unrecorded(job)
+            if (
+                reason == Reason.KEY_UNKNOWN
+                and not stream.blocked
+                and job.renewer.replace_refused_key(reason, job.stop)
+            ):
+                reason = self._post_unrecorded(job)
+            if reason:
+                raise DeviceError(*explain_blocked(self.project, reason), code=reason)
+        except (OutboxFull, HomeUnusable):
+            pass  # The caller reports the disk.
+        except DeviceError as error:
+            self.unrecorded_error = Unreachable(error.problem, advice=error.advice, code=error.code)
+
+    def _post_unrecorded(self, job: Job) -> str | None:
+        """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`."""
+        batcher = self.batcher
+        while not job.stop.is_set() and job.idle_s <= TIMEOUTS_S and (events := batcher.next(self._unrecorded)):
+            skipped = [pause.error for number, pause in batcher.suspects.items() if number != events[0].number]
+            if not (result := self._deliver(job, events)):
+                continue
+            job.report.acknowledged += sum(bool(each.outcome) for each in result[0])
+            if skipped and not self.gap_cause:
+                self.gap_cause = skipped[0].problem
+            for event, verdict in zip(events, result[0], strict=True):
+                if self._blocks_stream(event, verdict):
+                    return verdict.reason
+                needs_filler = verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable
+                if needs_filler and not (verdict.outcome or self.gap_cause):
+                    self.gap_cause = f"the service refused sequence {event.sequence} ({verdict.reason})"
+            verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
+            if any(each.retryable for each in verdicts):
+                raise _deferred()
+            if verdicts and not any(each.outcome for each in verdicts):
+                return None
+            self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
+        if error := batcher.failure or next((pause.error for pause in batcher.paused.values()), None):
+            raise error
+        return None
+
+    def _blocks_stream(self, event: PendingEvent, verdict: Verdict) -> bool:
+        """Whether a refusal would last on a writable disk. There, an event can get a new signature or sequence."""
+        if verdict.reason in KEY_PROBLEMS:
+            return event.keyid == read_identity(self._store).keyid
+        return verdict.reason in BLOCKED and verdict.reason != Reason.SEQUENCE_CONFLICT
+
+    def _reconcile(self, job: Job, stream: Stream) -> bool:
+        """Compare the stream with the service's, unless that was done before. Return whether it may send."""
+        project, report = self.project, job.report
+        has_gap = stream.highest + stream.pending < stream.next - 1  # For example, after `Outbox.drop_project`.
+        if stream.blocked is None and self.is_reconciled and not has_gap:
+            return True
+        self._reconciled_inode = None  # Events of a blocked stream may be dropped before an enrolment unblocks it.
+        self._is_refused = False
+        try:
+            remote = fetch_stream(job.http, self._store, project)
+        except RequestLost as error:
+            problem = f"events wait until the stream check succeeds, because it detects restores: {error.problem}"
+            path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
+            raise RequestLost(
+                problem, None, f"{error.advice} A proxy must allow GET {path}.", code=error.code
+            ) from None
+        self.is_retired = bool(remote and remote.retired)
+        if remote is None or remote.highest > max(stream.next - 1, remote.replay_floor):
+            self._outbox.block(project, Reason.SEQUENCE_CONFLICT if remote else Reason.ROUTE_MISMATCH)
+            self._is_refused, self.check_error = True, None
+            return False
+        if remote.highest >= stream.next:
+            self._outbox.resume_at(project, remote.highest + 1)  # An operator has raised the replay floor.
+        cursors = {remote.contiguous_through, remote.highest, stream.contiguous, stream.highest}
+        if stream.blocked or remote.missing or cursors != {stream.next - 1}:
+            missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
+            try:
+                self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
+                report.lost += self._outbox.requeue(project, missing)
+            except (OutboxFull, HomeUnusable):
+                if remote.contiguous_through < stream.contiguous:
+                    self.gap_cause = "the service has lost events"
+                raise
+            if filled := self._outbox.fill_gaps(project, missing):
+                report.filled += filled
+                condition_log.warning("%s: %s", project, EVENTS_LOST % filled)
+            with suppress(OutboxFull):
+                self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
+        self._reconciled_inode = self._store.inode
+        self._on_compared()
+        return True
+
+    def _send_batch(self, job: Job) -> _Step:
+        project, batcher = self.project, self.batcher
+        if not (events := batcher.next()):
+            return _Step.DONE
+        is_tested = len(events) == 1 and self._send_controls(job, events[0])
+        if not (result := self._deliver(job, events)):
+            is_stuck = is_tested and self._is_missing(job, events[0])
+            return self._on_stuck(events[0], job.report) if is_stuck else _Step.LOST
+        verdicts, now_ms = result
+        beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
+        batcher.beyond_window = min(beyond, key=lambda event: len(event.envelope)).number if beyond else 0
+        refusals = [verdict.refusal() for verdict in verdicts]
+        reasons = [None if refused is None else refused.reason for refused in refusals]
+        contiguous, highest = max(each.contiguous_through for each in verdicts), max(each.highest for each in verdicts)
+        if Reason.BELOW_REPLAY_FLOOR in reasons:
+            self._outbox.resume_at(project, highest + 1)
+        actions = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
+        self._count(actions, job.report)
+        if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
+            self._reconciled_inode = None  # The service has lost events. Find out which.
+            return _Step.DEFER
+        if RefusalAction.BLOCK in actions:
+            reason = reasons[actions.index(RefusalAction.BLOCK)]
+            if job.renewer.replace_refused_key(reason, job.stop):
+                return _Step.RETRY
+            self._outbox.block(project, reason)
+            self._reconciled_inode = None
+            return _Step.DONE
+        if RefusalAction.WAIT in actions:
+            self._reconciled_inode = None  # An earlier event may be missing.
+            return _Step.RETRY if beyond and batcher.paused else _Step.DEFER
+        return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
+
+    def _deliver(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int] | None:
+        """Post a batch and tell the batcher the result. Return None if the request was lost."""
+        with job.take_turn() if self.batcher.may_time_out(events) else nullcontext():
+            started_s = time.monotonic()
+            try:
+                result = self._post(job, events)
+            except RequestLost as error:
+                if job.stop.is_set():  # An abandoned request says nothing about the events.
+                    raise
+                self.batcher.on_lost(events, time.monotonic() - started_s, error)
+                return None
+        self.batcher.on_delivered(events, time.monotonic() - started_s, job.http.connection.link_s)
+        return result
+
+    def _post(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int]:
+        """Return the verdicts and the service's time. A batch that was damaged in transit counts as lost."""
+        result = post_batch(job.http, events, self.batcher.upload_s(events))
+        for event, verdict in zip(events, result[0], strict=True):
+            if verdict.reason in UNVERIFIED and not self._outbox.is_damaged(event.number):
+                advice = f"{RETRIES} look for a proxy that changes or truncates request bodies."
+                raise RequestLost(f"an event was damaged in transit ({verdict.reason})", advice=advice)
+        job.has_delivered = True
+        return result
+
+    def _send_controls(self, job: Job, event: PendingEvent) -> bool:
+        """Test the link by repeatedly sending an event that `event` has delayed too long. Return whether all arrived.
+
+        The number of these control requests is random. So the chance is at most 1 / MAX_CONTROLS that a fault unrelated
+        to the content passes all of them and then drops `event`.
+        """
+        # An acknowledgement's timestamp comes from the later of the two clocks.
+        now_ms = time.time_ns() // 1_000_000 - min(read_identity(self._store).skew_ms or 0, 0)
+        if not (control := self._outbox.find_delayed(event, self.batcher.beyond_window, now_ms - MAX_GAP_S * 1_000)):
+            return False
+        try:
+            for _ in range(random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
+                self._post(job, control)
+        except RequestLost:
+            self.batcher.evidence -= Counter([event.number])
+            return False
+        self.batcher.on_delivered([], 0.0)
+        return True
+
+    def _is_missing(self, job: Job, event: PendingEvent) -> bool:
+        """Whether the service lacks an event. Otherwise only the response was lost."""
+        if (remote := fetch_stream(job.http, self._store, self.project)) is None:
+            return False
+        return event.sequence > remote.highest or any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
+
+    def _on_stuck(self, event: PendingEvent, report: SyncReport) -> _Step:
+        """Count the loss, and reject the event after MIN_LOSSES, because its gap stops all later events."""
+        batcher = self.batcher
+        batcher.suspects, batcher.is_probing = {}, False  # The control requests served as the probe.
+        batcher.evidence[event.number] += 1
+        if batcher.evidence[event.number] >= MIN_LOSSES:
+            refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
+            self._count(self._outbox.settle([(event, refused)], 0), report)
+            batcher.forget([event])
+            batcher.beyond_window = 0  # The filler goes next, and moves the window.
+        return _Step.STUCK
+
+    def _count(self, actions: list[RefusalAction | None], report: SyncReport) -> None:
+        """Count the verdicts. Rejections are logged at a limited rate, because a log line may become the next event."""
+        rejected = actions.count(RefusalAction.REJECT)
+        report.acknowledged += actions.count(None) + actions.count(RefusalAction.ARRIVED)
+        report.rejected += rejected
+        self._unlogged_rejections += rejected
+        if rejected and time.monotonic() - self._rejections_logged_s >= REJECTED_LOG_INTERVAL_S:
+            condition = rejected_condition(self._unlogged_rejections)
+            self._unlogged_rejections, self._rejections_logged_s = 0, time.monotonic()
+            condition_log.warning("%s", condition)
+
+
+def fetch_stream(http: HttpClient, store: Store, project: str) -> RemoteStream | None:
+    """Return the service's stream, or None if the device has no access to the project."""
+    device = read_identity(store).device
+    try:
+        response = http.get(f"/v1/projects/{project}/streams/{device}")
+    except HiddenRefusal as error:
+        # The enrolment has already shown that the device left this project, so a gateway's 404 is proof enough.
+        select = "SELECT 1 FROM streams WHERE project = ? AND NOT open"
+        if error.status == HTTPStatus.NOT_FOUND and store.query(select, project):
+            return None
+        raise
+    return None if response.reason == Reason.NOT_FOUND else read_stream(response, project, device)
+
+
+def read_stream(response: Response, project: str, device: str) -> RemoteStream:
+    """Decode the response to a request for this stream. Raises Unreachable."""
+    return response.read(RemoteStream, lambda stream: (stream.project, stream.producer) == (project, device))
+
+
+def _deferred() -> Unreachable:
+    return Unreachable("the service deferred some events", advice="The device resends them automatically.")
