@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 RETRIES: Final = "The device retries automatically. If this persists,"
+NEXT_RUN_RETRIES: Final = "The next run retries. If this persists,"  # Replaces RETRIES if the process exits.
 UNKNOWN_PATH: Final = "there is no such path: see /docs"  # Clients recognise this detail of `not_found`.
 REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
 

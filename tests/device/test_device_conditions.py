@@ -166,6 +166,13 @@ def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: p
     assert problems(device) == {}
 
 
+def test_the_status_promises_no_retry_of_a_process_that_has_exited(home: Path, device: Device):
+    set_url(device, "http://127.0.0.1:1")
+    run_program(home, "Device(home).receive(print)", 1)
+    [condition] = [each for each in device.status().conditions if each.subject == "receiving"]
+    assert condition.advice.startswith("The next run retries.")
+
+
 def test_hung_process_is_a_condition_but_a_busy_one_is_not(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.01)
     command = program(home, "with Device(home)._home.lock('syncing'): print(flush=True); sys.stdin.read()")

@@ -42,7 +42,7 @@ from postseal.device.repair import can_repair
 from postseal.device.sender import EVENTS_LOST, explain_blocked, rejected_condition
 from postseal.device.store import Store
 from postseal.device.system import start_timer
-from postseal.errors import RETRIES, DeviceError, EventInvalid, NotEnrolled, Unreachable
+from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Unreachable
 from postseal.private_files import open_private
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from postseal.wire.identity import FLEET_CODE_PREFIX
@@ -65,7 +65,7 @@ def _configure_log(args: Namespace) -> None:
     if getattr(args, "follow", False):
         return
     handler.hidden_subjects = ("receiving", *RECEIVE_SUBJECTS)
-    handler.retries = "The next run retries. If this persists,"
+    handler.retries = NEXT_RUN_RETRIES
     condition_log.setLevel(logging.WARNING if args.command == "receive" else logging.CRITICAL)
 
 

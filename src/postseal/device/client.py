@@ -13,7 +13,10 @@ from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 from weakref import finalize
 
+import msgspec
+
 from postseal import tracing
+from postseal.device import system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.events import Event, Sent
@@ -32,7 +35,7 @@ from postseal.device.store import RESERVE_BYTES, Store
 from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
 from postseal.device.trust import TrustedKeys
-from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
+from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 from postseal.private_files import close_to_group
 
 POLL_S: Final = 1.0  # How often a connected device looks for events from other processes.
@@ -556,6 +559,13 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
     return condition.code not in {"stuck", "handler_hangs"}  # `Home.find_stuck` and `check_handlers` check the locks.
 
 
+def _correct_advice(condition: Condition) -> Condition:
+    """A process that has exited does not retry."""
+    if condition.pid and not system.is_running(condition.pid):
+        return msgspec.structs.replace(condition, advice=condition.advice.replace(RETRIES, NEXT_RUN_RETRIES))
+    return condition
+
+
 def _status(
     home: Home,
     identity: Identity | None,
@@ -566,7 +576,8 @@ def _status(
     has_room: bool = False,
 ) -> Status:
     hangs, rejected = check_handlers(home), sum(stream.rejected for stream in streams)
-    conditions = [each for each in home.conditions.current() if _is_current(each, home, streams, has_room=has_room)]
+    stored = map(_correct_advice, home.conditions.current())
+    conditions = [each for each in stored if _is_current(each, home, streams, has_room=has_room)]
     sending = next((each for each in conditions if each.subject == "sending"), None)
     conditions += [*hangs, *home.find_stuck(pending_age_s)]
     codes = {each.code for each in conditions if each.subject != "reporting"}
