@@ -521,7 +521,7 @@ def test_upkeep_that_timed_out_is_not_repeated_at_once(
     device.sync()
     device._store.write("UPDATE device SET credential_renews_ms = 0")
     clock = SimpleNamespace(monotonic=lambda: 1e9, time_ns=time.time_ns)
-    for module in ("sync", "identity", "http"):
+    for module in ("sender", "sync", "identity", "http"):
         monkeypatch.setattr(f"postseal.device.{module}.time", clock)
 
     def time_out(_body: bytes) -> bytes:

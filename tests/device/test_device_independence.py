@@ -1128,7 +1128,7 @@ def test_a_sync_without_progress_lets_another_process_take_the_lock(
     """Regression: a process with a stalled network took the lock again at once, so a healthy one sent nothing."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time=time.time, time_ns=time.time_ns)
     monkeypatch.setattr(sync, "stamp", lambda _path: setattr(clock, "now_s", clock.now_s + 1))  # Each sync takes time.
-    for module in ("sync", "home"):
+    for module in ("sender", "sync", "home"):
         monkeypatch.setattr(f"postseal.device.{module}.time", clock)
     syncer, stop, gaps = device._workers.syncer, threading.Event(), list[tuple[float, bool]]()
     lock = FileLock(device._home.root / "syncing")
