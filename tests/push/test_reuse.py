@@ -93,6 +93,45 @@ async def test_unsolicited_response_never_acknowledges_the_next_delivery(at_once
         assert (await sender.send(to(receiver.url))).code is Code.STATUS_5XX
 
 
+@pytest.mark.parametrize(
+    ("early", "expected"),
+    [
+        (response(429, "Retry-After: 7"), AttemptResult(Code.RATE_LIMITED, 7, status=429)),
+        (b"HTTP/1.1 429 Too", AttemptResult(Code.ANSWER_INVALID)),
+        (NO_CONTENT, AttemptResult(Code.ANSWER_INVALID)),
+        (b"HTTP/1.1 100 Continue\r\n\r\n" + NO_CONTENT, AttemptResult(Code.ANSWER_INVALID)),
+        (response(429) + NO_CONTENT, AttemptResult(Code.RATE_LIMITED, status=429)),
+    ],
+)
+async def test_only_a_refusal_counts_before_the_first_request(
+    early: bytes, expected: AttemptResult, monkeypatch: pytest.MonkeyPatch
+):
+    """A 429 that arrived before the request was written cost an attempt."""
+    request = connections.Connection.request
+
+    async def request_late(connection: connections.Connection, data: bytes) -> connections.Response:
+        with listener.accept()[0] as accepted:
+            accepted.sendall(early)
+            await until_async(connection.transport.is_closing)
+        return await request(connection, data)
+
+    monkeypatch.setattr(connections.Connection, "request", request_late)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert await push(f"http://127.0.0.1:{listener.getsockname()[1]}") == expected
+
+
+async def test_a_refusal_on_an_idle_connection_answers_no_request():
+    script = delayed(NO_CONTENT, idle := asyncio.Event(), response(429))
+    async with receiving(script) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url)) == DELIVERED
+        [connection] = sender._pool.open
+        assert isinstance(connection, connections.Connection)
+        idle.set()
+        await until_async(connection.transport.is_closing)
+        with pytest.raises(connections.NoResponse):
+            await connection.request(b"")
+
+
 async def test_request_on_a_stale_connection_is_repeated_once():
     async with receiving(NO_CONTENT, close_after(), NO_CONTENT, close_after()) as receiver, local_sender() as sender:
         assert [(await sender.send(to(receiver.url))).code for _ in range(3)] == [None, None, Code.ANSWER_INVALID]

@@ -53,6 +53,7 @@ PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egre
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
 _CONTENT_LENGTH = re.compile(rb"\r?\ncontent-length:[ \t]*+(\d{1,9})[ \t]*+(?=\r?\n)", re.IGNORECASE)
+_REFUSALS = (b"HTTP/1.1 4", b"HTTP/1.1 5", b"HTTP/1.0 4", b"HTTP/1.0 5")
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
     403: "If it allows names only, set egress_proxy_resolves.",
     429: "Raise its rate limit.",
@@ -152,14 +153,21 @@ class Connection(asyncio.Protocol):
         self._pool = pool
         self._reader: _ResponseReader | None = None
         self._is_connect = False
+        self._is_new = True
+        self._refusal = b""
 
     async def request(self, request: bytes) -> Response:
         """Send a serialized request and return the response head. Raises OSError."""
-        if self.transport.is_closing():
+        if self.transport.is_closing() and not self._refusal:
             raise NoResponse
         reader = self._reader = _ResponseReader()
-        self._is_connect = request.startswith(b"CONNECT ")
-        self.transport.write(request)
+        self._is_new, self._is_connect = False, request.startswith(b"CONNECT ")
+        if self._refusal:
+            with suppress(OSError):
+                reader.feed(self._refusal)
+            self.close()
+        else:
+            self.transport.write(request)
         try:
             return await reader.head
         finally:
@@ -190,6 +198,9 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Parse response data. Invalid, excessive or unsolicited data closes the connection."""
         if self._reader is None:
+            # A busy receiver may refuse as soon as it accepts. Only a failure can count without a request.
+            if self._is_new and data.startswith(_REFUSALS):
+                self._refusal = data[:MAX_HEAD_BYTES]
             self.close()
         else:
             read_in_slice(self.tenant, self.transport, partial(self._parse, data))
