@@ -9,6 +9,7 @@ import pytest
 from queueing import LONG_S, fill, make_all_due, make_destination, sql, stages
 from structlog.testing import capture_logs
 
+from fleet import as_owner
 from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
@@ -17,7 +18,7 @@ from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
 from postseal.errors import Reason
 from postseal.limits import Rate
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
-from until import until_async
+from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 NUMBER = ClaimNumber("acme", "device-01", "keyid", 1)  # No newer claim is recorded.
@@ -69,6 +70,23 @@ async def test_a_device_claims_and_settles_only_its_own_deliveries(access: Acces
     assert await pulling.settle(device, [settlement(lease) for lease in leases]) == [True] * 6
     assert stages(access, *mine) == {"delivered": 6}
     assert stages(access, *foreign) == {"fresh": 12}
+
+
+async def test_a_claim_locks_the_health_of_its_destinations_in_order(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """The second part of a claim locked an earlier stream than the first part, which could deadlock."""
+    first, second = (pull_destination(access, project=project, queued=1) for project in ("apollo", "gemini"))
+    sql(access, "UPDATE queue SET expires_at = now()")
+    first.queued(1, "stage = 'retry', attempt = 1, code = 'deferred'")
+    monkeypatch.setattr("postseal.delivery.pull._random.randint", lambda *_: 1)  # First attempts come first.
+    with as_owner(access) as owner, owner.transaction():
+        lock = "SELECT FROM destination_health WHERE stream = %s FOR UPDATE NOWAIT"
+        owner.execute(lock, [first.stream])
+        claiming = asyncio.create_task(pulling_on(database)._claim_once(NUMBER, [first.stream, second.stream], 1, None))
+        await until_async(lambda: claiming.done() or waits_for_lock(access))
+        owner.execute(lock, [second.stream])
+    await claiming
 
 
 @pytest.mark.parametrize("limit", [4, 100])

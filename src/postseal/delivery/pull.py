@@ -344,7 +344,9 @@ class PullQueue:
         async def lease(connection: Connection) -> Claimed:
             limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]
             claimed = await claim(connection, tenant, limits, total=limit)
-            if (unused := limit - len(claimed.leases)) and (limit == 1 or claimed.leases or claimed.ended):
+            # Ending a delivery locks its stream's health row. A second statement could lock an earlier stream's.
+            may_continue = len(streams) == 1 if claimed.ended else limit == 1 or claimed.leases
+            if (unused := limit - len(claimed.leases)) and may_continue:
                 limits = [ClaimLimit(stream, unused, unused) for stream in streams]
                 used_bytes = sum(len(each.payload) for each in claimed.leases)
                 more = await claim(connection, tenant, limits, total=unused, used_bytes=used_bytes)
