@@ -241,11 +241,11 @@ def test_bulk_send_now_applies_filters_in_bounded_batches(
     send = ("delivery", "send-now")
     assert outbound(*send, "acme", "apollo", "--all", "--code", "connect_failed", "--json").document["dueNow"] == 1
     assert due(access) == [("acme", "apollo", 4)]
-    assert outbound(*send, "acme", "apollo", "--all").text == "5 due now\n"
-    assert [detail["deliveries"] for _, detail in audit_log(access)[-4:]] == [1, 2, 2, 1]
-    assert outbound(*send, "acme", "--all", "--destination", "orders").text == "10 due now\n"
+    assert outbound(*send, "acme", "apollo", "--all").text == "4 due now\n"
+    assert [detail["deliveries"] for _, detail in audit_log(access)[-3:]] == [1, 2, 2]
+    assert outbound(*send, "acme", "--all", "--destination", "orders").text == "5 due now\n"
     assert {tenant for tenant, _, _ in due(access)} == {"acme"}
-    assert outbound(*send, "--all").text == "15 due now\n"
+    assert outbound(*send, "--all").text == "5 due now\n"
     for wrong in (("acme",), ("acme", "apollo", uuid4(), "--all"), ("acme", "apollo", uuid4(), "--code", "rejected")):
         assert outbound(*send, *wrong).code == 2
     assert "there is no destination 'bills'" in outbound(*send, "--all", "--destination", "bills").why

@@ -1,10 +1,12 @@
 """Bulk changes finish their work beside concurrent changes and fenced tenants."""
 
 import asyncio
+from contextlib import suppress
+from itertools import count
 from typing import Any
 
 import pytest
-from orders import assert_consistent, empty, new_recipient, run_operation
+from orders import assert_consistent, empty, new_recipient, run_operation, settled
 
 from fleet import as_owner, local_operator
 from outgoing import insert_intent
@@ -12,13 +14,25 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import destinations
 from postseal.delivery.dead_letters import DeadFilter, RedriveAll, RedriveOne, dismiss_all, redrive, redrive_all
-from postseal.delivery.destinations import DELETE, DestinationName, delete_destination
+from postseal.delivery.destinations import (
+    DELETE,
+    DestinationChange,
+    DestinationName,
+    change_destination,
+    delete_destination,
+)
 from postseal.delivery.intents import IntentFilter, cancel_all_intents
 from postseal.delivery.pending import PendingDeliveries, cancel_all, send_all_now
 from postseal.errors import AdminError, TenantFenced
 from postseal.registry.operation import Operation, document_of
+from postseal.rules.delivery import Code, Verdict
 from until import until_async, waits_for_lock
 
+MOVE = DestinationChange("apollo", "orders", url="https://elsewhere.example/hook")
+POSTPONE = """
+UPDATE queue SET stage = 'retry', code = 'deferred', attempt = 1, due_at = now() + interval '1 hour'
+WHERE stream = %(stream)s
+"""
 DISMISS_FIRST = "UPDATE settlements SET state = 'cancelled', code = NULL, project = NULL WHERE sequence = 1"
 KILL_FIRST = """
 WITH ended AS (DELETE FROM queue WHERE sequence = 1 RETURNING *),
@@ -39,8 +53,8 @@ def access(shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> Access:
     return shared_access
 
 
-def run_behind(access: Access, statement: str, operation: Operation[Any, Any], request: Any) -> None:
-    """Run an operation, and commit a concurrent statement once the operation waits for it."""
+def run_behind(access: Access, statement: str, operation: Operation[Any, Any], request: Any, then: str = "") -> None:
+    """Run an operation behind a concurrent statement. Once the operation waits, run `then` and commit both."""
 
     async def run() -> None:
         async with Database(access.of(Part.ADMIN), prepare=False, size=1) as database:
@@ -48,9 +62,22 @@ def run_behind(access: Access, statement: str, operation: Operation[Any, Any], r
                 owner.execute(statement.encode())
                 running = asyncio.ensure_future(operation(local_operator(database), request))
                 await until_async(lambda: waits_for_lock(access))
+                owner.execute(then.encode())
             await running
 
     asyncio.run(run())
+
+
+def interrupt_after(patch: pytest.MonkeyPatch, *, transactions: int) -> None:
+    """Raise TimeoutError instead of any further transaction, as a proxy ends a slow call."""
+    transact, numbers = Database.transact, count()
+
+    async def limited(*arguments: Any, **options: Any) -> Any:
+        if next(numbers) >= transactions:
+            raise TimeoutError
+        return await transact(*arguments, **options)
+
+    patch.setattr(Database, "transact", limited)
 
 
 @pytest.mark.parametrize("concurrent", [DISMISS_FIRST, KILL_FIRST], ids=["dismissed", "dead"])
@@ -75,6 +102,52 @@ def test_deleting_a_destination_outpaces_its_senders(access: Access, monkeypatch
     monkeypatch.setattr(destinations, "_delete_step", after_senders)
     run_operation(access, delete_destination, DestinationName("apollo", "orders"))
     assert orders.rows("state", "settlements") == [("cancelled",)] * 5
+
+
+@pytest.mark.parametrize("operation", [send_all_now, cancel_all], ids=["send-now", "cancel"])
+def test_a_repeated_call_gets_further_than_the_interrupted_one(
+    access: Access, operation: Operation[Any, Any], monkeypatch: pytest.MonkeyPatch
+):
+    """Each call spent its time on the destinations that the previous call had finished."""
+    for number in range(12):
+        device = new_recipient(access, f"device-{number:02}")
+        device.publish(2)
+        device.as_owner(POSTPONE + " AND sequence = 2")
+    for _ in range(4):
+        with monkeypatch.context() as patch, suppress(TimeoutError):
+            interrupt_after(patch, transactions=7)
+            run_operation(access, operation, PendingDeliveries(code="deferred"))
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT FROM queue WHERE due_at > now()").fetchall() == []
+        assert owner.execute("SELECT count(*) FROM audit_events WHERE detail ? 'deliveries'").fetchall() == [(12,)]
+
+
+def test_a_repeated_send_now_first_serves_the_destinations_that_have_not_failed_since(
+    access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    first, second = new_recipient(access, "a"), new_recipient(access, "b")
+    for each in (second, first):
+        each.publish()
+        each.settle(settled(each.claim().leases[0], Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
+    interrupt_after(monkeypatch, transactions=4)
+    with pytest.raises(TimeoutError):
+        run_operation(access, send_all_now, PendingDeliveries())
+    assert [each.rows("due_at <= now()", "queue") for each in (first, second)] == [[(False,)], [(True,)]]
+
+
+@pytest.mark.parametrize(("operation", "arguments"), [(send_all_now, PendingDeliveries()), (change_destination, MOVE)])
+def test_a_repeated_call_gets_further_in_a_long_queue(
+    access: Access, operation: Operation[Any, Any], arguments: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.pending.MAX_SCANNED", 8)
+    orders = new_recipient(access)
+    orders.publish(20)
+    orders.as_owner(POSTPONE)
+    for _ in range(5):
+        with monkeypatch.context() as patch, suppress(TimeoutError):
+            interrupt_after(patch, transactions=7)
+            run_operation(access, operation, arguments)
+    assert orders.rows("due_at <= now()", "queue") == [(True,)] * 20
 
 
 def test_cancelling_all_continues_after_a_delivery_that_ends_meanwhile(access: Access):
@@ -109,6 +182,7 @@ def test_a_change_of_all_tenants_skips_a_fenced_tenant(access: Access, operation
         orders = new_recipient(access, tenant=tenant)
         orders.kill()
         orders.publish()
+        orders.as_owner(POSTPONE)
         insert_intent(access, tenant=tenant)
     with as_owner(access) as owner:
         owner.execute("INSERT INTO fences VALUES ('acme', 'leaving', gen_random_uuid(), 2)")

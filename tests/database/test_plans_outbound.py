@@ -34,7 +34,15 @@ from postseal.delivery.intents import SCAN_INTENTS
 from postseal.delivery.listing import PAGE as FOUND
 from postseal.delivery.listing import PAGE_BY_KEY, PAGE_OF_BROADCAST, PAGE_OF_LEASED, PAGE_OF_QUEUE
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
-from postseal.delivery.pending import CANCEL_LISTED, EXPIRE_LISTED, FIND_EXPIRED, LAST_SCANNED, SEND_NOW
+from postseal.delivery.pending import (
+    CANCEL_LISTED,
+    EXPIRE_LISTED,
+    FIND_EXPIRED,
+    FIND_MATCHING,
+    IS_WAITING,
+    LAST_SCANNED,
+    SEND_NOW,
+)
 from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_CLAIMED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE
 from postseal.delivery.relay import (
     BLOCKED_DESTINATIONS,
@@ -247,7 +255,8 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
             ("timelines_pkey", {"timeline"}),
         ],
     ),
-    ("send now", SEND_NOW, [QUEUE, QUEUE]),
+    ("send now", SEND_NOW, [QUEUE, QUEUE, HEALTH]),
+    ("find waiting", FIND_MATCHING.replace("{matches}", IS_WAITING), [QUEUE, HEALTH]),
     ("cancel all", CANCEL_ALL, [QUEUE, QUEUE, HEALTH, HEALTH]),
     ("cancel listed", CANCEL_LISTED, [QUEUE, QUEUE, HEALTH, HEALTH]),
     ("find expired", FIND_EXPIRED, [("tenants_pkey", set()), FENCE, *[("queue_expiry", EXPIRED[1])] * 2]),

@@ -241,7 +241,7 @@ def test_send_now_affects_only_the_operators_projects(publisher: Publisher, oper
     assert publisher.shown(identity)["why"]["code"] == "waits_for_turn"
     everything = "/v1/admin/deliveries/send-now"
     assert publisher.post(everything, {"code": "connect_failed"}, credential=operator).document == {"dueNow": 0}
-    assert publisher.post(everything, {}, credential=operator).document == {"dueNow": 2}
+    assert publisher.post(everything, {}, credential=operator).document == {"dueNow": 1}
     of_zeus = "/v1/admin/projects/zeus/deliveries/send-now"
     assert refusal(publisher.post(of_zeus, {}, credential=operator)) == (404, "not_found")
     both = publisher.credential("operator", "apollo", "zeus")

@@ -387,24 +387,27 @@ async def change_destination(operator: Operator, request: DestinationChange) -> 
     """
     if request.url:
         require_valid_url(operator, request.url)
-    changed, row, step = await operator.transact(_change, request)
-    while step and step.last and step.changed == pending.MAX_STEP_ROWS:
-        step = await operator.transact(_send_batch, row, step.last)
+    changed, row, after = await operator.transact(_change, request)
+    while after is not None:
+        after = await operator.transact(_send_batch, row, after)
     return changed
 
 
-async def _send_batch(operator: Operator, row: _Row, after: int) -> pending.Step:
-    return await pending.send_now(operator.connection, operator.tenant, row.stream, after=after, through=row.highest)
+async def _send_batch(operator: Operator, row: _Row, after: int) -> int | None:
+    _, following = await pending.change_next(
+        operator.connection, pending.send_now, operator.tenant, row.stream, after=after, through=row.highest
+    )
+    return following
 
 
-async def _change(operator: Operator, request: DestinationChange) -> tuple[Destination, _Row, pending.Step | None]:
-    """Change the destination together with the first batch of its deliveries. Also returns the previous row."""
+async def _change(operator: Operator, request: DestinationChange) -> tuple[Destination, _Row, int | None]:
+    """Change the destination and its first batch of deliveries. Also returns the previous row and the next `after`."""
     if request.url:  # Only this lock strength also waits for the settlements of failed pushes, and blocks new ones.
         await operator.execute(FIND + "FOR UPDATE", request)
-    row, step = await _find(operator, request, lock=True, push_only=bool(request.url)), None
+    row, after = await _find(operator, request, lock=True, push_only=bool(request.url)), None
     await operator.execute(CHANGE, request, stream=row.stream)
     if request.url:
-        step = await _send_batch(operator, row, 0)
+        after = await _send_batch(operator, row, 0)
         await resume(operator.connection, operator.tenant, row.stream)  # Also if no delivery is waiting.
         if request.url != row.url:
             await operator.execute(FORGET_FAILURE, stream=row.stream)
@@ -415,7 +418,7 @@ async def _change(operator: Operator, request: DestinationChange) -> tuple[Desti
     # A URL can contain a token, so the audit event only says whether it changed.
     detail = {"newUrl": changed.url != row.url, "maxPending": changed.max_pending} | _order_detail(request.unordered)
     await _audit(operator, "destination.change", request, **detail)
-    return changed, row, step
+    return changed, row, after
 
 
 # This replaces the reason `gone`, or a new URL would undo the operator's decision.

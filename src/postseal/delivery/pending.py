@@ -1,13 +1,15 @@
 """Bulk changes to queued deliveries: send now, cancel and expire.
 
 A bulk operation handles each destination in batches of at most 1,000 deliveries, one transaction each. No lock is held
-for long, and an interrupted operation can be repeated. See `queue` for the lock order and the BETWEEN joins.
+for long. An interrupted operation can be repeated, and then passes quickly over the deliveries that need no change.
+See `queue` for the lock order and the BETWEEN joins.
 """
 
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import groupby
 from typing import Annotated, Any, LiteralString
 
 from msgspec import Meta, Struct
@@ -154,7 +156,7 @@ class Step:
 
 
 async def _step(connection: Connection, statement: LiteralString, **parameters: Any) -> Step:
-    [row] = await (await execute_indexed(connection, statement, parameters | {"rows": MAX_STEP_ROWS})).fetchall()
+    [row] = await (await execute_indexed(connection, statement, {"rows": MAX_STEP_ROWS} | parameters)).fetchall()
     return Step(*row)
 
 
@@ -164,15 +166,19 @@ class _Backlog(Struct):
     destination: str
     stream: int
     highest: int
+    page: int
 
 
+# The destinations of a page, except for its first, have fewer than MAX_SCANNED deliveries together. A destination that
+# fails again after an interrupted call comes last in the next call.
 FIND: LiteralString = """
-SELECT d.tenant, d.project, d.destination, d.stream, d.highest
+SELECT d.tenant, d.project, d.destination, d.stream, d.highest,
+       (sum(d.highest - h.settled) OVER (ORDER BY {order}))::bigint / %(scanned)s AS page
 FROM destinations d
 JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
 WHERE {scope} AND {condition}
-ORDER BY d.tenant, d.project, d.destination
-""".replace("{scope}", IN_SCOPE)
+ORDER BY {order}
+""".replace("{scope}", IN_SCOPE).replace("{order}", "d.tenant, h.last_failure_at NULLS FIRST, d.project, d.destination")
 _HAS_QUEUED: LiteralString = "d.highest > h.settled"
 _HAS_UNSIGNED: LiteralString = "EXISTS (SELECT FROM broadcast_queue WHERE tenant = d.tenant AND stream = d.stream)"
 LAST_SCANNED: LiteralString = """
@@ -180,6 +186,33 @@ SELECT sequence FROM queue
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND sequence > %(after)s AND sequence <= %(through)s
 ORDER BY sequence OFFSET %(scanned)s - 1 LIMIT 1
 """
+LISTED_KEYS: LiteralString = (
+    "unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS a (tenant, stream, sequence)"
+)
+FIND_MATCHING: LiteralString = """
+SELECT a.stream FROM {keys}
+CROSS JOIN LATERAL (
+    SELECT FROM queue q WHERE q.tenant = a.tenant AND q.stream = a.stream AND q.sequence <= a.sequence AND {matches}
+    ORDER BY q.sequence LIMIT 1
+) AS q
+""".replace("{keys}", LISTED_KEYS)
+
+
+async def change_next(
+    connection: Connection,
+    change: Callable[..., Awaitable[Step]],
+    tenant: str,
+    stream: int,
+    *,
+    after: int,
+    through: int,
+    code: str | None = None,
+) -> tuple[Step, int | None]:
+    """Apply `change` to one batch among the next MAX_SCANNED deliveries. Also returns the next `after`, or None."""
+    values = {"tenant": tenant, "stream": stream, "after": after, "through": through, "scanned": MAX_SCANNED}
+    [end] = await (await execute_indexed(connection, LAST_SCANNED, values)).fetchone() or [None]
+    step = await change(connection, tenant, stream, after=after, through=end or through, code=code)
+    return step, step.last if step.changed == MAX_STEP_ROWS else end
 
 
 async def _change_all(
@@ -188,46 +221,65 @@ async def _change_all(
     action: str,
     change: Callable[..., Awaitable[Step]],
     condition: LiteralString,
+    matches: LiteralString | None = None,
 ) -> list[Step]:
-    """Apply `change` in audited batches to the destinations that meet `condition`. New deliveries are not changed."""
+    """Apply `change` in audited batches to the destinations that meet `condition`. New deliveries are not changed.
+
+    `matches` selects the deliveries that `change` affects. Destinations without one cost no transaction of their own.
+    """
 
     async def find(operator: Operator) -> list[_Backlog]:
         scope = Scope.of(operator, request.project, request.destination)
         await scope.require_destination(operator.connection)
-        return await operator.fetch(_Backlog, FIND.replace("{condition}", condition), **scope.parameters())
+        query = FIND.replace("{condition}", condition)
+        return await operator.fetch(_Backlog, query, **scope.parameters(), scanned=MAX_SCANNED)
+
+    async def keep_matching(operator: Operator, backlogs: list[_Backlog], matches: LiteralString) -> list[_Backlog]:
+        keys = listed_keys(operator.tenant, [(each.stream, each.highest) for each in backlogs])
+        query = FIND_MATCHING.replace("{matches}", matches)
+        found = await execute_indexed(operator.connection, query, keys | {"code": request.code})
+        streams = {stream for (stream,) in await found.fetchall()}
+        return [each for each in backlogs if each.stream in streams]
 
     async def run_batch(operator: Operator, backlog: _Backlog, after: int) -> tuple[Step, int | None]:
         connection, tenant, stream = operator.connection, backlog.tenant, backlog.stream
-        values = {"tenant": tenant, "stream": stream, "after": after, "through": backlog.highest}
-        scan = await execute_indexed(connection, LAST_SCANNED, values | {"scanned": MAX_SCANNED})
-        [end] = await scan.fetchone() or [None]
-        step = await change(connection, tenant, stream, after=after, through=end or backlog.highest, code=request.code)
+        step, following = await change_next(
+            connection, change, tenant, stream, after=after, through=backlog.highest, code=request.code
+        )
         if step.changed:
             await operator.audit(
                 action, backlog.project, destination=backlog.destination, code=request.code, deliveries=step.changed
             )
-        return step, step.last if step.changed == MAX_STEP_ROWS else end
+        return step, following
 
     steps: list[Step] = []
-    for backlog in await operator.transact(find):
-        after = 0
-        with operator.skip_if_fenced(backlog.tenant):
-            while after is not None:
-                step, after = await operator.for_tenant(backlog.tenant).transact(run_batch, backlog, after)
-                steps.append(step)
+    for (tenant, _), (first, *others) in groupby(await operator.transact(find), lambda each: (each.tenant, each.page)):
+        with operator.skip_if_fenced(tenant):
+            transact = operator.for_tenant(tenant).transact
+            for backlog in [first, *(await transact(keep_matching, others, matches) if others and matches else others)]:
+                after = 0
+                while after is not None:
+                    step, after = await transact(run_batch, backlog, after)
+                    steps.append(step)
     return steps
 
 
+# Conditions on a delivery `q` of the destination `a`.
+_HAS_CODE: LiteralString = "(%(code)s::text IS NULL OR q.code = %(code)s)"
+IS_WAITING: LiteralString = """
+{has_code} AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp()) AND (
+    q.due_at > clock_timestamp() OR q.schedule_attempt < q.attempt - (q.stage = 'leased')::integer
+    OR (SELECT h.paused_until IS NOT NULL FROM destination_health h WHERE h.tenant = a.tenant AND h.stream = a.stream)
+)""".replace("{has_code}", _HAS_CODE)
 # LIMIT counts rows after locking them, so a short batch means that the range has no further match.
 _FOUND: LiteralString = """
 WITH target AS (
     SELECT %(tenant)s::text AS tenant, %(stream)s::bigint AS stream
 ), found AS MATERIALIZED (
-    SELECT q.* FROM target p CROSS JOIN LATERAL (
+    SELECT q.* FROM target a CROSS JOIN LATERAL (
         SELECT q.tenant, q.stream, q.sequence, q.attempt, q.attempt_limit, q.expires_at, q.stage FROM queue q
-        WHERE q.tenant = p.tenant AND q.stream = p.stream AND q.sequence > %(after)s AND q.sequence <= %(through)s
-          AND (%(in_flight)s::boolean OR q.stage <> 'leased' OR q.due_at <= clock_timestamp())
-          AND (%(code)s::text IS NULL OR q.code = %(code)s)
+        WHERE q.tenant = a.tenant AND q.stream = a.stream AND q.sequence > %(after)s AND q.sequence <= %(through)s
+          AND {matches}
         ORDER BY q.sequence LIMIT %(rows)s FOR NO KEY UPDATE
     ) AS q
 )"""
@@ -242,7 +294,7 @@ SEND_NOW: LiteralString = """{found}, changed AS (
       AND (q.due_at > clock_timestamp() OR q.schedule_attempt < f.finished)
 )
 SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
-""".replace("{found}", _FOUND)
+""".replace("{found}", _FOUND.format(matches=IS_WAITING))
 # The subquery sees the row before the update.
 RESUME: LiteralString = """
 UPDATE destination_health SET paused_until = NULL, resumes = resumes + 1
@@ -260,23 +312,22 @@ async def send_now(
     connection: Connection, tenant: str, stream: int, *, through: int, after: int = 0, code: str | None = None
 ) -> Step:
     """Make a batch of waiting deliveries due, restart their retry schedule and end the destination's pause."""
-    step = await _step(
-        connection, SEND_NOW, tenant=tenant, stream=stream, after=after, through=through, code=code, in_flight=False
-    )
+    step = await _step(connection, SEND_NOW, tenant=tenant, stream=stream, after=after, through=through, code=code)
     if step.changed:
         await resume(connection, tenant, stream)
     return step
 
 
 class DueNow(Result):
-    """The number of matching deliveries that are not in flight. All are due now."""
+    """The number of deliveries whose backoff or pause ended. Deliveries that needed no change do not count."""
 
     due_now: int
     charged_field = "due_now"
 
 
 def _format_due(result: Document) -> str:
-    return f"{result['dueNow']} due now" if result["dueNow"] else "0 due now (disabled destinations are skipped)"
+    hint = "" if result["dueNow"] else " (disabled destinations and deliveries that need no change are skipped)"
+    return f"{result['dueNow']} due now{hint}"
 
 
 @operation(
@@ -290,7 +341,7 @@ def _format_due(result: Document) -> str:
 async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow:
     """Retry all matching deliveries now, except to disabled destinations."""
     steps = await _change_all(
-        operator, request, "delivery.send-now", send_now, f"{_HAS_QUEUED} AND d.disabled_at IS NULL"
+        operator, request, "delivery.send-now", send_now, f"{_HAS_QUEUED} AND d.disabled_at IS NULL", IS_WAITING
     )
     return DueNow(sum(step.changed for step in steps))
 
@@ -314,16 +365,14 @@ _END: LiteralString = """{found}, ended AS (
 )
 SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
 """
-CANCEL: LiteralString = _END.replace("{found}", _FOUND)
+CANCEL: LiteralString = _END.replace("{found}", _FOUND.format(matches=_HAS_CODE))
 
 
 async def cancel(
     connection: Connection, tenant: str, stream: int, *, through: int, after: int = 0, code: str | None = None
 ) -> Step:
     """Cancel a batch of deliveries. An attempt in flight may still arrive, but it is fenced and never retried."""
-    return await _step(
-        connection, CANCEL, tenant=tenant, stream=stream, after=after, through=through, code=code, in_flight=True
-    )
+    return await _step(connection, CANCEL, tenant=tenant, stream=stream, after=after, through=through, code=code)
 
 
 class CancelledDeliveries(Result):
@@ -365,13 +414,10 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
     steps: list[Step] = []
     if request.code is None:
         steps += await _change_all(operator, request, "delivery.cancel", cancel_unsigned, _HAS_UNSIGNED)
-    steps += await _change_all(operator, request, "delivery.cancel", cancel, _HAS_QUEUED)
+    steps += await _change_all(operator, request, "delivery.cancel", cancel, _HAS_QUEUED, _HAS_CODE)
     return CancelledDeliveries(sum(step.changed for step in steps), sum(step.in_flight for step in steps))
 
 
-LISTED_KEYS: LiteralString = (
-    "unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS a (tenant, stream, sequence)"
-)
 _LISTED: LiteralString = """
 WITH found AS MATERIALIZED (
     SELECT q.* FROM {keys}
