@@ -104,6 +104,27 @@ def test_deleting_a_destination_outpaces_its_senders(access: Access, monkeypatch
     assert orders.rows("state", "settlements") == [("cancelled",)] * 5
 
 
+@pytest.mark.parametrize(
+    ("operation", "arguments"),
+    [
+        (delete_destination, DestinationName("apollo", "orders")),
+        (change_destination, MOVE),
+        (cancel_all, PendingDeliveries()),
+        (send_all_now, PendingDeliveries()),
+    ],
+    ids=["delete", "change", "cancel", "send-now"],
+)
+def test_a_later_batch_does_not_deadlock_with_a_settlement(
+    access: Access, operation: Operation[Any, Any], arguments: Any
+):
+    """A deletion held the health row from its first batch while it waited for a delivery of its second."""
+    orders = new_recipient(access)
+    orders.publish(5)
+    orders.as_owner(POSTPONE)
+    lock_delivery = "SELECT FROM queue WHERE sequence = 5 FOR UPDATE"
+    run_behind(access, lock_delivery, operation, arguments, then="SELECT FROM destination_health FOR UPDATE NOWAIT")
+
+
 @pytest.mark.parametrize("operation", [send_all_now, cancel_all], ids=["send-now", "cancel"])
 def test_a_repeated_call_gets_further_than_the_interrupted_one(
     access: Access, operation: Operation[Any, Any], monkeypatch: pytest.MonkeyPatch

@@ -530,11 +530,8 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     connection, tenant = operator.connection, operator.tenant
     row = await _find(operator, name, lock=True)
     cancelled = await broadcast_queue.cancel_for_destination(connection, tenant, row.stream)
-    after: int | None = 0
-    for _ in range(DELETE_BATCHES):
-        if after is not None:
-            step = await pending.cancel(connection, tenant, row.stream, after=after, through=row.highest)
-            cancelled, after = cancelled + step.changed, step.last
+    step = await pending.cancel(connection, tenant, row.stream, through=row.highest, batches=DELETE_BATCHES)
+    cancelled += step.changed
     dismissed = await dead_letters.dismiss_some(
         connection, tenant, name.project, dead_letters.DeadFilter(name.destination)
     )

@@ -369,10 +369,20 @@ CANCEL: LiteralString = _END.replace("{found}", _FOUND.format(matches=_HAS_CODE)
 
 
 async def cancel(
-    connection: Connection, tenant: str, stream: int, *, through: int, after: int = 0, code: str | None = None
+    connection: Connection,
+    tenant: str,
+    stream: int,
+    *,
+    through: int,
+    after: int = 0,
+    code: str | None = None,
+    batches: int = 1,
 ) -> Step:
-    """Cancel a batch of deliveries. An attempt in flight may still arrive, but it is fenced and never retried."""
-    return await _step(connection, CANCEL, tenant=tenant, stream=stream, after=after, through=through, code=code)
+    """Cancel deliveries in one statement. An attempt in flight may still arrive, but it is fenced and never retried."""
+    rows = batches * MAX_STEP_ROWS
+    return await _step(
+        connection, CANCEL, tenant=tenant, stream=stream, after=after, through=through, code=code, rows=rows
+    )
 
 
 class CancelledDeliveries(Result):
