@@ -171,6 +171,15 @@ def test_a_repeated_call_gets_further_in_a_long_queue(
     assert orders.rows("due_at <= now()", "queue") == [(True,)] * 20
 
 
+def test_send_now_ends_the_pauses_that_only_a_worker_knows(access: Access):
+    """Regression: if all deliveries were due already, the worker kept its pause and its learned rate."""
+    for name in ("a", "b"):
+        new_recipient(access, name).publish()
+    assert run_operation(access, send_all_now, PendingDeliveries()).due_now == 0
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT resumes FROM destination_health").fetchall() == [(1,), (1,)]
+
+
 def test_cancelling_all_continues_after_a_delivery_that_ends_meanwhile(access: Access):
     orders = new_recipient(access)
     orders.publish(5)

@@ -532,6 +532,7 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     cancelled = await broadcast_queue.cancel_for_destination(connection, tenant, row.stream)
     step = await pending.cancel(connection, tenant, row.stream, through=row.highest, batches=DELETE_BATCHES)
     cancelled += step.changed
+    # Dead letters precede health rows in the lock order. This is safe, because the destination's lock stops redrives.
     dismissed = await dead_letters.dismiss_some(
         connection, tenant, name.project, dead_letters.DeadFilter(name.destination)
     )

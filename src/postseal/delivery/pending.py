@@ -166,13 +166,14 @@ class _Backlog(Struct):
     destination: str
     stream: int
     highest: int
+    is_push: bool
     page: int
 
 
 # The destinations of a page, except for its first, have fewer than MAX_SCANNED deliveries together. A destination that
 # fails again after an interrupted call comes last in the next call.
 FIND: LiteralString = """
-SELECT d.tenant, d.project, d.destination, d.stream, d.highest,
+SELECT d.tenant, d.project, d.destination, d.stream, d.highest, d.mode = 'push' AS is_push,
        (sum(d.highest - h.settled) OVER (ORDER BY {order}))::bigint / %(scanned)s AS page
 FROM destinations d
 JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
@@ -222,6 +223,8 @@ async def _change_all(
     change: Callable[..., Awaitable[Step]],
     condition: LiteralString,
     matches: LiteralString | None = None,
+    *,
+    resumes_workers: bool = False,
 ) -> list[Step]:
     """Apply `change` in audited batches to the destinations that meet `condition`. New deliveries are not changed.
 
@@ -261,6 +264,8 @@ async def _change_all(
                 while after is not None:
                     step, after = await transact(run_batch, backlog, after)
                     steps.append(step)
+            if resumes_workers and (pushed := [each.stream for each in (first, *others) if each.is_push]):
+                await transact(Operator.execute, RESUME_WORKERS, streams=pushed)
     return steps
 
 
@@ -301,6 +306,14 @@ UPDATE destination_health SET paused_until = NULL, resumes = resumes + 1
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 RETURNING (SELECT paused_until IS NOT NULL FROM destination_health WHERE tenant = %(tenant)s AND stream = %(stream)s)
 """
+# A worker keeps some pauses only in memory, so no stored value shows which push destinations need this.
+RESUME_WORKERS: LiteralString = """
+UPDATE destination_health SET resumes = resumes + 1
+WHERE tenant = %(tenant)s AND stream = ANY (ARRAY(
+    SELECT stream FROM destination_health WHERE tenant = %(tenant)s AND stream = ANY (%(streams)s)
+    ORDER BY stream FOR NO KEY UPDATE
+))
+"""
 
 
 async def resume(connection: Connection, tenant: str, stream: int) -> bool:
@@ -319,7 +332,7 @@ async def send_now(
 
 
 class DueNow(Result):
-    """The number of deliveries whose backoff or pause ended. Deliveries that needed no change do not count."""
+    """The number of deliveries whose backoff ended. If a pause ended, up to 1,000 further deliveries count too."""
 
     due_now: int
     charged_field = "due_now"
@@ -340,8 +353,9 @@ def _format_due(result: Document) -> str:
 )
 async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow:
     """Retry all matching deliveries now, except to disabled destinations."""
+    condition = f"{_HAS_QUEUED} AND d.disabled_at IS NULL"
     steps = await _change_all(
-        operator, request, "delivery.send-now", send_now, f"{_HAS_QUEUED} AND d.disabled_at IS NULL", IS_WAITING
+        operator, request, "delivery.send-now", send_now, condition, IS_WAITING, resumes_workers=request.code is None
     )
     return DueNow(sum(step.changed for step in steps))
 

@@ -345,8 +345,9 @@ class PullQueue:
             limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]
             claimed = await claim(connection, tenant, limits, total=limit)
             # Ending a delivery locks its stream's health row. A second statement could lock an earlier stream's.
-            may_continue = len(streams) == 1 if claimed.ended else limit == 1 or claimed.leases
-            if (unused := limit - len(claimed.leases)) and may_continue:
+            may_deadlock = bool(claimed.ended) and len(streams) > 1
+            may_find_more = limit == 1 or bool(claimed.leases or claimed.ended)
+            if (unused := limit - len(claimed.leases)) and may_find_more and not may_deadlock:
                 limits = [ClaimLimit(stream, unused, unused) for stream in streams]
                 used_bytes = sum(len(each.payload) for each in claimed.leases)
                 more = await claim(connection, tenant, limits, total=unused, used_bytes=used_bytes)

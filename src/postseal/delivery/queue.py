@@ -9,8 +9,8 @@ To avoid deadlocks, all code that touches these tables takes its locks in this o
 2. `queue` and `settlements`, by stream and sequence
 3. `destination_health`, by stream
 
-A statement that ends deliveries locks their health rows, so a transaction must not run a second batch. Dead letters may
-be dismissed after it if their destinations are locked: only a redrive locks a dead letter and then waits for health.
+A statement that ends deliveries locks their health rows. Later statements of its transaction must therefore not wait
+for a queue row, or for the health row of an earlier stream.
 
 A generic plan outlives the statistics it was made for, and a queue is often empty. The statements therefore leave the
 planner only one choice, which the plan tests check:
