@@ -348,6 +348,21 @@ def test_a_revoked_credential_is_refused_at_every_address(plane: Plane, device: 
 
 
 @pytest.mark.usefixtures("two_addresses")
+def test_a_refusal_counts_once_the_last_address_has_been_broken_for_long(plane: Plane, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a feed with a revoked credential retried forever."""
+    monkeypatch.setattr(failover, "LAST_ADDRESS_S", 0)
+    credential, faults = issue(plane.access, plane.tenant, None, [PROJECT], "consumer").reveal(), list[bytes]()
+    with (
+        listening(echoing(BROKEN["another cell"])) as port,
+        listening(between(plane.url, lambda _: faults[0] if faults else None), at=("127.0.0.2", port)),
+        Feed(f"http://two.example:{port}", credential, project=PROJECT, after="now", allow_http=True) as feed,
+    ):
+        faults.append(BROKEN["502"])
+        with pytest.raises(Refused, match="unauthenticated"):
+            next(feed)
+
+
+@pytest.mark.usefixtures("two_addresses")
 def test_a_feed_saves_its_cursor_at_the_working_address(plane: Plane, device: Device):
     """Regression: the last request began at the broken address again, and had no time for another one."""
     port, broken = port_of(plane), list[bytes]()

@@ -24,6 +24,7 @@ from postseal.errors import Reason, Unreachable
 
 MAX_ADDRESSES: Final = 3  # For one request.
 RECONNECT_S: Final = 60.0
+LAST_ADDRESS_S: Final = 600.0  # For this long, the address that last accepted a credential overrules the others.
 TRUST_ADDRESS_S: Final = 15.0  # An address "has just worked" for this long after a response.
 WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
 """A server without its database responds with these reasons, and so does a cell that the tenant has left."""
@@ -74,7 +75,8 @@ class Failover:
     def on_response(self, reason: str) -> None:
         """Record a response in the service's format. `reason` is empty for a success."""
         address, last, now_s = self._connection.address, self._last, time.monotonic()
-        self.is_stranger = address != last.address and last.address in self._connection.addresses
+        is_last_relevant = last.address in self._connection.addresses and now_s - last.at_s < LAST_ADDRESS_S
+        self.is_stranger = address != last.address and is_last_relevant
         if reason not in WRONG_SERVER_REASONS:
             last.address, last.at_s, last.has_failed = address, now_s, False
             return
