@@ -160,7 +160,9 @@ def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: p
     [condition] = device.status().conditions
     assert (condition.code, "for 2 hours" in condition.text) == ("unattended", True)
     assert condition.text.startswith("by this machine's clock")
-    os.utime(device._home.root / "syncing")  # A sync started, and was killed.
+    os.utime(device._home.root / "syncing")
+    assert problems(device) == {}, "an old event can be queued again after a successful sync"
+    device._store.write("UPDATE device SET contact_ms = contact_ms - 7300000")  # Each sync since then was killed.
     assert problems(device) == {"sending": "interrupted"}
     device.sync()
     assert problems(device) == {}

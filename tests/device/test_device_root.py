@@ -50,9 +50,21 @@ def test_a_command_runs_as_the_owner_of_the_home(plane: Plane, foreign_home: Pat
         assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_command_remains_root_if_the_owner_cannot_reach_the_home(home: Path):
-    give_away(home)
-    assert run(home, "sync").returncode == 0
+@pytest.mark.parametrize("way", ["root's folder", "another group's folder", "link"])
+def test_a_command_remains_root_if_the_owner_cannot_reach_the_home(foreign_home: Path, way: str):
+    (closed := foreign_home.with_name("closed")).mkdir(0o750)
+    home = foreign_home.rename(closed / "home")
+    if way == "another group's folder" and os.geteuid() == 0:
+        os.chown(closed, 0, 1234)
+    if way == "link":
+        foreign_home.symlink_to(home)
+    assert run(foreign_home if way == "link" else home, "sync").returncode == 0
+
+
+def test_a_home_that_is_missing_for_a_moment_does_not_keep_the_command_root(foreign_home: Path):
+    arguments = f"Namespace(home={str(foreign_home / 'state' / 'device')!r}, command='status')"
+    program = f"from postseal.cli.own_device import _become_owner, Namespace, os; _become_owner({arguments}); "
+    assert subprocess.check_output([sys.executable, "-c", program + "print(os.geteuid())"], text=True) == f"{OWNER}\n"
 
 
 @pytest.mark.parametrize("name", ["device.db", "syncing", "writing"])

@@ -78,7 +78,7 @@ def run(words: Sequence[str]) -> None:
     _configure_log(args)
     try:
         with one_line_errors():
-            _become_owner(Home(args.home))
+            _become_owner(args)
             try:
                 args.handler(args)
             except Unreachable as error:
@@ -92,28 +92,38 @@ def run(words: Sequence[str]) -> None:
         sys.exit(1)
 
 
-def _become_owner(home: Home) -> None:
+def _become_owner(args: Namespace) -> None:
     """Switch from root to the home's owner, who could otherwise direct root's writes to any file with a link."""
     if sys.platform == "win32" or os.geteuid() != 0:
         return
     import pwd  # noqa: PLC0415 - Windows lacks it
 
-    try:
-        uid = home.root.lstat().st_uid or home.root.stat().st_uid
-        parents = [each.stat() for each in home.root.parents]
-    except OSError:  # The command creates the home, or reports the error.
+    home = Home(args.home).root
+    # The home may be missing only for a moment. A new home will belong to the owner of its parent.
+    for path in (home, *home.parents[: 1 if args.command == "init" else None]):
+        with suppress(OSError):
+            if not (uid := path.lstat().st_uid):  # Root's own link may lead to another user's home.
+                uid = (path := path.resolve()).stat().st_uid
+            parents = [each.stat() for each in path.parents]
+            break
+    else:
         return
+    try:
+        account = pwd.getpwuid(uid)
+        variables = {"HOME": account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name}
+        groups = [account.pw_gid, *os.getgrouplist(account.pw_name, account.pw_gid)]
+    except KeyError:
+        variables, groups = {"HOME": "/", "USER": str(uid), "LOGNAME": str(uid)}, [uid]
     # A container's root often keeps a volume of the host's user under /root, where that user cannot reach it.
-    if uid == 0 or any(each.st_uid == each.st_gid == 0 and not each.st_mode & stat.S_IXOTH for each in parents):
+    others = [each for each in parents if each.st_uid != uid]
+    if uid == 0 or not all(each.st_mode & (stat.S_IXGRP if each.st_gid in groups else stat.S_IXOTH) for each in others):
         return
     load_lazy_modules()  # The owner may have no access to root's Python.
-    gid, groups = uid, list[int]()
-    with suppress(KeyError):
-        account = pwd.getpwuid(uid)
-        gid, groups = account.pw_gid, os.getgrouplist(account.pw_name, account.pw_gid)
-    for change in (partial(os.setgroups, groups), partial(os.setgid, gid), partial(os.setuid, uid)):
+    for change in (partial(os.setgroups, groups), partial(os.setgid, groups[0]), partial(os.setuid, uid)):
         with suppress(OSError):  # A confined root lacks the right, or its user namespace lacks the id.
             change()
+    args.home = home  # The default depends on HOME.
+    os.environ.update(variables if os.geteuid() else {})
 
 
 def _discard_stdout() -> None:

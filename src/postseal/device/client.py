@@ -601,21 +601,18 @@ def _status(
             KeyStore(home).find(identity.keyid)  # Bypass the cache: the next process must be able to load the key.
         except HomeUnusable as error:
             conditions.append(Condition("key", error.code, error.problem, error.advice))
+    silence_s = ((identity and identity.since_contact_ms()) or 0) / 1_000
     if (idle_s := min(pending_age_s, home.idle_s("syncing"))) > UNATTENDED_S:
         text = (
             f"by this machine's clock, no process has tried to send the pending events for {idle_s // 3_600:.0f} hours"
         )
         advice = "Start the application that stays connected, or run `postseal device sync`."
         conditions.append(Condition("sending", "unattended", text, advice))
-    elif pending_age_s > UNATTENDED_S and not _is_backlog_explained(home, streams, sending):
-        text = "by this machine's clock, events have been pending for over an hour, and the last sync had no result"
+    elif min(pending_age_s, silence_s) > UNATTENDED_S and not (sending or FileLock(home.root / "syncing").is_held()):
+        # A sync that is killed leaves no condition.
+        text = "by this machine's clock, no sync has had a response for over an hour, although events are pending"
         conditions.append(Condition("sending", "interrupted", text, INTERRUPTED_ADVICE))
     return Status(identity, streams, rejected, [*conditions, *past_repairs(home.database)])
-
-
-def _is_backlog_explained(home: Home, streams: list[Stream], sending: Condition | None) -> bool:
-    """A sync that is killed leaves no condition."""
-    return bool(sending) or any(stream.blocked for stream in streams) or FileLock(home.root / "syncing").is_held()
 
 
 def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition]:
