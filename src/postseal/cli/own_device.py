@@ -13,7 +13,6 @@ import select
 import shlex
 import shutil
 import signal
-import stat
 import subprocess
 import sys
 import threading
@@ -99,12 +98,13 @@ def _become_owner(args: Namespace) -> None:
     import pwd  # noqa: PLC0415 - Windows lacks it
 
     home = Home(args.home).root
+    with suppress(OSError, RuntimeError):  # The owner may have no access to the folders that root's path leads through.
+        home = home.parent.resolve() / home.name
+        home = home if home.lstat().st_uid else home.resolve()
     # The home may be missing only for a moment. A new home will belong to the owner of its parent.
     for path in (home, *home.parents[: 1 if args.command == "init" else None]):
         with suppress(OSError):
-            if not (uid := path.lstat().st_uid):  # Root's own link may lead to another user's home.
-                uid = (path := path.resolve()).stat().st_uid
-            parents = [each.stat() for each in path.parents]
+            uid, parents = path.lstat().st_uid, [each.stat() for each in path.parents]
             break
     else:
         return
@@ -116,13 +116,13 @@ def _become_owner(args: Namespace) -> None:
         variables, groups = {"HOME": "/", "USER": str(uid), "LOGNAME": str(uid)}, [uid]
     # A container's root often keeps a volume of the host's user under /root, where that user cannot reach it.
     others = [each for each in parents if each.st_uid != uid]
-    if uid == 0 or not all(each.st_mode & (stat.S_IXGRP if each.st_gid in groups else stat.S_IXOTH) for each in others):
+    if uid == 0 or not all(each.st_mode & (0o010 if each.st_gid in groups else 0o001) for each in others):
         return
     load_lazy_modules()  # The owner may have no access to root's Python.
     for change in (partial(os.setgroups, groups), partial(os.setgid, groups[0]), partial(os.setuid, uid)):
         with suppress(OSError):  # A confined root lacks the right, or its user namespace lacks the id.
             change()
-    args.home = home  # The default depends on HOME.
+    args.home = home
     os.environ.update(variables if os.geteuid() else {})
 
 
