@@ -4,6 +4,7 @@ import re
 import socket
 import ssl
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +20,7 @@ from postseal.consumer import Commands, Feed, Refused
 from postseal.device import Device, Unreachable, failover, http
 from postseal.device.http import HttpClient, Session
 from postseal.errors import RequestLost
-from until import WAIT_LIMIT_S
+from until import WAIT_LIMIT_S, until
 
 
 @pytest.mark.usefixtures("two_addresses")
@@ -285,6 +286,45 @@ def test_a_broken_address_does_not_hide_a_refusal(other: str, *, is_first: bool)
         pytest.raises(RequestLost, match="401"),
     ):
         client.get("/")
+
+
+def test_a_connection_keeps_its_address_while_it_waits_for_another_handshake(two_addresses: ssl.SSLContext):
+    """Regression: two clients led each other back to a broken address forever, and reported nothing."""
+    accepted, may_answer = threading.Event(), threading.Event()
+
+    def broken(connection: socket.socket) -> None:
+        accepted.set()
+        may_answer.wait(WAIT_LIMIT_S)
+        with two_addresses.wrap_socket(connection, server_side=True) as secured:
+            responding(BROKEN["502"])(secured)
+
+    with (
+        listening(responding(answer("200 OK", b"{}")), two_addresses) as port,
+        listening(broken, at=("127.0.0.2", port)),
+        closing(HttpClient(session := Session(f"https://two.example:{port}"))) as first,
+        closing(HttpClient(session)) as second,
+        ThreadPoolExecutor() as pool,
+    ):
+        second.connection.addresses.extend(["127.0.0.1", "127.0.0.2"])  # As after a failure.
+        pool.submit(first.get, "/")
+        accepted.wait(WAIT_LIMIT_S)
+        claim = pool.submit(second.post, http.CLAIM_PATH, {})
+        until(lambda: second.connection.is_queued)
+        may_answer.set()
+        assert claim.result().read(dict[str, int]) == {}
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_running_client_passes_two_addresses_without_a_database():
+    """Regression: the client stayed at the second one for a minute."""
+    healthy, broken = answer("200 OK", b"{}"), BROKEN["no database"]
+    with (
+        listening(responding(healthy)) as port,
+        listening(responding(broken), at=("127.0.0.3", port)),
+        listening(responding(healthy, broken), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://three.example:{port}"))) as client,
+    ):
+        assert [client.get("/").reason for _ in range(4)] == ["", "unavailable", "unavailable", ""]
 
 
 @pytest.mark.usefixtures("two_addresses")

@@ -110,6 +110,7 @@ class Connection:
         self._awake_s = 0.0  # When a thread last watched the running deadline.
         self._url = ""
         self.addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
+        self._skipped: list[str] = []  # The addresses that the latest attempt to connect has passed over.
         self._connection: http.client.HTTPConnection | None = None
         self._socket: socket.socket | None = None
 
@@ -250,7 +251,8 @@ class Connection:
     def _queue_handshake(self, url: str) -> Generator[None]:
         """Open one TLS connection of a group at a time. On a slow link, parallel handshakes time out together.
 
-        The waiting connections adopt the block's error or its choice of an address, so that timeouts do not add up.
+        The waiting connections adopt the block's error, and skip the addresses that it could not reach, so that
+        timeouts do not add up. Otherwise they keep their order: a request may just have failed at the block's address.
         """
 
         def queue() -> list[_Handshake]:  # An aborted connection may hang in a lookup.
@@ -275,7 +277,8 @@ class Connection:
                         each.error = error
                 raise
             for each in queue():
-                each.addresses = self.addresses.copy()
+                if not each.addresses or each.addresses[0] in self._skipped:
+                    each.addresses = self.addresses.copy()
         finally:
             self.is_queued = False
             with suppress(ValueError):  # A signal may have come before the handshake was queued.
@@ -291,13 +294,13 @@ class Connection:
             self.addresses = deque(dict.fromkeys(each for each in [*self.addresses, *found] if each in found))
             if is_first:
                 self.prefer(self.preferred)
-            last_choice = self.addresses[-1]  # If this address is used, all others have failed or lost the race.
+            order = list(self.addresses)  # If the last one is used, all others have failed or lost the race.
             # A short job ends before a timeout. Later connections do not race, or a fast but faulty server could
             # win every time.
             raced = self._race(found) if is_first and len(found) > 1 and self.preferred not in found else None
         last_tried, tls_error = self.addresses[-1], None  # The race's losers are tried after its winner.
         while True:
-            is_last = self.addresses[0] == last_choice
+            is_last, self._skipped = self.addresses[0] == order[-1], order[: order.index(self.addresses[0])]
             try:
                 with self._connecting():
                     sock = raced or socket.create_connection((self.addresses[0], port), CONNECT_TIMEOUT_S)

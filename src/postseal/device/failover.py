@@ -3,9 +3,9 @@
 1. A failure makes the client leave the address. It goes to the address that works for its session, or else to the next.
 2. A gateway's 4xx at an address that has just worked is probably about the request. The client stays, but never twice
    in a row.
-3. After `unavailable` or `unauthenticated`, the client leaves at most once in RECONNECT_S. In a database outage, the
-   whole fleet gets these responses, and its new connections must not flood the proxy. The limit does not apply while
-   another address works, or if another address has accepted the credential last.
+3. After `unavailable` or `unauthenticated`, the client leaves each of up to MAX_ADDRESSES addresses once in
+   RECONNECT_S. In a database outage, the whole fleet gets these responses, and must not flood the proxy with new
+   connections. The limit does not apply while another address works, or if another one accepted the credential last.
 4. Until the service has responded to the session, a failed request is repeated at up to MAX_ADDRESSES addresses.
    A process that makes a single call would otherwise never get past a broken address.
 5. Later, a failed request is repeated once: at the working address if it failed elsewhere, or else after a gateway's
@@ -22,7 +22,7 @@ from postseal.device.connection import Connection
 from postseal.device.responses import ForeignResponse, Response, Throttled
 from postseal.errors import Reason, Unreachable
 
-MAX_ADDRESSES: Final = 3  # For one request.
+MAX_ADDRESSES: Final = 3
 RECONNECT_S: Final = 60.0
 LAST_ADDRESS_S: Final = 600.0  # For this long, the address that last accepted a credential overrules the others.
 TRUST_ADDRESS_S: Final = 15.0  # An address "has just worked" for this long after a response.
@@ -51,7 +51,7 @@ class Failover:
         self.should_repeat = False  # Whether the next address may serve the request that has just failed.
         self.is_stranger = False  # The latest response came from another of the host's addresses than `last`.
         self._connection, self._last = connection, last
-        self._failed: set[str | None] = set()  # The addresses at which the current request has failed.
+        self._failed: list[str | None] = []  # The addresses at which the current request has failed.
         self._left_s: dict[str | None, float] = {}  # The recent departures of rule 3, by address.
         self._has_stayed = False  # Whether the previous failure kept the address.
 
@@ -81,7 +81,7 @@ class Failover:
             last.address, last.at_s, last.has_failed = address, now_s, False
             return
         self._left_s = {each: left_s for each, left_s in self._left_s.items() if now_s - left_s < RECONNECT_S}
-        is_due = address not in self._left_s and len(self._left_s) < (MAX_ADDRESSES if last.address is None else 1)
+        is_due = address not in self._left_s and len(self._left_s) < MAX_ADDRESSES
         if is_due or (self.is_stranger and (reason == Reason.UNAUTHENTICATED or not last.has_failed)):
             self._left_s[address] = now_s
             self._leave(is_outage=False)
@@ -91,7 +91,7 @@ class Failover:
         """Disconnect from the address, and apply rules 4 and 5."""
         connection, last = self._connection, self._last
         address, working = connection.address, last.working_address
-        self._failed.add(address)
+        self._failed.append(address)
         last.has_failed |= address == last.address
         connection.disconnect(has_failed=True)
         connection.prefer(last.working_address)
