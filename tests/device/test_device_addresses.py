@@ -328,6 +328,24 @@ def test_a_running_client_passes_two_addresses_without_a_database():
 
 
 @pytest.mark.usefixtures("two_addresses")
+def test_an_idle_connection_to_a_broken_address_is_not_used():
+    """Regression: each connection of a pool waited for a timeout of its own."""
+    healthy = answer("200 OK", b"{}")
+    with (
+        listening(responding(healthy)) as port,
+        listening(responding(healthy, BROKEN["502"]), at=("127.0.0.2", port)),
+        closing(HttpClient(session := Session(f"http://two.example:{port}"))) as idle,
+        closing(HttpClient(session)) as busy,
+    ):
+        idle.get("/")
+        busy.get("/")
+        with pytest.raises(RequestLost, match="502"):
+            busy.get("/")
+        busy.get("/")
+        assert idle.post(http.CLAIM_PATH, {}).read(dict[str, int]) == {}
+
+
+@pytest.mark.usefixtures("two_addresses")
 def test_a_server_with_other_json_documents_is_left():
     """Regression: the response counted as the service's, so the client kept its connection for good."""
     with (

@@ -37,6 +37,7 @@ class LastResponse:
     address: str | None = None
     at_s: float = -math.inf
     has_failed: bool = False  # Whether a request has failed at the address since then.
+    broken_address: str | None = None  # Where a request of the session last failed.
 
     @property
     def working_address(self) -> str | None:
@@ -56,8 +57,12 @@ class Failover:
         self._has_stayed = False  # Whether the previous failure kept the address.
 
     def start_request(self) -> None:
-        """Forget the addresses that the previous request has tried."""
+        """Forget the previous request's failures, and leave an address at which another client has failed."""
         self._failed.clear()
+        working = self._last.working_address
+        if working and self._connection.address == self._last.broken_address != working:
+            self._connection.disconnect()
+            self._connection.prefer(working)
 
     def on_failure(self, error: BaseException, *, was_connected: bool) -> None:
         """Disconnect, and choose the next address."""
@@ -92,6 +97,7 @@ class Failover:
         connection, last = self._connection, self._last
         address, working = connection.address, last.working_address
         self._failed.append(address)
+        last.broken_address = address
         last.has_failed |= address == last.address
         connection.disconnect(has_failed=True)
         connection.prefer(last.working_address)
