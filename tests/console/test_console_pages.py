@@ -119,6 +119,13 @@ def test_an_event_is_verified_when_it_is_shown(site: ConsoleSite, tenant: Tenant
     assert "payload has expired" in visitor.get(path).text
 
 
+def test_an_archived_event_is_not_reported_as_lost(site: ConsoleSite, tenant: Tenant):
+    visitor, path = site.sign_in(), tenant.base + "events/pump/3"
+    assert "has not arrived" in visitor.get(path).text
+    tenant.sql("UPDATE streams SET archived = 3 WHERE tenant = %s")
+    assert "in the archived part" in visitor.get(path).text
+
+
 def test_large_data_takes_no_python_calls_for_each_value(site: ConsoleSite, tenant: Tenant):
     """A page is built in one step of the event loop, during which other tenants wait."""
     sent = tenant.run("deliveries.enqueue", project="apollo", destination="pump", data=decision())

@@ -158,11 +158,23 @@ class _Key(Struct):
     state: str
 
 
+class _Archived(Struct):
+    archived: int
+
+
+FIND_ARCHIVED: LiteralString = """
+SELECT archived FROM streams
+WHERE tenant = %(tenant)s AND project = %(project)s AND producer = %(device)s AND archived >= %(sequence)s
+"""
+
+
 async def event_page(visit: Visit, name: EventName) -> Page:
     """Show an event, and verify its stored bytes with the device's key."""
     rows, _ = await _read(visit, EventQuery(name.device, before=name.sequence + 1), 1)
     if not rows or rows[0].sequence != name.sequence:
-        raise Refused(Reason.NOT_FOUND, f"sequence {name.sequence} of device {name.device} has not arrived")
+        is_archived = await visit.fetch(_Archived, FIND_ARCHIVED, name)
+        state = "is in the archived part of its stream" if is_archived else "has not arrived"
+        raise Refused(Reason.NOT_FOUND, f"sequence {name.sequence} of device {name.device} {state}")
     [event] = rows
     query = "SELECT public_key, state FROM keys WHERE tenant = %(tenant)s AND keyid = %(keyid)s"
     [key] = await visit.fetch(_Key, query, keyid=event.keyid)
