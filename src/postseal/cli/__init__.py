@@ -3,6 +3,7 @@
 Exit codes: 0 success, 1 failure, 2 wrong usage, 3 restored with violations, 130 interrupted, 143 terminated.
 """
 
+import errno
 import gc
 import os
 import re
@@ -49,6 +50,8 @@ def main() -> None:
     """Run `postseal`, importing only the requested command."""
     sys.stderr = sys.stderr and _SecretFilter(sys.stderr)  # pythonw has no stderr.
     _reset_inherited_state()
+    if (user := os.environ.pop("POSTSEAL_USER", None)) is not None:
+        _become(user)
     words = sys.argv[1:]
     match words:
         case ["--version"]:
@@ -70,6 +73,34 @@ def _reset_inherited_state() -> None:
         for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__):
             if stream is None:
                 os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # noqa: FBT003 - it has no keywords
+
+
+def _become(user: str) -> None:
+    """Switch from root to `user`, or exit.
+
+    Linux hides the memory and environment of a process that changed its own user id from that user, until an exec.
+    `runuser` and systemd's `User=` exec after the change, and would show the owner's login to the service.
+    """
+    if sys.platform == "win32":
+        sys.exit("postseal: Windows cannot switch users. Unset POSTSEAL_USER.")
+    import pwd  # noqa: PLC0415 - Windows lacks it
+
+    try:
+        account = pwd.getpwnam(user)
+        os.initgroups(user, account.pw_gid)
+        os.setgid(account.pw_gid)
+        os.setuid(account.pw_uid)
+    except (KeyError, OSError):
+        sys.exit(f"postseal: Cannot switch to the user {user!r}. Check POSTSEAL_USER, and run the command as root.")
+    os.environ.update(HOME=account.pw_dir, USER=user, LOGNAME=user)
+
+    def refuse_programs(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "subprocess.Popen":
+            problem = f"cannot start it, because the user {user} could read the database login from it"
+            raise PermissionError(errno.EPERM, problem, arguments[0])
+
+    if os.environ.keys() & {"POSTSEAL_DATABASE_URL", "PGPASSWORD"}:
+        sys.addaudithook(refuse_programs)
 
 
 def _program(words: list[str]) -> None:

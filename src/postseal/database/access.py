@@ -1,6 +1,7 @@
 """Opening the embedded or an external database, the logins of its roles, and the supervision of their sessions."""
 
 import asyncio
+import os
 import threading
 import time
 from collections.abc import Generator
@@ -87,6 +88,8 @@ def open_access(
     exist if `creates` is False.
     """
     home = home_of(settings)
+    if os.geteuid() == 0:
+        _require_folders_of_root(settings, home)
     if settings.database_url is not None:
         passfile = Path(settings.roles_file) if settings.roles_file else home / "roles.pgpass"
         access = Access(conninfo_for(settings.database_url), passfile, settings.role_prefix)
@@ -105,6 +108,22 @@ def open_access(
             access.migrate()
         with monitor(Home(home), disk, log), Reaper(access, log).running(as_owner=True):
             yield access
+
+
+def _require_folders_of_root(settings: Settings, home: Path) -> None:
+    """Refuse folders in which another user could redirect root with a link, or could not read root's new keys."""
+    signing = Path(settings.signing_keys_dir or home / "signing")
+    parents = [Path(path).parent for path in (signing, settings.roles_file, settings.deployment_key_file) if path]
+    for folder in (Path(settings.data_dir or home), *parents, signing):
+        with suppress(FileNotFoundError, NotADirectoryError):
+            status = folder.stat()
+            # Linux follows no foreign link in a sticky, world-writable folder. Kubernetes mounts a Secret as one.
+            is_shared = status.st_mode & 0o022 and status.st_mode & 0o1002 != 0o1002  # noqa: PLR2004 - a mode
+            if is_shared or status.st_uid or folder.lstat().st_uid:
+                raise StartupError(
+                    f"A user other than root can change {folder}. "
+                    "Set POSTSEAL_USER to the service's user, or choose a folder that only root can write to."
+                )
 
 
 @contextmanager
