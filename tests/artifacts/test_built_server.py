@@ -26,7 +26,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(("127.0.0.1", 9999), Handler).serve_forever()
 """
 LOSE_DATA = """
-systemctl stop postseal postgresql
+systemctl stop postseal postgresql@15-main
 rm -r /var/lib/postseal/*
 pg_dropcluster --stop 15 main
 pg_createcluster --start 15 main
@@ -135,6 +135,26 @@ def test_service_runs_the_updated_release_without_the_owners_password(server: Se
     process = server.shell("cat /proc/$(systemctl show -P MainPID postseal)/{cmdline,environ}")
     assert server.shell("readlink -n /usr/local/lib/postseal/current") in process
     assert server.shell("printf $PASSWORD") not in process + server.shell("journalctl")
+
+
+@pytest.mark.parametrize("command", ["postseal verify", "systemctl start postseal-backup"])
+def test_services_user_cannot_read_the_owners_password_from_a_command(server: Server, command: str):
+    spy = "touch /tmp/spying; while [ -e /tmp/spying ]; do cat /proc/[0-9]*/environ; done"
+    seen = server.shell(f"""
+        env -i /usr/sbin/runuser --user postseal -- sh -c '{spy}' 2>/dev/null | sort -zu &
+        until [ -e /tmp/spying ]; do sleep 0.1; done
+        {command} || FAILED=1
+        rm /tmp/spying; wait; test -z "$FAILED"
+    """)
+    assert "POSTSEAL_CONFIG=" in seen  # from the service itself
+    assert server.shell("printf $PASSWORD") not in seen
+
+
+def test_services_user_cannot_log_in_as_the_owner_without_a_password(server: Server):
+    """Regression: the owner had the user's name, and Debian's PostgreSQL admits such a user through its socket."""
+    owner = server.shell("""runuser --login postgres -c "psql -Atl" | awk -F '|' '$1 == "postseal" { printf $2 }'""")
+    refusal = server.shell(f"runuser --user postseal -- psql -w -U {owner} -c '' postseal 2>&1 || :")
+    assert "Peer authentication failed" in refusal
 
 
 def test_only_the_proxy_listens_beyond_loopback(server: Server):
