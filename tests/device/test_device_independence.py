@@ -417,9 +417,9 @@ def test_a_lost_claim_is_given_up_after_a_newer_claim_of_another_process(plane: 
     assert device.receive(print).handled == 1
 
 
-@pytest.mark.parametrize("status", [429, 502])
+@pytest.mark.parametrize("status", [429, 502, pytest.param(0, id="closed")])
 def test_a_brief_fault_during_the_download_of_a_lost_claim_costs_no_attempt(plane: Plane, device: Device, status: int):
-    losses, faults = [b""], [answer(f"{status} X", b"<html>")] * (http.THROTTLED_REPEATS + 2)
+    losses, faults = [b""], [answer(f"{status} X", b"<html>")] * (http.THROTTLED_REPEATS + 2) if status else [b""]
 
     def fail(request: bytes) -> bytes | None:
         if b'"only":["apollo"]' in request and faults:

@@ -38,6 +38,7 @@ from postseal.wire.envelope import MAX_INTEGER
 
 FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
 DOWNLOAD_TRIES: Final = 8
+CUT_DOWNLOAD_TRIES: Final = 3  # A single broken connection does not show that a firewall blocks the command.
 BRIEF_STATUSES: Final = (429, *range(500, 600))  # A gateway's rate limit or outage.
 BRIEF_FAULT_S: Final = 10.0  # These tries must leave most of the lease to the other projects' downloads.
 PATIENCE_S: Final = 600.0
@@ -241,7 +242,9 @@ class Claims:
             except Unreachable as error:
                 tries += 1
                 status = error.status if isinstance(error, ForeignResponse) else 0
-                if self.stop.is_set() or (status in BRIEF_STATUSES and tries < DOWNLOAD_TRIES and uptime_s() < until_s):
+                is_brief = status in BRIEF_STATUSES and tries < DOWNLOAD_TRIES
+                is_cut = _is_blocked(error) and error.code == Unreachable.code and tries < CUT_DOWNLOAD_TRIES
+                if self.stop.is_set() or ((is_brief or is_cut) and uptime_s() < until_s):
                     self.stop.wait(backoff.pause_s(None))
                     continue
                 if self.is_hopeless(error, download.ends_s) or (_is_blocked(error) and not self._is_service_down(http)):
