@@ -324,7 +324,44 @@ def test_a_running_client_passes_two_addresses_without_a_database():
         listening(responding(healthy, broken), at=("127.0.0.2", port)),
         closing(HttpClient(Session(f"http://three.example:{port}"))) as client,
     ):
-        assert [client.get("/").reason for _ in range(4)] == ["", "unavailable", "unavailable", ""]
+        assert [client.get("/").reason for _ in range(2)] == ["", ""]
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_events_leave_a_server_that_reads_but_cannot_commit(plane: Plane, device: Device):
+    """Regression: a batch's response has status 200, so the device stayed there for good."""
+    deferred = answer("200 OK", problem("unavailable", retryable=True))
+    reading = between(plane.url, lambda request: deferred if b"/envelopes/batch" in request else None)
+    send(device, 1)
+    with listening(reading, at=("127.0.0.2", port_of(plane))):
+        set_url(device, f"http://two.example:{port_of(plane)}")
+        assert device.sync(retry_for_s=WAIT_LIMIT_S).acknowledged == 1
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_request_leaves_a_server_without_the_tenants_key_file():
+    healthy, keyless = answer("200 OK", b"{}"), answer("503 No", problem("signing_unavailable", retryable=True))
+    with (
+        listening(responding(healthy)) as port,
+        listening(responding(healthy, keyless), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+    ):
+        assert [client.get(path).reason for path in ("/", "/v1/keys")] == ["", ""]
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_an_outage_causes_few_connections_after_the_working_address_has_stopped():
+    accepted = list[socket.socket]()
+
+    def without_database(connection: socket.socket) -> None:
+        accepted.append(connection)
+        responding(BROKEN["no database"])(connection)
+
+    with listening(without_database) as port, closing(HttpClient(Session(f"http://two.example:{port}"))) as client:
+        with listening(responding(answer("200 OK", b"{}", "Connection: close")), at=("127.0.0.2", port)):
+            client.get("/")
+        assert {client.get("/").reason for _ in range(9)} == {"unavailable"}
+    assert len(accepted) == 2
 
 
 @pytest.mark.usefixtures("two_addresses")

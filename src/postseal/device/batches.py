@@ -71,7 +71,10 @@ def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float
             for event, verdict in zip(events, verdicts, strict=True)
         )
 
-    return response.read_lines(Verdict, len(events), matches), response.now_ms or 0
+    verdicts = response.read_lines(Verdict, len(events), matches)
+    if any(each.reason == Reason.UNAVAILABLE for each in verdicts):  # The status is 200 even if nothing can commit.
+        http.failover.on_response(Reason.UNAVAILABLE)
+    return verdicts, response.now_ms or 0
 
 
 @dataclass(slots=True)

@@ -110,7 +110,7 @@ class Connection:
         self._awake_s = 0.0  # When a thread last watched the running deadline.
         self._url = ""
         self.addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
-        self._skipped: list[str] = []  # The addresses that the latest attempt to connect has passed over.
+        self.skipped: list[str] = []  # The addresses that the latest attempt to connect has passed over.
         self._connection: http.client.HTTPConnection | None = None
         self._socket: socket.socket | None = None
 
@@ -277,7 +277,7 @@ class Connection:
                         each.error = error
                 raise
             for each in queue():
-                if not each.addresses or each.addresses[0] in self._skipped:
+                if not each.addresses or each.addresses[0] in self.skipped:
                     each.addresses = self.addresses.copy()
         finally:
             self.is_queued = False
@@ -300,7 +300,7 @@ class Connection:
             raced = self._race(found) if is_first and len(found) > 1 and self.preferred not in found else None
         last_tried, tls_error = self.addresses[-1], None  # The race's losers are tried after its winner.
         while True:
-            is_last, self._skipped = self.addresses[0] == order[-1], order[: order.index(self.addresses[0])]
+            is_last, self.skipped = self.addresses[0] == order[-1], order[: order.index(self.addresses[0])]
             try:
                 with self._connecting():
                     sock = raced or socket.create_connection((self.addresses[0], port), CONNECT_TIMEOUT_S)

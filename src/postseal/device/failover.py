@@ -3,13 +3,13 @@
 1. A failure makes the client leave the address. It goes to the address that works for its session, or else to the next.
 2. A gateway's 4xx at an address that has just worked is probably about the request. The client stays, but never twice
    in a row.
-3. After `unavailable` or `unauthenticated`, the client leaves each of up to MAX_ADDRESSES addresses once in
-   RECONNECT_S. In a database outage, the whole fleet gets these responses, and must not flood the proxy with new
-   connections. The limit does not apply while another address works, or if another one accepted the credential last.
-4. Until the service has responded to the session, a failed request is repeated at up to MAX_ADDRESSES addresses.
-   A process that makes a single call would otherwise never get past a broken address.
-5. Later, a failed request is repeated once: at the working address if it failed elsewhere, or else after a gateway's
-   5xx. A timeout is then probably the link's fault, and two timeouts would add up.
+3. After one of the WRONG_SERVER_REASONS, the client leaves each of up to MAX_ADDRESSES addresses once in RECONNECT_S.
+   In a database outage, the whole fleet gets these responses, and must not flood the proxy with new connections.
+   The limit does not apply while another address works, or if another one accepted the credential last.
+4. A failed request is repeated at up to MAX_ADDRESSES addresses if it is the session's first, or if a server says that
+   it is unavailable. A process that makes a single call would otherwise never get past a broken address.
+5. Other requests are repeated once: at the working address if they failed elsewhere, or else after a gateway's 5xx.
+   A timeout is then probably the link's fault, and two timeouts would add up.
 """
 
 import math
@@ -26,8 +26,8 @@ MAX_ADDRESSES: Final = 3
 RECONNECT_S: Final = 60.0
 LAST_ADDRESS_S: Final = 600.0  # For this long, the address that last accepted a credential overrules the others.
 TRUST_ADDRESS_S: Final = 15.0  # An address "has just worked" for this long after a response.
-WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
-"""A server without its database responds with these reasons, and so does a cell that the tenant has left."""
+WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.SIGNING_UNAVAILABLE, Reason.UNAUTHENTICATED)
+"""The server may lack its database or the tenant's key file, or may belong to a cell that the tenant has left."""
 
 
 @dataclass(slots=True)
@@ -85,14 +85,15 @@ class Failover:
         if reason not in WRONG_SERVER_REASONS:
             last.address, last.at_s, last.has_failed = address, now_s, False
             return
+        last.has_failed |= last.address in self._connection.skipped
         self._left_s = {each: left_s for each, left_s in self._left_s.items() if now_s - left_s < RECONNECT_S}
         is_due = address not in self._left_s and len(self._left_s) < MAX_ADDRESSES
         if is_due or (self.is_stranger and (reason == Reason.UNAUTHENTICATED or not last.has_failed)):
             self._left_s[address] = now_s
-            self._leave(is_outage=False)
+            self._leave(tries_all=reason != Reason.UNAUTHENTICATED)
         last.has_failed |= address == last.address
 
-    def _leave(self, *, is_outage: bool) -> None:
+    def _leave(self, *, is_outage: bool = False, tries_all: bool = False) -> None:
         """Disconnect from the address, and apply rules 4 and 5."""
         connection, last = self._connection, self._last
         address, working = connection.address, last.working_address
@@ -100,10 +101,11 @@ class Failover:
         last.broken_address = address
         last.has_failed |= address == last.address
         connection.disconnect(has_failed=True)
-        connection.prefer(last.working_address)
+        if not (tries_all and working in self._left_s):  # A server that cannot commit still works for readers.
+            connection.prefer(last.working_address)
         if connection.address in self._failed:
             self.should_repeat = False
-        elif last.address is None:
+        elif tries_all or last.address is None:
             self.should_repeat = len(self._failed) < MAX_ADDRESSES
         else:
             self.should_repeat = len(self._failed) == 1 and (is_outage if working is None else address != working)

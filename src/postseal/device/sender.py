@@ -545,4 +545,4 @@ def read_stream(response: Response, project: str, device: str) -> RemoteStream:
 
 
 def _deferred() -> Unreachable:
-    return Unreachable("the service deferred some events", advice="The device resends them automatically.")
+    return Unreachable("the service deferred some events", advice=f"{RETRIES} ask its operator to check its log.")

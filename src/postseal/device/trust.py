@@ -32,7 +32,7 @@ def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], ve
     response = http.get("/v1/keyset")
     if response.reason == Reason.SIGNING_UNAVAILABLE:
         if trusted:  # A trusted key may have been revoked.
-            advice = "Ask an operator to activate a signing key."
+            advice = "Ask an operator to activate a signing key, and to copy its file to every server."
             raise Unreachable("the service cannot sign its key set", advice=advice, code=response.reason)
         return None
     response.read(keyset.SignedKeyset)
