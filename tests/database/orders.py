@@ -16,7 +16,7 @@ from postseal.database.pool import Database, Part, connect
 from postseal.database.transaction import Connection, in_transaction
 from postseal.delivery import destinations
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, Settlement, claim, settle
-from postseal.delivery.store import DeliveryRow, insert_deliveries, lock_destinations
+from postseal.delivery.store import DeliveryRow, finish_appending, insert_deliveries, lock_destinations
 from postseal.registry.operation import In, Operation, Out
 from postseal.rules.delivery import Code, Verdict
 
@@ -179,6 +179,7 @@ async def publish(connection: Connection, recipient: Recipient, count: int, **ch
         for number in range(1, count + 1)
     ]
     await insert_deliveries(connection, recipient.tenant, rows)
+    await finish_appending(connection, recipient.tenant, locked, {})
     return [row.delivery for row in rows]
 
 

@@ -31,6 +31,7 @@ from postseal.delivery import broadcasts, commands, destinations, pending
 from postseal.delivery.dead_letters import DISMISS_LISTED, DeadFilter, dismiss_some, redrive_some
 from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.enqueue import NotEnqueued, Outbox
+from postseal.delivery.failover import begin_timeline
 from postseal.delivery.relay import Relay
 from postseal.errors import Unavailable
 from postseal.registry.operation import Operator
@@ -103,6 +104,42 @@ async def test_a_command_is_deferred_while_broadcasts_remain(
     assert isinstance(await enqueue_one(outbox, request), NotEnqueued)
     await enqueued(outbox, request)
     assert keys(devices[0]) == [f"command-{number}" for number in range(4)]
+
+
+@pytest.mark.parametrize(
+    ("broadcast_keys", "own_key", "has_failed_over"),
+    [("ba", None, False), ("b", "a", False), ("", "a", True), ("bab", "a", True)],
+)
+async def test_replacing_does_not_deadlock_with_a_settlement(
+    outbox: Outbox,
+    devices: list[Destination],
+    access: Access,
+    broadcast_keys: str,
+    own_key: str | None,
+    has_failed_over: bool,
+):
+    """The transaction waited for a queue row while it held a later queue row or a health row."""
+    for key in "ab":
+        await enqueued(outbox, delivery_request("a", replace_key=key))
+    for key in broadcast_keys:
+        await broadcasts.accept(outbox, TENANT, PROJECT, ["a"], delivery_request("", replace_key=key), "owner-1")
+    if has_failed_over:
+        await outbox.database.transact(begin_timeline, tenant=None)
+    items = [(PROJECT, "owner-1", delivery_request("a", replace_key=own_key))]
+    enqueue = partial(outbox.enqueue_in, tenant=TENANT, items=items, budget_s=60, lock_timeout="0")
+    with as_owner(access) as owner:
+        with owner.transaction():
+            owner.execute("SELECT FROM queue WHERE sequence = 1 FOR UPDATE")
+            enqueuing = asyncio.create_task(outbox.database.transact(enqueue, tenant=TENANT))
+            await until_async(lambda: waits_for_lock(access))
+            owner.execute("SELECT FROM queue FOR UPDATE NOWAIT")
+            owner.execute("SELECT FROM destination_health FOR UPDATE NOWAIT")
+        await enqueuing
+        pending_count = "SELECT sum(highest - settled) FROM destinations JOIN destination_health USING (tenant, stream)"
+        assert owner.execute(pending_count).fetchall() == [(3 + len(broadcast_keys),)]
+    sent, rows = ["a", "b", *broadcast_keys, own_key], devices[0].rows()
+    assert [row.expires_at is not None for row in rows] == [key in sent[n + 1 :] for n, key in enumerate(sent)]
+    assert (rows[2].sequence > 3) == has_failed_over
 
 
 async def test_a_broadcast_survives_failed_transactions_signatures_and_locks(

@@ -8,8 +8,8 @@ import dataclasses
 import hashlib
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import groupby
@@ -27,7 +27,7 @@ from postseal.database.pool import Database
 from postseal.database.transaction import LOCK_TIMEOUT, Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.groups import Groups
-from postseal.delivery.queue import find_replaceable
+from postseal.delivery.queue import QueueKey, find_replaceable
 from postseal.delivery.store import (
     DeliveryRow,
     Existing,
@@ -36,6 +36,7 @@ from postseal.delivery.store import (
     LockedDestination,
     Lookup,
     find_existing,
+    finish_appending,
     insert_deliveries,
     lock_destinations,
     new_id,
@@ -250,41 +251,43 @@ class Outbox:
     ) -> list[Enqueued | NotEnqueued]:
         """Enqueue items in the caller's transaction. Does not call `on_commit`."""
         names = {(project, request.destination) for project, _, request in items if ID.fullmatch(request.destination)}
-        batch = await self._begin(connection, tenant, names, budget_s, lock_timeout)
-        batch.kinds = await self.find_kinds(connection, tenant, [request.data.get("kind") for _, _, request in items])
-        return await batch.enqueue(connection, items)
+        async with self._open_batch(connection, tenant, names, budget_s, lock_timeout) as batch:
+            batch.kinds = await self.find_kinds(connection, tenant, [request.data.get("kind") for *_, request in items])
+            return await batch.enqueue(connection, items)
 
-    async def _begin(
+    @asynccontextmanager
+    async def _open_batch(
         self,
         connection: Connection,
         tenant: str,
         names: Collection[tuple[str, str]],
         budget_s: float,
         lock_timeout: str = LOCK_TIMEOUT,
-    ) -> "_Batch":
-        """Lock destinations and enqueue the broadcasts that wait for them."""
+    ) -> AsyncGenerator["_Batch"]:
+        """Lock destinations and enqueue the broadcasts that wait for them. Replacements take effect on exit."""
         locked = await lock_destinations(connection, tenant, names, lock_timeout)
         batch = _Batch(self, tenant, self.kinds, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])
         if locked.has_broadcasts:
             await batch.enqueue_broadcasts(connection)
         batch.max_payload_bytes = self.max_payload_bytes
-        return batch
+        yield batch
+        await finish_appending(connection, tenant, locked, batch.replacing)
 
     async def _lock_one(self, connection: Connection, tenant: str, project: str, destination: str) -> Locked:
-        batch = await self._begin(connection, tenant, [(project, destination)], SIGNING_BUDGET_S)
-        if batch.is_behind:
-            raise Unavailable(_BEHIND)
-        return batch.locked
+        async with self._open_batch(connection, tenant, [(project, destination)], SIGNING_BUDGET_S) as batch:
+            if batch.is_behind:
+                raise Unavailable(_BEHIND)
+            return batch.locked
 
     async def relay_broadcasts(self, tenant: str, project: str, after: int = 0) -> Collection[int]:
         """Enqueue broadcasts for the next streams beyond `after`, and return the streams. Raises SigningFailed."""
 
         async def relay(connection: Connection) -> _Batch:
             names = await broadcast_queue.lock_waiting(connection, tenant, project, after)
-            batch = await self._begin(connection, tenant, names, GROUP_BUDGET_S)
-            if not names:
-                await broadcast_queue.finish(connection, tenant)
-            return batch
+            async with self._open_batch(connection, tenant, names, GROUP_BUDGET_S) as batch:
+                if not names:
+                    await broadcast_queue.finish(connection, tenant)
+                return batch
 
         batch = await self.database.transact(relay, tenant=tenant)
         if batch.signing_failure:
@@ -295,11 +298,12 @@ class Outbox:
         self, connection: Connection, tenant: str, project: str, request: DeliveryRequest
     ) -> None:
         """Raise Refused unless `request` is valid for any destination and the tenant can sign. Stores nothing."""
-        batch, longest = await self._begin(connection, tenant, [], SIGNING_BUDGET_S), "x" * 63
-        batch.locked.destinations[project, longest] = LockedDestination(0, "pull", MAX_INTEGER - 1, 0, 1)
-        batch.kinds = await self.find_kinds(connection, tenant, [request.data.get("kind")])
-        await pause_if_busy(tenant)
-        result = await batch.add(project, "", msgspec.structs.replace(request, destination=longest))
+        longest = "x" * 63
+        async with self._open_batch(connection, tenant, [], SIGNING_BUDGET_S) as batch:
+            batch.locked.destinations[project, longest] = LockedDestination(0, "pull", MAX_INTEGER - 1, 0, 1)
+            batch.kinds = await self.find_kinds(connection, tenant, [request.data.get("kind")])
+            await pause_if_busy(tenant)
+            result = await batch.add(project, "", msgspec.structs.replace(request, destination=longest))
         if isinstance(result, NotEnqueued):
             raise Refused(result.reason, result.detail)
 
@@ -421,6 +425,8 @@ class _Batch:
     """A broadcast may still wait for one of the destinations, so nothing else can be signed."""
     replaceable: set[tuple[int, str]] = dataclasses.field(default_factory=set[tuple[int, str]])
     """Streams and replace keys of queued deliveries. A full destination accepts their replacements."""
+    replacing: dict[QueueKey, str] = dataclasses.field(default_factory=dict[QueueKey, str])
+    """The replace keys of all deliveries that this transaction has inserted."""
 
     async def enqueue(
         self, connection: Connection, items: Sequence[Item], *, may_stop: bool = False
@@ -450,6 +456,7 @@ class _Batch:
                 break
         if self.rows:
             await insert_deliveries(connection, self.tenant, self.rows)
+            self.replacing |= {(row.stream, row.sequence): row.replace_key for row in self.rows if row.replace_key}
         return results
 
     async def enqueue_broadcasts(self, connection: Connection) -> None:

@@ -101,16 +101,12 @@ async def last_rollback(connection: Connection) -> datetime | None:
     return row[0] if row else None
 
 
-# Unix time in milliseconds exceeds any sequence assigned earlier, so the backup's age does not matter. Skipped
-# sequences count as settled, which keeps the pending count unchanged.
+# Unix time in milliseconds exceeds any sequence assigned earlier, so the backup's age does not matter.
 SKIP_LOST: LiteralString = """
 WITH behind AS MATERIALIZED (
     SELECT tenant, stream, project, destination, highest,
            greatest(highest + 1000000, floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint) AS through
     FROM destinations WHERE tenant = %(tenant)s AND stream = ANY (%(streams)s)
-), settled AS (
-    UPDATE destination_health h SET settled = h.settled + b.through - b.highest
-    FROM behind b WHERE (h.tenant, h.stream) = (b.tenant, b.stream)
 ), audited AS (
     INSERT INTO audit_events (tenant, project, account, action, outcome, detail, correlation_id)
     SELECT tenant, project, 'controlplane', 'destination.skip', 'done',
@@ -120,14 +116,31 @@ WITH behind AS MATERIALIZED (
 )
 UPDATE destinations d SET highest = b.through, timeline = %(timeline)s
 FROM behind b WHERE (d.tenant, d.stream) = (b.tenant, b.stream)
-RETURNING d.stream, d.highest
+RETURNING d.stream, b.through - b.highest
 """
 
 
 async def skip_lost(connection: Connection, tenant: str, streams: Sequence[int], timeline: int) -> dict[int, int]:
-    """Advance destinations that the caller has locked to `timeline`. Returns their highest sequences by stream."""
+    """Advance destinations that the caller has locked to `timeline`. Returns how far each stream skipped."""
     parameters = {"tenant": tenant, "streams": list(streams), "timeline": timeline}
     return dict(await (await connection.execute(SKIP_LOST, parameters)).fetchall())
+
+
+COUNT_SKIPPED: LiteralString = """
+WITH health AS MATERIALIZED (
+    SELECT h.tenant, h.stream, s.number
+    FROM unnest(%(streams)s::bigint[], %(numbers)s::bigint[]) AS s (stream, number)
+    JOIN destination_health h ON h.tenant = %(tenant)s AND h.stream BETWEEN s.stream AND s.stream
+    ORDER BY h.stream FOR NO KEY UPDATE OF h
+)
+UPDATE destination_health h SET settled = h.settled + f.number
+FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+"""
+
+
+async def count_skipped(connection: Connection, tenant: str, skipped: dict[int, int]) -> None:
+    """Count the result of `skip_lost` as settled, in the same transaction. This keeps the pending counts unchanged."""
+    await connection.execute(COUNT_SKIPPED, {"tenant": tenant, "streams": [*skipped], "numbers": [*skipped.values()]})
 
 
 READ_CLOCK: LiteralString = """

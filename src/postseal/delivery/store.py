@@ -1,7 +1,7 @@
 """Appending to the streams of destinations: lock them, find existing deliveries, and insert signed deliveries.
 
 Destinations are locked first and in stream order. The inserted rows cannot conflict with another transaction's rows,
-so the transaction waits for no further lock, except on the queued deliveries that it replaces.
+so the transaction waits for no further lock until `finish_appending`.
 """
 
 from collections.abc import Collection, Sequence
@@ -15,8 +15,8 @@ from postseal.database import arrays
 from postseal.database.exchange import Statement, exchange
 from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
-from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_positions, skip_lost
-from postseal.delivery.queue import expire_replaced
+from postseal.delivery.failover import READ_TIMELINE, check_timeline, count_skipped, seen_positions, skip_lost
+from postseal.delivery.queue import QueueKey, expire_replaced
 from postseal.errors import Unavailable
 from postseal.registry import signing_keys
 from postseal.registry.operation import from_milliseconds
@@ -49,6 +49,8 @@ class Locked(Struct, frozen=True):
     has_broadcasts: bool
     names: dict[int, tuple[str, str]]
     """The project and name of each locked stream, including deleted destinations."""
+    skipped: dict[int, int]
+    """The number of sequences that each stream has just skipped."""
 
 
 class DeliveryRow(Struct, frozen=True, gc=False):
@@ -158,6 +160,7 @@ async def lock_destinations(
     """Lock destinations by (project, name) in stream order, and set the transaction's lock timeout and plans.
 
     After a restore or failover, a destination first skips the sequences that its receiver may have seen.
+    Call `finish_appending` before the commit.
     """
     parameters = {
         "tenant": tenant.encode(),
@@ -175,13 +178,13 @@ async def lock_destinations(
     skipped = await skip_lost(connection, tenant, behind, timeline) if behind else {}
     destinations = {
         (project, name): LockedDestination(
-            stream, mode, skipped.get(stream) or highest, highest - settled[stream], max_pending, reason == "retired"
+            stream, mode, highest + skipped.get(stream, 0), highest - settled[stream], max_pending, reason == "retired"
         )
         for project, name, stream, mode, highest, max_pending, reason, _ in rows
         if reason != "deleted"
     }
     by_stream = {stream: (project, name) for project, name, stream, *_ in rows}
-    return Locked(destinations, now_ms, SigningKey(*keys[0]) if keys else None, bool(unfinished), by_stream)
+    return Locked(destinations, now_ms, SigningKey(*keys[0]) if keys else None, bool(unfinished), by_stream, skipped)
 
 
 STATE: LiteralString = """
@@ -330,5 +333,14 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
     [result] = await exchange(connection, [_INSERT_DELIVERIES(**parameters)])
     if result.tag != f"UPDATE {len({row.stream for row in rows})}":
         raise Unavailable("the new sequences do not follow the destination's highest sequence")
-    if replacing := {(row.stream, row.sequence): row.replace_key for row in rows if row.replace_key}:
+
+
+async def finish_appending(connection: Connection, tenant: str, locked: Locked, replacing: dict[QueueKey, str]) -> None:
+    """Expire replaced deliveries and count skipped sequences. `replacing` maps new deliveries to their replace keys.
+
+    Call this once per transaction. Only one statement per table can keep the lock order of `queue`.
+    """
+    if replacing:
         await expire_replaced(connection, tenant, replacing)
+    if locked.skipped:
+        await count_skipped(connection, tenant, locked.skipped)
