@@ -33,7 +33,7 @@ from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.enqueue import NotEnqueued, Outbox
 from postseal.delivery.failover import begin_timeline
 from postseal.delivery.relay import Relay
-from postseal.errors import Unavailable
+from postseal.errors import Reason, Unavailable
 from postseal.registry.operation import Operator
 from postseal.service.status import read_outbound_backlog
 from postseal.service.worker import composed_worker
@@ -101,7 +101,9 @@ async def test_a_command_is_deferred_while_broadcasts_remain(
     with pytest.raises(Unavailable, match="still being signed"):
         await send(outbox, "one-too-many")
     request = delivery_request("a", idempotency_key="command-3")
-    assert isinstance(await enqueue_one(outbox, request), NotEnqueued)
+    deferred = await enqueue_one(outbox, request)
+    assert isinstance(deferred, NotEnqueued)
+    assert deferred.reason is Reason.UNAVAILABLE  # `signing_unavailable` would blame the key.
     await enqueued(outbox, request)
     assert keys(devices[0]) == [f"command-{number}" for number in range(4)]
 
@@ -202,6 +204,15 @@ async def test_refusals_count_against_the_budget_of_a_transaction(
             assert owner.execute("SELECT FROM broadcast_results").rowcount == done
     await enqueued(outbox, delivery_request("a", idempotency_key="command-4"))
     assert keys(devices[0]) == ["command-3", "command-4"]
+
+
+async def test_a_broadcast_beyond_the_budget_is_signed_later(
+    outbox: Outbox, devices: list[Destination], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.enqueue.MAX_SIGNED_BYTES", 1)
+    await send(outbox, "command-1")
+    await drain(outbox)
+    assert [keys(device) for device in devices] == [["command-1"]] * 3
 
 
 async def test_a_relay_that_lacks_the_kind_still_signs(outbox: Outbox, devices: list[Destination]):

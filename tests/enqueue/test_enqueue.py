@@ -278,7 +278,7 @@ async def test_retry_continues_after_the_signing_budget(
     first = await enqueue()
     assert [isinstance(result, Enqueued) for result in first] == [True, False, False]
     assert [(result.tried, result.reason) for result in first if isinstance(result, NotEnqueued)] == [
-        (False, Reason.SIGNING_UNAVAILABLE)
+        (False, Reason.UNAVAILABLE)
     ] * 2
     assert [isinstance(result, Enqueued) for result in await enqueue()] == [True, True, False]
     assert [row.delivery for row in require_whole(destination, public_key)] == [

@@ -178,7 +178,7 @@ async def enqueue_one(operator: Operator, project: str, item: DeliveryRequest) -
     """Sign and enqueue a request. Raises AdminError if it is refused."""
     [result] = await operator_outbox(operator).enqueue(operator.tenant, project, [item], operator.account)
     if isinstance(result, NotEnqueued):
-        raise AdminError(result.reason, f"{result.code}: {result.detail}")
+        raise AdminError(result.reason, f"{result.code}: {result.detail}" if result.tried else result.detail)
     return _stored(result)
 
 

@@ -153,8 +153,8 @@ class NotEnqueued(Struct, frozen=True):
 
     @property
     def reason(self) -> Reason:
-        """The reason that an HTTP response gives for `code`."""
-        return _REASONS[self.code]
+        """The reason that an HTTP response gives for this refusal."""
+        return _REASONS[self.code] if self.tried else Reason.UNAVAILABLE
 
 
 class DestinationFull(Refused):
@@ -480,7 +480,7 @@ class _Batch:
             for target, result in zip(targets, await self.enqueue(connection, items, may_stop=True), strict=False):
                 if isinstance(result, Enqueued):
                     target.sequence = result.sequence
-                elif result.reason is not Reason.SIGNING_UNAVAILABLE:
+                elif result.tried and result.reason is not Reason.SIGNING_UNAVAILABLE:
                     target.code = result.code
             done = [target for target in targets if target.sequence or target.code]
             await broadcast_queue.record_results(connection, self.tenant, done)
