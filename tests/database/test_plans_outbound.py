@@ -29,7 +29,7 @@ from postseal.delivery.dead_letters import (
 )
 from postseal.delivery.deliveries import LOCK_QUEUED, SHOW
 from postseal.delivery.destinations import FIND_REMAINS
-from postseal.delivery.failover import INFER_CLOCK
+from postseal.delivery.failover import COUNT_SKIPPED, INFER_CLOCK
 from postseal.delivery.intents import SCAN_INTENTS
 from postseal.delivery.listing import PAGE as FOUND
 from postseal.delivery.listing import PAGE_BY_KEY, PAGE_OF_BROADCAST, PAGE_OF_LEASED, PAGE_OF_QUEUE
@@ -41,6 +41,7 @@ from postseal.delivery.pending import (
     FIND_MATCHING,
     IS_WAITING,
     LAST_SCANNED,
+    RESUME_WORKERS,
     SEND_NOW,
 )
 from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_CLAIMED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE
@@ -255,6 +256,8 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
             ("timelines_pkey", {"timeline"}),
         ],
     ),
+    ("count skipped", COUNT_SKIPPED, [HEALTH, HEALTH]),
+    ("resume workers", RESUME_WORKERS, [HEALTH, HEALTH]),
     ("send now", SEND_NOW, [QUEUE, QUEUE, HEALTH]),
     ("find waiting", FIND_MATCHING.replace("{matches}", IS_WAITING), [QUEUE, HEALTH]),
     ("cancel all", CANCEL_ALL, [QUEUE, QUEUE, HEALTH, HEALTH]),
@@ -329,6 +332,8 @@ def test_locks_are_taken_in_order(database: Access):
         (CANCEL_LISTED, ["stream", "sequence"]),
         (CANCEL_LISTED, ["stream"]),
         (CLAIM["push"], ["stream"]),
+        (COUNT_SKIPPED, ["stream"]),
+        (RESUME_WORKERS, ["stream"]),
         (LOCK_DESTINATIONS, ["stream"]),
         (DISMISS_ONE, ["stream", "sequence"]),
         (LOCK_ONE, ["stream"]),

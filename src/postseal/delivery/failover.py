@@ -129,8 +129,8 @@ async def skip_lost(connection: Connection, tenant: str, streams: Sequence[int],
 COUNT_SKIPPED: LiteralString = """
 WITH health AS MATERIALIZED (
     SELECT h.tenant, h.stream, s.number
-    FROM unnest(%(streams)s::bigint[], %(numbers)s::bigint[]) AS s (stream, number)
-    JOIN destination_health h ON h.tenant = %(tenant)s AND h.stream BETWEEN s.stream AND s.stream
+    FROM unnest(%(tenants)s::text[], %(streams)s::bigint[], %(numbers)s::bigint[]) AS s (tenant, stream, number)
+    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (s.tenant, s.stream) AND (s.tenant, s.stream)
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 )
 UPDATE destination_health h SET settled = h.settled + f.number
@@ -140,7 +140,8 @@ FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.ten
 
 async def count_skipped(connection: Connection, tenant: str, skipped: dict[int, int]) -> None:
     """Count the result of `skip_lost` as settled, in the same transaction. This keeps the pending counts unchanged."""
-    await connection.execute(COUNT_SKIPPED, {"tenant": tenant, "streams": [*skipped], "numbers": [*skipped.values()]})
+    columns = {"tenants": [tenant] * len(skipped), "streams": [*skipped], "numbers": [*skipped.values()]}
+    await connection.execute(COUNT_SKIPPED, columns)
 
 
 READ_CLOCK: LiteralString = """

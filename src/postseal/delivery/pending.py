@@ -265,7 +265,7 @@ async def _change_all(
                     step, after = await transact(run_batch, backlog, after)
                     steps.append(step)
             if resumes_workers and (pushed := [each.stream for each in (first, *others) if each.is_push]):
-                await transact(Operator.execute, RESUME_WORKERS, streams=pushed)
+                await transact(_resume_workers, pushed)
     return steps
 
 
@@ -308,12 +308,18 @@ RETURNING (SELECT paused_until IS NOT NULL FROM destination_health WHERE tenant 
 """
 # A worker keeps some pauses only in memory, so no stored value shows which push destinations need this.
 RESUME_WORKERS: LiteralString = """
-UPDATE destination_health SET resumes = resumes + 1
-WHERE tenant = %(tenant)s AND stream = ANY (ARRAY(
-    SELECT stream FROM destination_health WHERE tenant = %(tenant)s AND stream = ANY (%(streams)s)
-    ORDER BY stream FOR NO KEY UPDATE
-))
-"""
+WITH health AS MATERIALIZED (
+    SELECT h.tenant, h.stream FROM {keys}
+    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (a.tenant, a.stream) AND (a.tenant, a.stream)
+    ORDER BY h.stream FOR NO KEY UPDATE OF h
+)
+UPDATE destination_health h SET resumes = h.resumes + 1
+FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+""".replace("{keys}", LISTED_KEYS)
+
+
+async def _resume_workers(operator: Operator, streams: list[int]) -> None:
+    await execute_indexed(operator.connection, RESUME_WORKERS, listed_keys(operator.tenant, [(s, 0) for s in streams]))
 
 
 async def resume(connection: Connection, tenant: str, stream: int) -> bool:
