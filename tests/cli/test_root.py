@@ -49,7 +49,7 @@ def test_a_command_that_has_switched_passes_its_login_to_no_program(variable: st
     assert "made-up-secret" not in done.stdout
 
 
-@pytest.mark.parametrize("way", ["owner", "group", "link"])
+@pytest.mark.parametrize("way", ["owner", "group", "everyone", "link"])
 @pytest.mark.parametrize(
     ("setting", "name"),
     [("DATA_DIR", ""), ("SIGNING_KEYS_DIR", ""), ("SIGNING_KEYS_DIR", "new"), ("DEPLOYMENT_KEY_FILE", "key")],
@@ -61,8 +61,8 @@ def test_root_refuses_a_folder_that_another_user_can_change(
     (folder := tmp_path / "folder").mkdir(0o700)
     if way == "link":
         (folder := tmp_path / "link").symlink_to("folder")
-    if way == "group":
-        folder.chmod(0o770)
+    if way in ("group", "everyone"):
+        folder.chmod(0o770 if way == "group" else 0o1777)
     elif AS_ROOT:
         os.lchown(folder, NOBODY.pw_uid, -1)
     monkeypatch.setenv(f"POSTSEAL_{setting}", str(folder / name))

@@ -3,7 +3,6 @@
 Exit codes: 0 success, 1 failure, 2 wrong usage, 3 restored with violations, 130 interrupted, 143 terminated.
 """
 
-import errno
 import gc
 import os
 import re
@@ -96,8 +95,10 @@ def _become(user: str) -> None:
 
     def refuse_programs(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "subprocess.Popen":
-            problem = f"cannot start it, because the user {user} could read the database login from it"
-            raise PermissionError(errno.EPERM, problem, arguments[0])
+            sys.exit(
+                f"postseal: This command cannot start {arguments[0]}, because the user {user} could read the database"
+                " login from it. Unset POSTSEAL_DATABASE_URL and PGPASSWORD."
+            )
 
     if os.environ.keys() & {"POSTSEAL_DATABASE_URL", "PGPASSWORD"}:
         sys.addaudithook(refuse_programs)

@@ -117,8 +117,8 @@ def _require_folders_of_root(settings: Settings, home: Path) -> None:
     for folder in (Path(settings.data_dir or home), *parents, signing):
         with suppress(FileNotFoundError, NotADirectoryError):
             status = folder.stat()
-            # Linux follows no foreign link in a sticky, world-writable folder. Kubernetes mounts a Secret as one.
-            is_shared = status.st_mode & 0o022 and status.st_mode & 0o1002 != 0o1002  # noqa: PLR2004 - a mode
+            # Kubernetes mounts a Secret read-only, but with a mode that lets everyone write.
+            is_shared = status.st_mode & 0o022 and not os.statvfs(folder).f_flag & os.ST_RDONLY
             if is_shared or status.st_uid or folder.lstat().st_uid:
                 raise StartupError(
                     f"A user other than root can change {folder}. "
