@@ -1,5 +1,6 @@
 """The clients of devices and consumers get past broken addresses of the service."""
 
+import math
 import re
 import socket
 import ssl
@@ -9,6 +10,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hostile import Script, answer, between, forward, listening, problem, read_request, recording, responding
@@ -18,6 +20,7 @@ from certificates import make_authority
 from fleet import issue
 from postseal.consumer import Commands, Feed, Refused
 from postseal.device import Device, Unreachable, failover, http
+from postseal.device.claims import Claims, Download
 from postseal.device.http import HttpClient, Session
 from postseal.errors import RequestLost
 from until import WAIT_LIMIT_S, until
@@ -288,7 +291,10 @@ def test_a_broken_address_does_not_hide_a_refusal(other: str, *, is_first: bool)
         client.get("/")
 
 
-def test_a_connection_keeps_its_address_while_it_waits_for_another_handshake(two_addresses: ssl.SSLContext):
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_connection_keeps_its_address_while_it_waits_for_another_handshake(
+    two_addresses: ssl.SSLContext, *, is_new: bool
+):
     """Regression: two clients led each other back to a broken address forever, and reported nothing."""
     accepted, may_answer = threading.Event(), threading.Event()
 
@@ -305,9 +311,12 @@ def test_a_connection_keeps_its_address_while_it_waits_for_another_handshake(two
         closing(HttpClient(session)) as second,
         ThreadPoolExecutor() as pool,
     ):
-        second.connection.addresses.extend(["127.0.0.1", "127.0.0.2"])  # As after a failure.
         pool.submit(first.get, "/")
         accepted.wait(WAIT_LIMIT_S)
+        if is_new:
+            session.last_response.address = "127.0.0.1"
+        else:
+            second.connection.addresses.extend(["127.0.0.1", "127.0.0.2"])  # As after a failure.
         claim = pool.submit(second.post, http.CLAIM_PATH, {})
         until(lambda: second.connection.is_queued)
         may_answer.set()
@@ -350,6 +359,19 @@ def test_a_request_leaves_a_server_without_the_tenants_key_file():
 
 
 @pytest.mark.usefixtures("two_addresses")
+def test_the_refusal_of_another_cell_does_not_replace_a_temporary_error():
+    """Regression: the device asked for a new code. A long idle time must make no difference."""
+    with (
+        listening(responding(BROKEN["another cell"])) as port,
+        listening(responding(answer("200 OK", b"{}"), BROKEN["no database"]), at=("127.0.0.2", port)),
+        closing(HttpClient(session := Session(f"http://two.example:{port}", "credential"))) as client,
+    ):
+        client.get("/")
+        session.last_response.at_s -= failover.LAST_ADDRESS_S
+        assert client.get("/").reason == "unavailable"
+
+
+@pytest.mark.usefixtures("two_addresses")
 def test_an_outage_causes_few_connections_after_the_working_address_has_stopped():
     accepted = list[socket.socket]()
 
@@ -362,6 +384,19 @@ def test_an_outage_causes_few_connections_after_the_working_address_has_stopped(
             client.get("/")
         assert {client.get("/").reason for _ in range(9)} == {"unavailable"}
     assert len(accepted) == 2
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_download_that_one_address_refuses_moves_to_the_working_one():
+    """Regression: the device blamed the command, which lost an attempt."""
+    with (
+        listening(responding(answer("200 OK", b'{"items":[],"leaseS":60}'))) as port,
+        listening(responding(answer("403 No", b"<html>")), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+    ):
+        claims = Claims(client, Mock(send_signed=lambda send, _stop: send()))
+        claims.downloads[PROJECT] = download = Download(Mock(request={"token": ""}), Mock(project=PROJECT), math.inf)
+        assert (claims.download(download, client), client.connection.address) == (None, "127.0.0.1")
 
 
 @pytest.mark.usefixtures("two_addresses")

@@ -14,7 +14,9 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import msgspec
@@ -359,6 +361,16 @@ async def test_device_uses_http_if_its_broker_leads_to_another_cell(
         send(device, 1)
         assert device.sync(retry_for_s=0).acknowledged == 1
     assert await broker.drained() == 1
+
+
+async def test_device_uses_http_if_the_server_behind_the_broker_cannot_commit(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    line = '{"type":"/problems/unavailable","reason":"unavailable","retryable":true}'
+    reply = SimpleNamespace(status=200, headers={"Content-Type": "application/x-ndjson"}, body=line)
+    monkeypatch.setattr(device_nats.NatsClient, "_publish", publish := AsyncMock(return_value=reply))
+    send(device, 1)
+    assert (device.sync(retry_for_s=0).acknowledged, publish.call_count) == (1, 1)
 
 
 async def test_poison_is_dropped_and_chooses_no_subject(plane: Plane, broker: Broker, client: Client, key: ServiceKey):

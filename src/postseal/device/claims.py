@@ -244,7 +244,8 @@ class Claims:
                 status = error.status if isinstance(error, ForeignResponse) else 0
                 is_brief = status in BRIEF_STATUSES and tries < DOWNLOAD_TRIES
                 is_cut = _is_blocked(error) and error.code == Unreachable.code and tries < CUT_DOWNLOAD_TRIES
-                if self.stop.is_set() or ((is_brief or is_cut) and uptime_s() < until_s):
+                is_misrouted = http.failover.should_repeat and tries < DOWNLOAD_TRIES
+                if self.stop.is_set() or ((is_brief or is_cut or is_misrouted) and uptime_s() < until_s):
                     self.stop.wait(backoff.pause_s(None))
                     continue
                 if self.is_hopeless(error, download.ends_s) or (_is_blocked(error) and not self._is_service_down(http)):

@@ -277,7 +277,7 @@ class Connection:
                         each.error = error
                 raise
             for each in queue():
-                if not each.addresses or each.addresses[0] in self.skipped:
+                if next(iter(each.addresses), each.connection.preferred) in (None, *self.skipped):
                     each.addresses = self.addresses.copy()
         finally:
             self.is_queued = False

@@ -24,7 +24,7 @@ from postseal.errors import Reason, Unreachable
 
 MAX_ADDRESSES: Final = 3
 RECONNECT_S: Final = 60.0
-LAST_ADDRESS_S: Final = 600.0  # For this long, the address that last accepted a credential overrules the others.
+LAST_ADDRESS_S: Final = 600.0  # Until the last working address has failed this long, others cannot refuse a credential.
 TRUST_ADDRESS_S: Final = 15.0  # An address "has just worked" for this long after a response.
 WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.SIGNING_UNAVAILABLE, Reason.UNAUTHENTICATED)
 """The server may lack its database or the tenant's key file, or may belong to a cell that the tenant has left."""
@@ -36,13 +36,18 @@ class LastResponse:
 
     address: str | None = None
     at_s: float = -math.inf
-    has_failed: bool = False  # Whether a request has failed at the address since then.
+    failed_s: float = math.inf  # When a request first failed at the address since then.
     broken_address: str | None = None  # Where a request of the session last failed.
 
     @property
     def working_address(self) -> str | None:
         """The address at which a new connection should start."""
-        return None if self.has_failed else self.address
+        return self.address if self.failed_s == math.inf else None
+
+    def on_failure(self, *addresses: str | None) -> None:
+        """Record that a request has failed at these addresses."""
+        if self.address in addresses:
+            self.failed_s = min(self.failed_s, time.monotonic())
 
 
 class Failover:
@@ -80,18 +85,18 @@ class Failover:
     def on_response(self, reason: str) -> None:
         """Record a response in the service's format. `reason` is empty for a success."""
         address, last, now_s = self._connection.address, self._last, time.monotonic()
-        is_last_relevant = last.address in self._connection.addresses and now_s - last.at_s < LAST_ADDRESS_S
+        is_last_relevant = last.address in self._connection.addresses and now_s - last.failed_s < LAST_ADDRESS_S
         self.is_stranger = address != last.address and is_last_relevant
         if reason not in WRONG_SERVER_REASONS:
-            last.address, last.at_s, last.has_failed = address, now_s, False
+            last.address, last.at_s, last.failed_s = address, now_s, math.inf
             return
-        last.has_failed |= last.address in self._connection.skipped
+        last.on_failure(*self._connection.skipped)
         self._left_s = {each: left_s for each, left_s in self._left_s.items() if now_s - left_s < RECONNECT_S}
         is_due = address not in self._left_s and len(self._left_s) < MAX_ADDRESSES
-        if is_due or (self.is_stranger and (reason == Reason.UNAUTHENTICATED or not last.has_failed)):
+        if is_due or (self.is_stranger and (reason == Reason.UNAUTHENTICATED or last.working_address)):
             self._left_s[address] = now_s
             self._leave(tries_all=reason != Reason.UNAUTHENTICATED)
-        last.has_failed |= address == last.address
+        last.on_failure(address)
 
     def _leave(self, *, is_outage: bool = False, tries_all: bool = False) -> None:
         """Disconnect from the address, and apply rules 4 and 5."""
@@ -99,7 +104,7 @@ class Failover:
         address, working = connection.address, last.working_address
         self._failed.append(address)
         last.broken_address = address
-        last.has_failed |= address == last.address
+        last.on_failure(address)
         connection.disconnect(has_failed=True)
         if not (tries_all and working in self._left_s):  # A server that cannot commit still works for readers.
             connection.prefer(last.working_address)

@@ -271,7 +271,9 @@ class HttpClient:
             if may_repeat and may_resume and self.connection.was_suspended and isinstance(outcome, Unreachable):
                 may_resume = False
                 continue
-            outcomes.append(outcome)
+            is_unauthenticated = isinstance(outcome, Response) and outcome.reason == Reason.UNAUTHENTICATED
+            if not (outcomes and is_unauthenticated and self.failover.is_stranger):  # It may be another cell's.
+                outcomes.append(outcome)
             # A failed claim may have leased commands. Its recovery tries the next address.
             if not (may_repeat and self.failover.should_repeat and path != CLAIM_PATH):
                 return choose_outcome(outcomes)

@@ -86,7 +86,8 @@ class NatsClient(HttpClient):
         for name, value in reply.headers.items():
             headers[name] = value
         response = self._parse(reply.status, headers, reply.body.encode())
-        return None if response.reason in RETRIED_OVER_HTTP else response
+        is_uncommitted = b'"reason":"unavailable"' in response.body  # A batch reports this on its lines.
+        return None if is_uncommitted or response.reason in RETRIED_OVER_HTTP else response
 
     async def _watch(self, work: Coroutine[object, object, Reply | None]) -> Reply | None:
         """Raise TimeoutError after an abort, or if the work is slow during a shutdown."""
