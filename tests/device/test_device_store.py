@@ -12,7 +12,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from plane import Opened, Plane, beat, program, send
+from plane import Opened, Plane, beat, program, run_program, send
 
 from postseal.device import Device, Event, HomeUnusable, NotEnrolled
 from postseal.device.database import create
@@ -231,3 +231,17 @@ def test_a_project_that_is_damaged_while_the_device_runs_is_repaired(
     else:
         store._checksum._expires_s -= WAIT_LIMIT_S
     assert len(device.outbox.streams()) == 1
+
+
+def test_a_device_needs_no_folder_for_temporary_files(home: Path, tmp_path: Path):
+    """Regression: in a container with a read-only root, every send failed once the outbox had grown."""
+    (temporary := tmp_path / "temporary").mkdir()
+    os.utime(temporary, (0, 0))
+    code = """
+with Device(home) as device:
+    for _ in range(3):
+        device.send("acme.log", {"text": "x" * 60_000})
+    device.sync()
+    device.outbox.drop(1)"""
+    run_program(home, code, env=os.environ | {"SQLITE_TMPDIR": str(temporary)})
+    assert temporary.stat().st_mtime == 0

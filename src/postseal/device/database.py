@@ -158,6 +158,7 @@ def connect(file: Path, mode: str = "rw") -> sqlite3.Connection:
     connection.execute("PRAGMA cell_size_check = ON")  # Otherwise a write to a damaged page can destroy other rows.
     connection.execute("PRAGMA secure_delete = ON")  # Otherwise a repair can bring back deleted rows.
     connection.execute(f"PRAGMA journal_size_limit = {CHECKPOINT_BYTES}")  # Otherwise the WAL never shrinks.
+    connection.execute("PRAGMA temp_store = MEMORY")  # A container may have no writable folder for temporary files.
     connection.execute("PRAGMA wal_autocheckpoint = 0")  # SQLite would hide a failed fsync.
     return connection
 

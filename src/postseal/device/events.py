@@ -12,6 +12,7 @@ The event then counts as acknowledged, and its sequence is negated, so that a fi
 import hashlib
 import sqlite3
 import time
+from array import array
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -311,9 +312,12 @@ class EventWriter:
 def readdress(database: sqlite3.Connection, keys: KeyStore) -> None:
     """Move pending events, in order, to the streams of a newly enrolled device. Drop the old streams' history."""
     writer = EventWriter(database, keys)
-    database.execute("DELETE FROM events WHERE state = 'acknowledged' OR (state = 'pending' AND is_filler)")
+    # Each statement changes one row, because SQLite keeps a statement's journal in memory.
+    numbers = array("q", (number for [number] in database.execute("SELECT id FROM events")))
+    delete = "DELETE FROM events WHERE id = ? AND (state = 'acknowledged' OR (state = 'pending' AND is_filler))"
+    database.executemany(delete, zip(numbers))
     # A negative sequence marks an event that has not moved yet, so the events can be read in chunks.
-    database.execute("UPDATE events SET sequence = -sequence WHERE state = 'pending'")
+    database.executemany("UPDATE events SET sequence = -sequence WHERE id = ? AND state = 'pending'", zip(numbers))
     select = """
         SELECT id, project, payload FROM events WHERE state = 'pending' AND sequence < 0
         ORDER BY project, sequence DESC LIMIT ?"""
