@@ -77,3 +77,9 @@ def test_root_does_not_give_away_a_folder_through_a_link_in_the_data_directory(c
     (data / "run").symlink_to(tmp_path)
     if AS_ROOT:
         assert f"can change {data}." in cli("migrate", "--data-dir", data).why
+
+
+def test_a_root_that_cannot_switch_users_is_told_how_to_run_the_embedded_database(tmp_path: Path):
+    confined = ["setpriv", "--bounding-set", "-setuid,-setgid"] if AS_ROOT else ["unshare", "--map-root-user"]
+    command = [*confined, Path(sys.executable).with_name("postseal"), "migrate", "--data-dir", tmp_path / "data"]
+    assert "as another user" in subprocess.run(command, capture_output=True, text=True, check=False).stderr

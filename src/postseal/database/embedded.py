@@ -9,6 +9,7 @@ Three flock(2) locks in the data directory coordinate this. The kernel releases 
 Only starting and stopping take an exclusive lock, so a process that is suspended at another time blocks no other.
 """
 
+import errno
 import fcntl
 import importlib.util
 import os
@@ -276,7 +277,14 @@ def start_postmaster(home: Home, binaries: Binaries, server_lock: int) -> int:
     All processes of the server inherit the descriptor `server_lock`, so the lock is held until the last one exits.
     """
     account = account_for(home.data)
-    if not account.can_execute(home.root):
+    try:
+        can_enter = account.can_execute(home.root)
+    except OSError as error:
+        if os.geteuid() != 0 or error.errno not in (errno.EPERM, errno.EINVAL):
+            raise
+        problem = f"PostgreSQL does not run as root, and this process may not switch to user id {account.uid}."
+        raise StartupError(f"{problem} Run postseal as another user, or set database_url.") from None
+    if not can_enter:
         closed = next((path for path in reversed(home.root.parents) if not account.can_execute(path)), home.root)
         raise StartupError(
             f"PostgreSQL runs as user id {account.uid}, which may not enter {closed}. "
