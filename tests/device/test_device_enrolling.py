@@ -248,7 +248,7 @@ def test_an_enrolment_clears_only_the_conditions_that_it_may_have_ended(plane: P
 
 
 def test_an_enrolment_repeats_its_failed_reads(plane: Plane, tmp_path: Path):
-    responses = itertools.cycle([answer("502 X", b"<html>"), None, None])  # The key set takes two requests.
+    responses = itertools.cycle([answer("502 X", b"<html>"), None])  # As a strict rate limit does.
     plane = plane.with_tenant("apollo", "gemini", "mercury")
     with listening(between(plane.url, lambda request: next(responses) if request.startswith(b"GET") else None)) as port:
         plane.enrol(tmp_path / "home", "sensor", "apollo", "gemini", "mercury", url=f"http://127.0.0.1:{port}")
@@ -462,10 +462,17 @@ def test_a_new_identity_checks_its_streams_again(plane: Plane, home: Path, devic
     assert device.sync().filled == 1
 
 
+def test_a_sync_after_a_failed_first_enrolment_is_no_success(plane: Plane, tmp_path: Path, opened: Opened):
+    with pytest.raises(Unreachable):
+        plane.enrol(tmp_path / "home", "sensor", url="http://127.0.0.1:1")
+    with pytest.raises(NotEnrolled):
+        opened(tmp_path / "home").sync()
+
+
 def test_file_in_place_of_the_home_is_reported_before_the_code_is_used(plane: Plane, tmp_path: Path):
     (tmp_path / "home").write_text("x")
     code = plane.invite("sensor")
-    with pytest.raises(HomeUnusable, match="cannot be created"):
+    with pytest.raises(HomeUnusable, match=r"cannot be created.* set POSTSEAL_DEVICE_HOME"):
         enrol_with(plane, tmp_path / "home", code)
     enrol_with(plane, tmp_path / "other", code)
 

@@ -326,7 +326,8 @@ def _program_handler(line: str, home: Home) -> Handler:
     except ValueError as error:
         raise DeviceError(f"--exec is not a valid command line: {error}") from None
     if not program or shutil.which(program[0]) is None:
-        raise DeviceError(f"there is no program {line!r}", "Give its full path, and make it executable.")
+        advice = "Give its full path, and make it executable for the owner of the device's home."
+        raise DeviceError(f"there is no program {' '.join(program[:1])!r}", advice)
 
     def handle(command: Command) -> object:
         # A pipe would stay open for as long as any daemon that the program starts.

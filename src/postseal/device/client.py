@@ -234,6 +234,8 @@ class Device:
         An attempt that gets no response times out within 40 s. The call then waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
         """
+        with suppress(HomeUnusable, OutboxFull):  # The sync reports these.
+            read_identity(self._store)  # After a failed enrolment, the home has no projects that would show this.
         try:
             return self._sync_now(retry_for_s)
         except (KeyboardInterrupt, SystemExit):

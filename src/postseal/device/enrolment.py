@@ -354,6 +354,10 @@ def _redeem(
     store: Store, url: str, key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool
 ) -> tuple[Identity, dict[str, int]]:
     """Return the new identity, and the next sequence for each project."""
+
+    def get(path: str) -> Response:  # Under a strict rate limit, a repeat of two requests would never reach the second.
+        return _repeat_read(partial(http.get, path))
+
     session = Session(url)
     with closing(HttpClient(session)) as http:
         document = {"code": code, "device": device, **key.registration(tenant, device, code)}
@@ -368,7 +372,7 @@ def _redeem(
         session.credential = enrolment.credential
         next_sequences = _read_next_sequences(store, http, enrolment)
         try:
-            signing_keys = _repeat_read(partial(fetch_keyset, http, tenant, {}, 0))
+            signing_keys = _repeat_read(partial(fetch_keyset, get, tenant, {}, 0))
         except KeysetRefused as refused:
             raise HomeUnusable(f"the tenant's key set is not valid: {refused}", "Ask the service's operator.") from None
     identity = Identity(

@@ -230,7 +230,9 @@ class Home:
                 advice = f"Run `chmod 700` on it, or choose a separate folder such as {self.root / 'device'}."
                 raise HomeUnusable(f"other users can access {self.root}", advice)
         except OSError as error:
-            raise file_error(self.root, "created", error) from None
+            failure = file_error(self.root, "created", error)
+            advice = f"{failure.advice} To use another folder, set {HOME_VARIABLE}."
+            raise HomeUnusable(failure.problem, advice) from None
 
     def show_activity(self, activity: str) -> None:
         """Reset `idle_s`. The file is not opened, because closing it would release its lock."""

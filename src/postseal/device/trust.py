@@ -1,7 +1,7 @@
 """The service's signing keys that a device trusts, and their refresh."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -11,6 +11,7 @@ import msgspec
 from postseal.device.home import Conditions
 from postseal.device.http import NEW_CODE, HttpClient
 from postseal.device.identity import Identity, read_identity
+from postseal.device.responses import Response
 from postseal.device.store import Store
 from postseal.device.system import uptime_s
 from postseal.errors import HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
@@ -25,11 +26,13 @@ class _PublicKeys(msgspec.Struct, frozen=True):
     keys: list[msgspec.Raw]
 
 
-def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], version: int) -> keyset.Keyset | None:
+def fetch_keyset(
+    get: Callable[[str], Response], tenant: str, trusted: Mapping[str, bytes], version: int
+) -> keyset.Keyset | None:
     """Fetch the tenant's signing keys, if any. Raises KeysetRefused. An empty `trusted` means trust on first use."""
-    if not trusted and not http.get("/v1/keys").read(_PublicKeys).keys:
+    if not trusted and not get("/v1/keys").read(_PublicKeys).keys:
         return None  # A tenant needs no signing key. Asking for the signed set would be audited as a refusal.
-    response = http.get("/v1/keyset")
+    response = get("/v1/keyset")
     if response.reason == Reason.SIGNING_UNAVAILABLE:
         if trusted:  # A trusted key may have been revoked.
             advice = "Ask an operator to activate a signing key, and to copy its file to every server."
@@ -92,7 +95,7 @@ class TrustedKeys:
             return
         identity = self._read_identity()
         try:
-            latest = fetch_keyset(self._http, identity.tenant, identity.trusted, identity.keyset_version)
+            latest = fetch_keyset(self._http.get, identity.tenant, identity.trusted, identity.keyset_version)
         except RequestLost as error:  # The device would miss the revocation of a key.
             problem = f"commands wait until the signing keys are refreshed: {error.problem}"
             advice = f"{error.advice} A proxy must allow GET /v1/keys and GET /v1/keyset."
