@@ -585,6 +585,22 @@ async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatc
     assert (positions(receiver), len(ids(receiver))) == ([[1, 2, 3]] * 2, 1)
 
 
+async def test_a_pusher_with_a_local_fault_lets_the_others_go_first(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a worker with wrong settings took most retries, and doubled the backoff for all."""
+    clock = SimpleNamespace(time=time.time, monotonic=lambda: 0.0)
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        monkeypatch.setattr(pusher, "time", clock)
+        async with composed_worker(replace(project.service.settings, allowed_cidrs=()), project.access) as broken:
+            await broken.pusher.once()
+        project.pass_time(10)
+        due = await project.pusher._database.transact(pusher.find_due, tenant=None)
+        assert (len(due), project.pusher._give_way(due), broken.pusher._give_way(due)) == (1, due, [])
+        clock.monotonic = lambda: 1.0
+        assert broken.pusher._give_way(due) == due, "no other process has taken it"
+        assert [broken.pusher._give_way(each) for each in ([], due)] == [[], []], "another process has taken it"
+
+
 async def test_failure_and_recovery_are_logged_once_and_throttling_is_no_failure(project: Project):
     async with receiving(response(500), response(500), NO_CONTENT, response(429)) as receiver:
         await project.create(receiver, max_items=1)

@@ -103,6 +103,7 @@ class Pusher:
         self._lease_s = max(settings.lease_s, 2 * settings.send_timeout_s)
         self._running: dict[asyncio.Task[None], DueWebhook] = {}
         self._waiting: dict[int, int] = {}  # The body size of each request in flight, by stream.
+        self._yields_until_s: dict[int, float] = {}  # By stream, after a local fault. Infinite until it is due again.
         self._wake = asyncio.Event()
         self._has_unstarted = False  # Whether a due webhook waits for room.
         self._reports = Reports()
@@ -127,7 +128,7 @@ class Pusher:
         while not stop.is_set():
             self._wake.clear()
             with logging_errors("webhooks_not_read"):
-                due = await self._database.transact(find_due, tenant=None)
+                due = self._give_way(await self._database.transact(find_due, tenant=None))
                 for webhook in choose(due, self._running.values(), self._waiting, self._limit):
                     task = asyncio.create_task(self._drain(webhook, stop))
                     self._running[task] = webhook
@@ -136,6 +137,14 @@ class Pusher:
                 started = {each.stream for each in self._running.values()}
                 self._has_unstarted = any(each.stream not in started for each in due)
             await wait_until_set(self._wake, self._settings.poll_s)
+
+    def _give_way(self, due: list[DueWebhook]) -> list[DueWebhook]:
+        """Leave a webhook that failed on this side to the other processes, until it has stayed due for two polls."""
+        now_s, streams = time.monotonic(), {each.stream for each in due}
+        for stream, until_s in self._yields_until_s.items():
+            is_due = stream in streams
+            self._yields_until_s[stream] = min(until_s, now_s + 2 * self._settings.poll_s) if is_due else math.inf
+        return [each for each in due if self._yields_until_s.get(each.stream, now_s) <= now_s]
 
     async def _drain(self, webhook: DueWebhook, stop: asyncio.Event) -> None:
         until_s = time.monotonic() + DRAIN_S
@@ -161,8 +170,7 @@ class Pusher:
         return await metered(self._attempt(webhook), lambda: webhook.tenant)
 
     async def _attempt(self, webhook: DueWebhook) -> bool:
-        tenant, lease_ends_s = webhook.tenant, asyncio.get_running_loop().time() + self._lease_s
-        token = uuid4()
+        tenant, token, lease_ends_s = webhook.tenant, uuid4(), asyncio.get_running_loop().time() + self._lease_s
         release_lease = partial(release, webhook=webhook, token=token)
         try:
             claim_lease = partial(claim, webhook=webhook, lease_s=self._lease_s, token=token)
@@ -201,6 +209,10 @@ class Pusher:
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             reached, result = lease.position, AttemptResult(Code.SENDER_FAILED)
+        if result.ours or result.code is Code.SECRET_UNUSABLE:
+            self._yields_until_s[lease.stream] = math.inf
+        elif items and lease.stream in self._yields_until_s:  # The local fault has ended, probably for all webhooks.
+            self._yields_until_s.clear()
         record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
         pause_ends_s = asyncio.get_running_loop().time() + min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
         is_failing = await self._end_lease(record, tenant, max(lease_ends_s, pause_ends_s))
