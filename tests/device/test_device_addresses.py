@@ -400,6 +400,21 @@ def test_a_download_that_one_address_refuses_moves_to_the_working_one():
 
 
 @pytest.mark.usefixtures("two_addresses")
+def test_a_device_leaves_a_server_whose_key_set_it_cannot_trust(plane: Plane, device: Device):
+    """Regression: a server without the old keys' files cost each command its attempts."""
+    [keyid] = device.status().identity.trusted
+
+    def sign_with_another_key(request: bytes) -> bytes | None:
+        return forward(plane.url, request).replace(keyid.encode(), keyid[:-4].encode() + b"0000")
+
+    plane.deliver("sensor")
+    gateway = between(plane.url, lambda request: sign_with_another_key(request) if b"/v1/keyset" in request else None)
+    with listening(gateway, at=("127.0.0.2", port_of(plane))):
+        set_url(device, f"http://two.example:{port_of(plane)}")
+        assert (device.receive(lambda _: None).handled, device.status().conditions) == (1, [])
+
+
+@pytest.mark.usefixtures("two_addresses")
 def test_an_idle_connection_to_a_broken_address_is_not_used():
     """Regression: each connection of a pool waited for a timeout of its own."""
     healthy = answer("200 OK", b"{}")

@@ -4,10 +4,12 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import msgspec
 
+from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.home import Conditions
 from postseal.device.http import NEW_CODE, HttpClient
 from postseal.device.identity import Identity, read_identity
@@ -90,12 +92,24 @@ class TrustedKeys:
             return replace(stored, trusted=latest.trusted(), keyset_version=latest.version)
         return stored
 
+    def _fetch(self, identity: Identity) -> keyset.Keyset | None:
+        """If no trusted key has signed the set, ask the other addresses. A server may lack the old keys' files."""
+        fetch = partial(fetch_keyset, self._http.get, identity.tenant, identity.trusted, identity.keyset_version)
+        for _ in range(MAX_ADDRESSES - 1):
+            try:
+                return fetch()
+            except keyset.KeysetUntrusted:
+                self._http.failover.on_response(Reason.SIGNING_UNAVAILABLE)
+                if not self._http.failover.should_repeat:
+                    raise
+        return fetch()
+
     def _refresh(self, max_age_s: float) -> None:
         if uptime_s() - self._fetched_s < max_age_s:
             return
         identity = self._read_identity()
         try:
-            latest = fetch_keyset(self._http.get, identity.tenant, identity.trusted, identity.keyset_version)
+            latest = self._fetch(identity)
         except RequestLost as error:  # The device would miss the revocation of a key.
             problem = f"commands wait until the signing keys are refreshed: {error.problem}"
             advice = f"{error.advice} A proxy must allow GET /v1/keys and GET /v1/keyset."

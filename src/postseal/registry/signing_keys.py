@@ -392,6 +392,7 @@ class Keysets:
     def __init__(self, database: Database, signer: SigningKeys) -> None:
         self._database = database
         self._signer = signer
+        self._logged: set[str] = set()  # The ids of keys that could not sign.
         self._signed = Cache[tuple[str, int], SignedKeyset](entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=time.monotonic)
 
     async def of(self, tenant: str) -> SignedKeyset:
@@ -413,4 +414,8 @@ class Keysets:
         try:
             return key.keyid, await sign(self._signer, tenant, key.keyid, from_base64url(key.public_key), message)
         except SigningFailed:
-            return None  # The private key may be kept offline.
+            if key.state != KeyState.NEXT and key.keyid not in self._logged:  # The next key should be kept offline.
+                self._logged.add(key.keyid)
+                why = "it cannot sign the key set here, so devices that trust only this key may receive nothing"
+                _log.warning("signing_key_not_used", tenant=tenant, keyid=key.keyid, why=why)
+            return None
