@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -587,18 +588,25 @@ async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatc
 
 async def test_a_pusher_with_a_local_fault_lets_the_others_go_first(project: Project, monkeypatch: pytest.MonkeyPatch):
     """Regression: a worker with wrong settings took most retries, and doubled the backoff for all."""
-    clock = SimpleNamespace(time=time.time, monotonic=lambda: 0.0)
-    async with receiving(NO_CONTENT) as receiver:
+    clock, stop = SimpleNamespace(time=time.time, monotonic=lambda: 0.0), asyncio.Event()
+    monkeypatch.setattr(pusher, "choose", rounds := Mock(wraps=choose))
+    async with (
+        receiving(NO_CONTENT) as receiver,
+        composed_worker(replace(project.service.settings, allowed_cidrs=()), project.access) as broken,
+    ):
         await project.create(receiver)
         monkeypatch.setattr(pusher, "time", clock)
-        async with composed_worker(replace(project.service.settings, allowed_cidrs=()), project.access) as broken:
-            await broken.pusher.once()
+        await broken.pusher.once()
         project.pass_time(10)
-        due = await project.pusher._database.transact(pusher.find_due, tenant=None)
-        assert (len(due), project.pusher._give_way(due), broken.pusher._give_way(due)) == (1, due, [])
-        clock.monotonic = lambda: 1.0
-        assert broken.pusher._give_way(due) == due, "no other process has taken it"
-        assert [broken.pusher._give_way(each) for each in ([], due)] == [[], []], "another process has taken it"
+        running = asyncio.create_task(broken.pusher.run(stop))
+        try:
+            await until_async(lambda: rounds.call_count > 3)
+            assert [call.args[0] for call in rounds.call_args_list[1:4]] == [[]] * 3
+            clock.monotonic = lambda: 1.0  # No other process has taken the webhook.
+            await until_async(lambda: broken.pusher.totals["failed"] > 1)
+        finally:
+            stop.set()
+            await running
 
 
 async def test_failure_and_recovery_are_logged_once_and_throttling_is_no_failure(project: Project):

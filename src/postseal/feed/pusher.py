@@ -43,6 +43,7 @@ MAX_IN_FLIGHT: Final = 1024
 """Includes pushes that wait for a response. A tenant gets at most as many as it leaves free."""
 MAX_BATCHES: Final = 128
 """Full batches in memory. A large batch therefore counts as several pushes in flight."""
+MAX_YIELDED: Final = 1_000
 RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
@@ -103,7 +104,8 @@ class Pusher:
         self._lease_s = max(settings.lease_s, 2 * settings.send_timeout_s)
         self._running: dict[asyncio.Task[None], DueWebhook] = {}
         self._waiting: dict[int, int] = {}  # The body size of each request in flight, by stream.
-        self._yields_until_s: dict[int, float] = {}  # By stream, after a local fault. Infinite until it is due again.
+        # When this process may take a webhook that failed on this side, by stream. Infinity while it is not due.
+        self._yields_until_s: dict[int, float] = {}
         self._wake = asyncio.Event()
         self._has_unstarted = False  # Whether a due webhook waits for room.
         self._reports = Reports()
@@ -128,7 +130,8 @@ class Pusher:
         while not stop.is_set():
             self._wake.clear()
             with logging_errors("webhooks_not_read"):
-                due = self._give_way(await self._database.transact(find_due, tenant=None))
+                find = partial(find_due, extra=len(self._yields_until_s))  # Those must not hide the other webhooks.
+                due = self._give_way(await self._database.transact(find, tenant=None))
                 for webhook in choose(due, self._running.values(), self._waiting, self._limit):
                     task = asyncio.create_task(self._drain(webhook, stop))
                     self._running[task] = webhook
@@ -145,6 +148,14 @@ class Pusher:
             is_due = stream in streams
             self._yields_until_s[stream] = min(until_s, now_s + 2 * self._settings.poll_s) if is_due else math.inf
         return [each for each in due if self._yields_until_s.get(each.stream, now_s) <= now_s]
+
+    def _note_fault(self, stream: int, *, is_local: bool) -> None:
+        if len(self._yields_until_s) >= MAX_YIELDED:  # Some of these webhooks may have been deleted.
+            self._yields_until_s.clear()
+        if is_local:
+            self._yields_until_s[stream] = math.inf
+        else:
+            self._yields_until_s.pop(stream, None)
 
     async def _drain(self, webhook: DueWebhook, stop: asyncio.Event) -> None:
         until_s = time.monotonic() + DRAIN_S
@@ -209,10 +220,8 @@ class Pusher:
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             reached, result = lease.position, AttemptResult(Code.SENDER_FAILED)
-        if result.ours or result.code is Code.SECRET_UNUSABLE:
-            self._yields_until_s[lease.stream] = math.inf
-        elif items and lease.stream in self._yields_until_s:  # The local fault has ended, probably for all webhooks.
-            self._yields_until_s.clear()
+        if items:
+            self._note_fault(lease.stream, is_local=result.ours or result.code is Code.SECRET_UNUSABLE)
         record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
         pause_ends_s = asyncio.get_running_loop().time() + min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
         is_failing = await self._end_lease(record, tenant, max(lease_ends_s, pause_ends_s))
@@ -331,9 +340,9 @@ ORDER BY ordinal, tenant_claimed_at, claimed_at
 """.replace("{is_due}", IS_DUE)
 
 
-async def find_due(connection: Connection) -> list[DueWebhook]:
+async def find_due(connection: Connection, extra: int = 0) -> list[DueWebhook]:
     """Return a few due webhooks of each tenant and state. Tenants alternate, and the longest wait comes first."""
-    cursor = await execute_indexed(connection, FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES})
+    cursor = await execute_indexed(connection, FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES + extra})
     return [DueWebhook(*row) for row in await cursor.fetchall()]
 
 
