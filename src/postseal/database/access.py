@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import stat
 import threading
 import time
 from collections.abc import Generator
@@ -117,8 +118,9 @@ def _require_folders_of_root(settings: Settings, home: Path) -> None:
     for folder in (Path(settings.data_dir or home), *parents, signing):
         with suppress(FileNotFoundError, NotADirectoryError):
             status = folder.stat()
-            # Kubernetes mounts a Secret read-only, but with a mode that lets everyone write.
-            is_shared = status.st_mode & 0o022 and not os.statvfs(folder).f_flag & os.ST_RDONLY
+            # Kubernetes mounts a Secret read-only, with the mode 1777.
+            is_secret = status.st_mode & stat.S_ISVTX and os.statvfs(folder).f_flag & os.ST_RDONLY
+            is_shared = status.st_mode & 0o022 and not is_secret
             if is_shared or status.st_uid or folder.lstat().st_uid:
                 raise StartupError(
                     f"A user other than root can change {folder}. "
