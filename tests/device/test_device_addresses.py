@@ -412,6 +412,11 @@ def test_a_device_leaves_a_server_whose_key_set_it_cannot_trust(plane: Plane, de
     with listening(gateway, at=("127.0.0.2", port_of(plane))):
         set_url(device, f"http://two.example:{port_of(plane)}")
         assert (device.receive(lambda _: None).handled, device.status().conditions) == (1, [])
+    with listening(responding(BROKEN["404"])) as port, listening(gateway, at=("127.0.0.2", port)):
+        set_url(device, f"http://two.example:{port}")
+        with Device(device._home.root) as restarted:
+            restarted.receive(print)
+    assert [condition.code for condition in device.status().conditions] == ["signing_keys_replaced"]
 
 
 @pytest.mark.usefixtures("two_addresses")

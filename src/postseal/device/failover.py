@@ -24,7 +24,7 @@ from postseal.errors import Reason, Unreachable
 
 MAX_ADDRESSES: Final = 3
 RECONNECT_S: Final = 60.0
-LAST_ADDRESS_S: Final = 600.0  # Until the last working address has failed this long, others cannot refuse a credential.
+LAST_ADDRESS_S: Final = 600.0  # Other addresses are strangers until the last working one has failed for this long.
 TRUST_ADDRESS_S: Final = 15.0  # An address "has just worked" for this long after a response.
 WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.SIGNING_UNAVAILABLE, Reason.UNAUTHENTICATED)
 """The server may lack its database or the tenant's key file, or may belong to a cell that the tenant has left."""

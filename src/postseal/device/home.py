@@ -231,7 +231,7 @@ class Home:
                 raise HomeUnusable(f"other users can access {self.root}", advice)
         except OSError as error:
             failure = file_error(self.root, "created", error)
-            advice = f"{failure.advice} To use another folder, set {HOME_VARIABLE}."
+            advice = f"{failure.advice} To use another folder, pass --home or set {HOME_VARIABLE}."
             raise HomeUnusable(failure.problem, advice) from None
 
     def show_activity(self, activity: str) -> None:

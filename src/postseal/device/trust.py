@@ -9,14 +9,13 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.home import Conditions
 from postseal.device.http import NEW_CODE, HttpClient
 from postseal.device.identity import Identity, read_identity
 from postseal.device.responses import Response
 from postseal.device.store import Store
 from postseal.device.system import uptime_s
-from postseal.errors import HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
+from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import Envelope
 
@@ -93,16 +92,16 @@ class TrustedKeys:
         return stored
 
     def _fetch(self, identity: Identity) -> keyset.Keyset | None:
-        """If no trusted key has signed the set, ask the other addresses. A server may lack the old keys' files."""
+        """If no trusted key has signed the set, ask the next address. A server may lack the old keys' files."""
         fetch = partial(fetch_keyset, self._http.get, identity.tenant, identity.trusted, identity.keyset_version)
-        for _ in range(MAX_ADDRESSES - 1):
-            try:
-                return fetch()
-            except keyset.KeysetUntrusted:
-                self._http.failover.on_response(Reason.SIGNING_UNAVAILABLE)
-                if not self._http.failover.should_repeat:
-                    raise
-        return fetch()
+        try:
+            return fetch()
+        except keyset.KeysetUntrusted:
+            self._http.failover.on_response(Reason.SIGNING_UNAVAILABLE)
+            if self._http.failover.should_repeat:
+                with suppress(Unreachable, NotEnrolled):  # A broken address must not replace the diagnosis.
+                    return fetch()
+            raise
 
     def _refresh(self, max_age_s: float) -> None:
         if uptime_s() - self._fetched_s < max_age_s:
