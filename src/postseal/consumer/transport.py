@@ -144,7 +144,7 @@ class Transport:
                         self._scale, self._losses = min(self._scale * 9 / 8, 1.0), 0
                     return result
                 # The address that has accepted the credential decides whether it is still valid.
-                is_temporary = problem.reason == Reason.UNAUTHENTICATED and self._client.failover.is_stranger
+                is_temporary = problem.reason == Reason.UNAUTHENTICATED and self._client.failover.has_moved
                 # A full queue empties only when its device returns. Waiting would delay the calls for other devices.
                 if not (problem.retryable or is_temporary) or problem.reason == Reason.DESTINATION_FULL:
                     raise _refusal(problem.reason, problem.detail, doubt)

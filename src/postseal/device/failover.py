@@ -6,8 +6,8 @@
 3. After one of the WRONG_SERVER_REASONS, the client leaves each of up to MAX_ADDRESSES addresses once in RECONNECT_S.
    In a database outage, the whole fleet gets these responses, and must not flood the proxy with new connections.
    The limit does not apply while another address works, or if another one accepted the credential last.
-4. A failed request is repeated at up to MAX_ADDRESSES addresses if it is the session's first, or if a server says that
-   it is unavailable. A process that makes a single call would otherwise never get past a broken address.
+4. A failed request is tried at up to MAX_ADDRESSES addresses if no address has worked yet, or if a server is
+   unavailable. A process that makes a single call would otherwise never get past a broken address.
 5. Other requests are repeated once: at the working address if they failed elsewhere, or else after a gateway's 5xx.
    A timeout is then probably the link's fault, and two timeouts would add up.
 """
@@ -24,7 +24,7 @@ from postseal.errors import Reason, Unreachable
 
 MAX_ADDRESSES: Final = 3
 RECONNECT_S: Final = 60.0
-LAST_ADDRESS_S: Final = 600.0  # Other addresses are strangers until the last working one has failed for this long.
+LAST_ADDRESS_S: Final = 600.0  # `has_moved` ignores a last working address that has failed for this long.
 TRUST_ADDRESS_S: Final = 15.0  # An address "has just worked" for this long after a response.
 WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.SIGNING_UNAVAILABLE, Reason.UNAUTHENTICATED)
 """The server may lack its database or the tenant's key file, or may belong to a cell that the tenant has left."""
@@ -55,7 +55,7 @@ class Failover:
 
     def __init__(self, connection: Connection, last: LastResponse) -> None:
         self.should_repeat = False  # Whether the next address may serve the request that has just failed.
-        self.is_stranger = False  # The latest response came from another of the host's addresses than `last`.
+        self.has_moved = False  # Whether the latest response came from another address than the last working one.
         self._connection, self._last = connection, last
         self._failed: list[str | None] = []  # The addresses at which the current request has failed.
         self._left_s: dict[str | None, float] = {}  # The recent departures of rule 3, by address.
@@ -86,14 +86,14 @@ class Failover:
         """Record a response in the service's format. `reason` is empty for a success."""
         address, last, now_s = self._connection.address, self._last, time.monotonic()
         is_last_relevant = last.address in self._connection.addresses and now_s - last.failed_s < LAST_ADDRESS_S
-        self.is_stranger = address != last.address and is_last_relevant
+        self.has_moved = address != last.address and is_last_relevant
         if reason not in WRONG_SERVER_REASONS:
             last.address, last.at_s, last.failed_s = address, now_s, math.inf
             return
         last.on_failure(*self._connection.skipped)
         self._left_s = {each: left_s for each, left_s in self._left_s.items() if now_s - left_s < RECONNECT_S}
         is_due = address not in self._left_s and len(self._left_s) < MAX_ADDRESSES
-        if is_due or (self.is_stranger and (reason == Reason.UNAUTHENTICATED or last.working_address)):
+        if is_due or (self.has_moved and (reason == Reason.UNAUTHENTICATED or last.working_address)):
             self._left_s[address] = now_s
             self._leave(tries_all=reason != Reason.UNAUTHENTICATED)
         last.on_failure(address)

@@ -272,7 +272,7 @@ class HttpClient:
                 may_resume = False
                 continue
             is_unauthenticated = isinstance(outcome, Response) and outcome.reason == Reason.UNAUTHENTICATED
-            if not (outcomes and is_unauthenticated and self.failover.is_stranger):  # It may be another cell's.
+            if not (outcomes and is_unauthenticated and self.failover.has_moved):  # It may be another cell's.
                 outcomes.append(outcome)
             # A failed claim may have leased commands. Its recovery tries the next address.
             if not (may_repeat and self.failover.should_repeat and path != CLAIM_PATH):

@@ -130,7 +130,7 @@ class Pusher:
         while not stop.is_set():
             self._wake.clear()
             with logging_errors("webhooks_not_read"):
-                find = partial(find_due, extra=len(self._yields_until_s))  # Those must not hide the other webhooks.
+                find = partial(find_due, extra=len(self._yields_until_s))  # Yielded webhooks must not hide others.
                 due = self._give_way(await self._database.transact(find, tenant=None))
                 for webhook in choose(due, self._running.values(), self._waiting, self._limit):
                     task = asyncio.create_task(self._drain(webhook, stop))
