@@ -50,7 +50,7 @@ def main() -> None:
     sys.stderr = sys.stderr and _SecretFilter(sys.stderr)  # pythonw has no stderr.
     _reset_inherited_state()
     if (user := os.environ.pop("POSTSEAL_USER", None)) is not None:
-        _become(user)
+        _switch_user(user)
     words = sys.argv[1:]
     match words:
         case ["--version"]:
@@ -74,7 +74,7 @@ def _reset_inherited_state() -> None:
                 os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # noqa: FBT003 - it has no keywords
 
 
-def _become(user: str) -> None:
+def _switch_user(user: str) -> None:
     """Switch from root to `user`, or exit.
 
     Linux hides the memory and environment of a process that changed its own user id from that user, until an exec.

@@ -44,6 +44,7 @@ MAX_IN_FLIGHT: Final = 1024
 MAX_BATCHES: Final = 128
 """Full batches in memory. A large batch therefore counts as several pushes in flight."""
 MAX_YIELDED: Final = 1_000
+"""The most webhooks that a process leaves to other processes after a local fault."""
 RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
@@ -341,7 +342,10 @@ ORDER BY ordinal, tenant_claimed_at, claimed_at
 
 
 async def find_due(connection: Connection, extra: int = 0) -> list[DueWebhook]:
-    """Return a few due webhooks of each tenant and state. Tenants alternate, and the longest wait comes first."""
+    """Return up to MAX_TENANT_PUSHES + `extra` due webhooks of each tenant and state.
+
+    Tenants alternate, and the longest wait comes first.
+    """
     cursor = await execute_indexed(connection, FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES + extra})
     return [DueWebhook(*row) for row in await cursor.fetchall()]
 

@@ -416,6 +416,6 @@ class Keysets:
         except SigningFailed:
             if key.state != KeyState.NEXT and key.keyid not in self._logged:  # The next key should be kept offline.
                 self._logged.add(key.keyid)
-                why = "it cannot sign the key set here, so devices that trust only this key may receive nothing"
+                why = "this server cannot sign with the key, so devices that trust only this key may receive nothing"
                 _log.warning("signing_key_not_used", tenant=tenant, keyid=key.keyid, why=why)
             return None
