@@ -64,8 +64,10 @@ def test_a_command_remains_root_if_the_owner_cannot_reach_the_home(foreign_home:
     assert run(foreign_home if way == "link" else home, "sync").returncode == 0
 
 
-def test_a_home_that_is_missing_for_a_moment_does_not_keep_the_command_root(foreign_home: Path):
-    arguments = f"Namespace(home={str(foreign_home / 'state' / 'device')!r}, command='status')"
+@pytest.mark.parametrize("command", ["status", "init"])
+def test_missing_folders_do_not_keep_the_command_root(foreign_home: Path, command: str):
+    """Regression: `sudo -E postseal device init` created a `~/.local` that its user could not write to."""
+    arguments = f"Namespace(home={str(foreign_home / 'state' / 'device')!r}, command={command!r})"
     program = f"from postseal.cli.own_device import _become_owner, Namespace, os; _become_owner({arguments}); "
     assert subprocess.check_output([sys.executable, "-c", program + "print(os.geteuid())"], text=True) == f"{OWNER}\n"
 

@@ -101,8 +101,8 @@ def _become_owner(args: Namespace) -> None:
     with suppress(OSError, RuntimeError):  # The owner may have no access to the folders that root's path leads through.
         home = home.parent.resolve() / home.name
         home = home if home.lstat().st_uid else home.resolve()
-    # The home may be missing only for a moment. A new home will belong to the owner of its parent.
-    for path in (home, *home.parents[: 1 if args.command == "init" else None]):
+    # The home may be missing only for a moment. A new home will belong to the owner of the nearest existing folder.
+    for path in (home, *home.parents):
         with suppress(OSError):
             uid, parents = path.lstat().st_uid, [each.stat() for each in path.parents]
             break
