@@ -106,7 +106,9 @@ async def test_ca_file_adds_to_the_system_authorities(
     other = make_authority(tmp_path)
     async with receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver:
         url = f"https://a.example:{receiver.port}/"
-        assert "authority is unknown" in str((await push(url, ca_file=other.file)).advice)
+        result = await push(url, ca_file=other.file)
+        assert "authority is unknown" in str(result.advice)
+        assert result.ours  # A worker without the right `ca_file` must not use up the attempts.
         assert not receiver.requests
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
         assert await push(url, ca_file=other.file) == DELIVERED

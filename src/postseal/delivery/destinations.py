@@ -677,7 +677,9 @@ def _advise(result: AttemptResult, url: str, *, is_local: bool) -> str | None:
         return ADVICE[Code.RATE_LIMITED]
     if is_local or (NATS_URL.fullmatch(url) and result.code is not Code.CONNECT_FAILED):
         return result.advice
-    is_our_fault = result.ours and result.code in (Code.CONNECT_FAILED, Code.TLS_FAILED, Code.STATUS_4XX)
+    if result.ours and result.code is Code.TLS_FAILED:
+        return "check the receiver's certificate chain, and the server's ca_file and clock"
+    is_our_fault = result.ours and result.code in (Code.CONNECT_FAILED, Code.STATUS_4XX)
     return _CHECK_THE_SERVER if is_our_fault else None
 
 

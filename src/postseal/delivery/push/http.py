@@ -47,7 +47,8 @@ MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _MIN_UNIX_TIME_S = 1e9
-_NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR code
+_NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR codes
+_UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
 _CODE_BY_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
 _CODE_BY_CLASS = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATUS_5XX}
 _SETTINGS_BY_CODE = {
@@ -356,8 +357,9 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case TimeoutError():
             return AttemptResult(Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT)
         case ssl.SSLError():
-            is_early = getattr(error, "verify_code", None) == _NOT_VALID_YET  # Our clock is probably behind.
-            is_ours = is_early or isinstance(error, tls.TooCostly)  # A slow processor also exceeds the budget.
+            # This machine may have a late clock, a wrong `ca_file` or a slow processor.
+            is_in_doubt = getattr(error, "verify_code", None) in (_NOT_VALID_YET, *_UNKNOWN_AUTHORITY)
+            is_ours = is_in_doubt or isinstance(error, tls.TooCostly)
             return AttemptResult(Code.TLS_FAILED, ours=is_ours and not sent, advice=_explain_tls_error(error))
         case ResponseTooLarge():
             return AttemptResult(Code.ANSWER_TOO_LARGE)
@@ -377,7 +379,7 @@ def _explain_tls_error(error: ssl.SSLError) -> str | None:
             return "The certificate is not valid yet. Check the clock of this machine."
         case ssl.SSLCertVerificationError(verify_code=10):
             return "The certificate has expired. Renew it, or check the clock of this machine."
-        case ssl.SSLCertVerificationError(verify_code=2 | 18 | 19 | 20 | 21):
+        case ssl.SSLCertVerificationError() if error.verify_code in _UNKNOWN_AUTHORITY:
             return "The certificate's authority is unknown. Add it with ca_file, or have the receiver send its chain."
         case ssl.SSLCertVerificationError(verify_code=62 | 64):
             return "The certificate is for another host. Check the host name in the URL."
