@@ -198,6 +198,9 @@ def allow_open_files(count: int) -> None:
     wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    if wanted < count:
+        advice = "The process uses fewer connections. Raise `ulimit -Hn`, or LimitNOFILE in systemd."
+        structlog.get_logger().warning("file_limit_low", limit=hard, needed=count, advice=advice)
 
 
 def file_share(needed: int) -> float:

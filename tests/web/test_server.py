@@ -12,6 +12,7 @@ import psycopg
 import pytest
 from psycopg import sql
 from served import Site, running_site
+from structlog.testing import capture_logs
 from wire import ANSWER_S, ENVELOPE, get, post
 
 from fleet import Device, as_owner, enrol, stored
@@ -149,6 +150,14 @@ def test_open_file_limit_is_raised_but_never_lowered() -> None:
         assert resource.getrlimit(resource.RLIMIT_NOFILE) == (soft, hard)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+@pytest.mark.parametrize(("hard", "is_logged"), [(1024, True), (4096, False)])
+def test_a_low_file_limit_is_logged(monkeypatch: pytest.MonkeyPatch, hard: int, is_logged: bool) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _resource: (hard, hard))
+    with capture_logs() as logged:
+        allow_open_files(4096)
+    assert [(line["event"], line["limit"]) for line in logged] == [("file_limit_low", hard)] * is_logged
 
 
 @pytest.mark.parametrize(("files", "alone", "beside_a_worker"), [(64, 1, 1), (1024, 796, 465), (8192, 4000, 4000)])
