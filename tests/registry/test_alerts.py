@@ -281,6 +281,21 @@ async def test_a_failing_webhook_causes_no_loop_and_misses_nothing(watched: Watc
     assert len(webhook.rows()) == 2
 
 
+async def test_a_slow_signer_pushes_all_alerts_without_a_warning(
+    watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.enqueue.MAX_SIGNED_BYTES", 0)  # Each transaction signs one request.
+    webhook = new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    watched.is_disk_low = True
+    watched.execute(f"{CLONE}, disk_free_bytes = 0")
+    with capture_logs() as logged:
+        for _ in range(2):
+            await watched.evaluator().once()
+    assert len(webhook.rows()) == 3
+    assert "alerts_not_pushed" not in [line["event"] for line in logged]
+
+
 async def test_an_application_cannot_suppress_an_alert_by_taking_its_key(watched: Watched, access: Access):
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)

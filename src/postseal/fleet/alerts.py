@@ -463,7 +463,8 @@ class Evaluator:
             if requests := [_request(webhook, each) for each in entries if (each.project, each.subject) != itself]:
                 for result in await self._outbox.enqueue(operator.tenant, webhook.project, requests, ACCOUNT):
                     if isinstance(result, NotEnqueued):
-                        _log.warning("alerts_not_pushed", tenant=operator.tenant, code=result.code.value)
+                        if result.tried:  # Otherwise only the time for signing has run out.
+                            _log.warning("alerts_not_pushed", tenant=operator.tenant, code=result.code.value)
                         # A conflict would last for ever, and block all later alerts.
                         if result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
                             return
