@@ -5,6 +5,7 @@ import pwd
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from ran import Cli
@@ -68,6 +69,18 @@ def test_root_refuses_a_folder_that_another_user_can_change(
     monkeypatch.setenv(f"POSTSEAL_{setting}", str(folder / name))
     ran = on_database("tenant", "list")
     assert f"can change {folder}." in ran.why if AS_ROOT else ran.code == 0
+
+
+@pytest.mark.parametrize(("mode", "is_secret"), [(0o1777, True), (0o777, False)])
+def test_root_accepts_the_read_only_mount_of_a_secret(
+    on_database: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: int, is_secret: bool
+):
+    """Any other read-only mount may be writable through another path."""
+    (folder := tmp_path / "folder").mkdir()
+    folder.chmod(mode)
+    monkeypatch.setenv("POSTSEAL_SIGNING_KEYS_DIR", str(folder))
+    monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
+    assert (on_database("tenant", "list").code == 0) == (is_secret or not AS_ROOT)
 
 
 def test_root_does_not_give_away_a_folder_through_a_link_in_the_data_directory(cli: Cli, tmp_path: Path):

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from securesystemslib.dsse import Envelope
 from securesystemslib.signer import SSlibKey
+from structlog.testing import capture_logs
 
 from fleet import as_owner
 from outgoing import signing_key
@@ -105,7 +106,9 @@ async def test_one_version_always_has_the_same_payload(signing: Signing, first: 
     await signing.rotate()
     before = json.loads(await signing.served())
     path_of(signing.folder, "acme", keyid_of(first)).unlink()
-    after = json.loads(await signing.served())
+    with capture_logs() as logged:
+        after = json.loads(await signing.served())
+    assert [(line["event"], line["keyid"]) for line in logged] == [("signing_key_not_used", keyid_of(first))]
     assert before["payload"] == after["payload"]
     assert len(before["signatures"]) == 2
     assert keyid_of(first) not in {each["keyid"] for each in after["signatures"]}

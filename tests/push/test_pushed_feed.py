@@ -609,6 +609,24 @@ async def test_a_pusher_with_a_local_fault_lets_the_others_go_first(project: Pro
             await running
 
 
+async def test_webhooks_left_to_other_processes_do_not_hide_the_rest(project: Project, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(pusher, "MAX_TENANT_PUSHES", 1)
+    monkeypatch.setattr(pusher, "time", SimpleNamespace(time=time.time, monotonic=lambda: 0.0))
+    stop, operator = asyncio.Event(), Operator(project.service.admin, project.service.settings, "ada", "acme")
+    async with receiving(NO_CONTENT) as receiver:
+        for name in ("first", "second"):
+            await webhooks.create_webhook(operator, webhooks.create_webhook.request_type("apollo", name, receiver.url))
+        [due] = await project.pusher._database.transact(pusher.find_due, tenant=None)
+        project.pusher._note_fault(due.stream, is_local=True)
+        running = asyncio.create_task(project.pusher.run(stop))
+        try:
+            await until_async(lambda: receiver.requests)
+        finally:
+            stop.set()
+            await running
+    assert positions(receiver) == [[1, 2, 3]]
+
+
 async def test_failure_and_recovery_are_logged_once_and_throttling_is_no_failure(project: Project):
     async with receiving(response(500), response(500), NO_CONTENT, response(429)) as receiver:
         await project.create(receiver, max_items=1)
