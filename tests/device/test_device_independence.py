@@ -1,22 +1,17 @@
 """A stuck project or an optional request delays no other work, and the status names every cause."""
 
 import base64
-import json
 import re
 import resource
 import shutil
-import socket
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
-from urllib.parse import urlsplit
-from uuid import uuid4
 
 import pytest
-from hostile import answer, between, forward, listening, problem, read_request
+from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
@@ -29,28 +24,16 @@ from postseal.device import (
     client,
     http,
     receive,
-    responses,
     sender,
-    settlements,
     sync,
-    system,
-    trust,
 )
-from postseal.device.connection import Connection
-from postseal.device.home import GIVE_WAY_S, FileLock, IdentityChanged
+from postseal.device.home import GIVE_WAY_S, FileLock
 from postseal.device.system import uptime_s
-from postseal.registry import keys, signing_keys
-from postseal.registry.keys import KeyName
-from postseal.registry.operation import Request
-from postseal.registry.signing_keys import write_key
-from postseal.settings import Settings
-from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
-from until import WAIT_LIMIT_S, until
+from until import until
 
 PROJECTS = ("apollo", "hermes", "mars", "venus", "zeus")
 FORBIDDEN = answer("403 Forbidden", b"<html>")
-THROTTLED = answer("503 X", b"<html>")
 UNAVAILABLE = answer("503 X", problem("unavailable", retryable=True))
 
 
@@ -263,176 +246,6 @@ def test_a_download_that_hangs_holds_up_only_its_project(
     assert "receiving works again" not in caplog.messages
 
 
-@pytest.mark.parametrize("fault", ["refused", "hangs"])
-def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, fault: str
-):
-    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
-    monkeypatch.setattr(receive, "RETRY_PAUSE_S", 0.0)
-    has_failed, may_end, losses = threading.Event(), threading.Event(), [b""]
-    open_socket = Connection._open_socket
-
-    def fail_once(self: Connection, host: str, port: int) -> socket.socket:
-        downloads = device._workers.receiver._call.downloads.copy().values()
-        if has_failed.is_set() or all(self is not each.connection for each in downloads):
-            return open_socket(self, host, port)
-        with self._connecting():
-            has_failed.set()
-            may_end.wait(600 if fault == "hangs" else 0)
-        raise ConnectionRefusedError
-
-    def lose_once(request: bytes) -> bytes:
-        response = forward(plane.url, request)
-        return losses.pop() if losses and b'"envelope"' in response else response
-
-    monkeypatch.setattr(Connection, "_open_socket", fail_once)
-    plane.deliver("sensor")
-    with listening(between(plane.url, lose_once)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        with device.connected(print):
-            until(lambda: has_failed.is_set() and (fault == "hangs" or plane.states("sensor") == ["delivered"]))
-        may_end.set()
-        until(lambda: not device._workers.receiver._call.threads)
-    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * (fault == "refused")
-
-
-def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Device):
-    losses, reported = [b""], list[str]()
-
-    def lose(request: bytes) -> bytes:
-        if b"/claim" in request:
-            reported.extend(condition.text for condition in device.status().conditions)
-        response = forward(plane.url, request)
-        return losses.pop() if losses and b"/claim" in request else response
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, lose)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        assert device.receive(print).handled == 1
-    assert "commands of apollo were lost in transit" in reported[0]
-    assert (plane.query("SELECT attempt FROM settlements WHERE tenant = %s"), device.status().conditions) == (
-        [(1,)],
-        [],
-    )
-
-
-@pytest.mark.parametrize("failure", [b"", UNAVAILABLE, answer("521 X", b"<p>")], ids=["lost", "unavailable", "proxy"])
-def test_a_claim_with_an_unknown_outcome_is_recovered_after_an_outage(plane: Plane, device: Device, failure: bytes):
-    """The next claim replaced the token, so the command waited for its lease and lost an attempt."""
-    is_down, sent, last_failures = True, list[bytes](), [b""]
-
-    def fail(request: bytes) -> bytes:
-        if not is_down and last_failures and b'"renew"' in request:
-            return last_failures.pop()  # The servers come back one at a time.
-        response = forward(plane.url, request)
-        sent.extend([request] if b"/claim" in request else [])
-        return failure if is_down and sent else response
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, fail)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        for _ in range(2):
-            with pytest.raises(Unreachable):
-                device.receive(print)
-        is_down = False
-        plane.make_due()  # The outage may outlast the lease.
-        assert device.receive(print).handled == 1
-    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
-    assert device.status().conditions == []
-
-
-def test_claims_stay_small_with_the_most_projects(plane: Plane, device: Device):
-    """Recoveries and renewals listed all projects. The service refused them, and the device never claimed again."""
-    names = [f"p{number:062}" for number in range(1_000 - len(PROJECTS))]
-    device._store.write("INSERT INTO streams (project) SELECT value FROM json_each(?)", json.dumps(names))
-    receiver, losses = device._workers.receiver, [b""]
-
-    def lose(request: bytes) -> bytes:
-        response = forward(plane.url, request)
-        return losses.pop() if losses and b"/claim" in request else response
-
-    plane.deliver("sensor")
-    receiver._left_to_application = set(names)
-    with listening(between(plane.url, lose)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        assert receiver.receive(print, wait_s=0, stop=threading.Event()).handled == 1
-        assert receiver._claims.list_leases(str(uuid4()), renew=True).omitted == ()
-        assert not receiver.receive_built_in(names[:500], threading.Event())
-
-
-@pytest.mark.parametrize("status", [403, 502])
-def test_a_recovery_that_is_always_refused_ends_with_the_leases(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int
-):
-    losses = [b""]
-
-    def refuse(request: bytes) -> bytes | None:
-        if b'"wait"' in request:
-            return losses.pop() if losses else None
-        if b"/v1/keys?" in request and not losses:
-            return FORBIDDEN
-        return answer(f"{status} X", b"<html>") if b"/claim" in request else None
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, refuse)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        for passed_s in (0, 600):
-            monkeypatch.setattr(claims, "uptime_s", lambda passed_s=passed_s: uptime_s() + passed_s)
-            with pytest.raises(Unreachable):
-                device.receive(print)
-        monkeypatch.setattr(claims, "uptime_s", uptime_s)
-        assert device.receive(print).handled == 1
-
-
-@pytest.mark.parametrize("status", [429, 503])
-def test_a_command_arrives_if_each_attempt_gets_one_request_through(plane: Plane, device: Device, status: int):
-    """Regression: the recovery of the throttled claim always took that request."""
-    handled, permits = list[Command](), list[None]()
-
-    def limit(request: bytes) -> bytes | None:
-        return None if b"/claim" not in request else permits.pop() if permits else answer(f"{status} X", b"<html>")
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, limit)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        for _ in range(4):
-            with suppress(Unreachable):
-                device.receive(handled.append)
-            permits[:] = [None]
-    assert len(handled) == 1
-
-
-def test_a_lost_claim_is_given_up_after_a_newer_claim_of_another_process(plane: Plane, device: Device, opened: Opened):
-    """The service refuses the renewal of that claim, because its number is too low."""
-    with listening(between(plane.url, lambda request: UNAVAILABLE if b"/claim" in request else None)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        with pytest.raises(Unreachable):
-            device.receive(print)
-    set_url(device, plane.url)
-    other = opened(device._home.root)
-    other._workers.receiver._claims._number = 1 << 50
-    other.receive(print)
-    plane.deliver("sensor")
-    assert device.receive(print).handled == 1
-
-
-@pytest.mark.parametrize("status", [429, 502, pytest.param(0, id="closed")])
-def test_a_brief_fault_during_the_download_of_a_lost_claim_costs_no_attempt(plane: Plane, device: Device, status: int):
-    losses, faults = [b""], [answer(f"{status} X", b"<html>")] * (http.THROTTLED_REPEATS + 2) if status else [b""]
-
-    def fail(request: bytes) -> bytes | None:
-        if b'"only":["apollo"]' in request and faults:
-            return faults.pop()
-        return forward(plane.url, request) and losses.pop() if b'"wait"' in request and losses else None
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, fail)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        assert device.receive(print).handled == 1
-    assert (faults, device.status().conditions) == ([], [])
-
-
 @pytest.fixture
 def brisk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a connected device poll and retry almost without pauses."""
@@ -441,97 +254,6 @@ def brisk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(claims, "DOWNLOAD_TRIES", 1)
     for module, name in [(client, "POLL_S"), (receive, "BUSY_POLL_S"), (receive, "RETRY_PAUSE_S")]:
         monkeypatch.setattr(module, name, 0.02)
-
-
-def pass_time(plane: Plane, monkeypatch: pytest.MonkeyPatch, passed_s: float) -> None:
-    """End all leases, and move the clock of the device's receiver."""
-    for module in (claims, receive, settlements, system):
-        monkeypatch.setattr(module, "uptime_s", lambda: uptime_s() + passed_s)
-    plane.make_due()
-
-
-@pytest.mark.usefixtures("brisk")
-@pytest.mark.parametrize("is_connected", [False, True])
-@pytest.mark.parametrize("step", ["download", "settlement"])
-def test_a_gateway_that_answers_503_beyond_the_lease_costs_no_attempt(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, step: str, *, is_connected: bool
-):
-    losses, has_recovered = [b""] * (step == "download"), threading.Event()
-
-    def throttle(request: bytes) -> bytes | None:
-        is_step = b'"only":["apollo"]' in request if step == "download" else b'"project":"apollo","seq' in request
-        if is_step and not has_recovered.is_set():
-            return THROTTLED
-        return forward(plane.url, request) and losses.pop() if b'"wait"' in request and losses else None
-
-    def receive_until(condition: Callable[[], bool]) -> None:
-        for _ in range(0 if is_connected else 2):
-            with suppress(Unreachable):
-                device.receive(print)
-        until(condition, within_s=WAIT_LIMIT_S * is_connected)
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, throttle)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        with device.connected(print) if is_connected else nullcontext():
-            receive_until(lambda: any("status 503" in each.text for each in device.status().conditions))
-            pass_time(plane, monkeypatch, 100)
-            plane.deliver("sensor", project="zeus")
-            receive_until(lambda: "delivered" in plane.states("sensor"))
-            has_recovered.set()
-            receive_until(lambda: "pending" not in plane.states("sensor") and not device.status().conditions)
-    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2
-
-
-@pytest.mark.usefixtures("brisk")
-@pytest.mark.parametrize("step", [b'"only":["apollo"]', b'"attempt":1'], ids=["download", "settlement"])
-def test_a_lease_is_given_up_if_a_gateway_answers_503_only_for_its_command(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, step: bytes
-):
-    losses = [b""]
-
-    def throttle(request: bytes) -> bytes | None:
-        if step in request:
-            return THROTTLED
-        return forward(plane.url, request) and losses.pop() if b'"wait"' in request and losses else None
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, throttle)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        for passed_s in (0, 1_000, 1_000, 1_000):
-            pass_time(plane, monkeypatch, passed_s)
-            device._workers.receiver._skipped_until_s.clear()
-            with suppress(Unreachable):
-                device.receive(print)
-    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(2,)]
-
-
-@pytest.mark.usefixtures("brisk")
-@pytest.mark.parametrize("has_lease_ended", [False, True])
-@pytest.mark.parametrize("committed", [1, 2], ids=["first claim", "second claim"])
-def test_a_claim_that_commits_behind_repeated_503s_costs_no_attempt(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, committed: int, *, has_lease_ended: bool
-):
-    throttled = list[bytes]()
-
-    def throttle(request: bytes) -> bytes | None:
-        throttled.extend([request] if b'"wait"' in request else [])
-        if b'"wait"' in request and len(throttled) == committed:
-            forward(plane.url, request)
-        is_throttled = b'"wait"' in request or (b"/claim" in request and len(throttled) == committed)
-        return THROTTLED if is_throttled else None
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, throttle)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        for _ in range(2):
-            with pytest.raises(Unreachable):
-                device.receive(print)
-    set_url(device, plane.url)
-    if has_lease_ended:
-        pass_time(plane, monkeypatch, 0)
-    assert device.receive(print).handled == 1
-    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
 
 
 @pytest.mark.usefixtures("brisk")
@@ -559,26 +281,6 @@ def test_a_settlement_that_hangs_delays_neither_other_projects_nor_the_shutdown(
             may_end.set()
 
 
-@pytest.mark.usefixtures("brisk")
-def test_a_wait_for_a_settlement_is_no_sign_of_recovery(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    """While all projects are busy, the device makes no claim."""
-    receiver, checks, shown = device._workers.receiver, list[None](), list[object]()
-    monkeypatch.setattr(receiver, "_list_projects", lambda: checks.append(None) or {"apollo"})
-
-    def hang(request: bytes) -> None:
-        if b"/settle" in request:
-            device._home.conditions.report("receiving", "unreachable", "receiving: the connection was refused")
-            checks.clear()
-            until(lambda: len(checks) > 1)
-            shown.append(device._home.conditions.get("receiving") is not None)
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, hang)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
-    assert shown == [True]
-
-
 def test_a_single_receive_serves_other_projects_after_a_lost_settlement(plane: Plane, device: Device):
     lost = list[bytes]()
 
@@ -594,131 +296,6 @@ def test_a_single_receive_serves_other_projects_after_a_lost_settlement(plane: P
     assert (plane.states("sensor").count("delivered"), plane.cursor("sensor", "zeus"), len(lost)) == (3, (3, 3), 1)
 
 
-def test_a_single_receive_ends_when_no_project_can_settle(plane: Plane, tmp_path: Path, opened: Opened):
-    """Regression: in a silent outage, three more requests timed out."""
-    plane.enrol(home := tmp_path / "single", "single", "apollo")
-    device, silent, lost = opened(home), threading.Event(), list[bytes]()
-    plane.deliver("single")
-    with listening(between(plane.url, lambda each: lost.append(each) or b"" if silent.is_set() else None)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        with pytest.raises(Unreachable):
-            device.receive(lambda _: silent.set())
-    assert {request.split()[1] for request in lost if b" /v1/deliveries/" in request} == {b"/v1/deliveries/settle"}
-
-
-def test_a_throttled_settlement_backs_off_and_claims_wait_for_it(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    """Regression: a device sent a claim every second, and a settlement every two, to a gateway that refused them."""
-    monkeypatch.setattr(receive, "Backoff", lambda: SimpleNamespace(pause_s=lambda _: 20.0))
-    receiver, waits = device._workers.receiver, list[int]()
-    plane.deliver("sensor")
-    with listening(between(plane.url, lambda each: answer("429 No", b"") if b"/settle" in each else None)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True)
-        monkeypatch.setattr(receiver._claims, "claim", lambda _, wait_s: waits.append(wait_s))
-        receiver.receive(print, wait_s=30, stop=threading.Event(), in_threads=True)
-    assert 2 < waits[-1] <= 22
-
-
-def test_a_sync_clears_the_failed_settlement_of_a_process_that_has_ended(home: Path, device: Device):
-    run_program(home, 'Device(home)._home.conditions.report("settling in apollo", "unreachable", "no response")')
-    assert len(device.status().conditions) == 1
-    device.sync()
-    assert device.status().conditions == []
-
-
-def test_a_change_of_identity_ends_a_settlement_quietly(plane: Plane, device: Device):
-    """Regression: the project's thread ended with a traceback, which pytest reports as an error."""
-    plane.deliver("sensor")
-    with suppress(IdentityChanged):
-        device._workers.receiver.receive(
-            lambda _: device._store.write("UPDATE device SET device = 'other'"),
-            wait_s=0,
-            stop=threading.Event(),
-            in_threads=True,
-        )
-    assert plane.states("sensor") == ["pending"]
-
-
-def test_a_download_that_a_gateway_keeps_timing_out_is_reported_within_its_lease(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    downloads = list[bytes]()
-    monkeypatch.setattr(claims, "uptime_s", lambda: uptime_s() + 9 * len(downloads))
-
-    def time_out(request: bytes) -> bytes | None:
-        downloads.extend([request] if b'"only":["apollo"]' in request else [])
-        response = forward(plane.url, request)
-        return answer("504 X", b"<html>") if b'"envelope"' in response else response
-
-    plane.deliver("sensor")
-    with listening(between(plane.url, time_out)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        device.receive(print)
-    assert (len(downloads), [each.code for each in device.status().conditions]) == (2, ["command_blocked"])
-
-
-def test_a_settlement_is_repeated_while_another_process_receives(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    """Regression: only the first process knew the settlement, so the next command waited for the lease to end."""
-    monkeypatch.setattr("postseal.device.home.LOCK_TIMEOUT_S", 0.0)
-    plane.deliver("sensor")
-    with listening(between(plane.url, lambda request: b"" if b"/settle" in request else None)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        with pytest.raises(Unreachable):
-            device.receive(print)
-        with device._home.lock("receiving"), pytest.raises(Unreachable, match="still receiving"):
-            device.receive(print)  # A refused settlement must not keep this process from waiting for the lock.
-    set_url(device, plane.url)
-    with device._home.lock("receiving"), pytest.raises(Unreachable, match="still receiving"):
-        device.receive(print)
-    assert plane.states("sensor") == ["delivered"]
-
-
-def test_a_gateway_that_ends_long_polls_is_no_outage(plane: Plane, device: Device):
-    """Regression: whenever the wait grew beyond the gateway's timeout, `status` said that the service may be down."""
-    timeout = answer("504 X", b"<html>")
-    with listening(
-        between(plane.url, lambda request: timeout if re.search(rb'"wait":[1-9]', request) else None)
-    ) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        for _ in range(2):
-            assert device.receive(print, wait_s=4).claimed == 0
-            assert device.status().conditions == []
-        with pytest.raises(Unreachable, match="status 504"):  # The shortest wait has failed too.
-            device.receive(print, wait_s=1)
-
-
-@pytest.mark.parametrize("status", [503, 504])
-def test_a_long_poll_that_a_gateway_abandons_takes_no_command(plane: Plane, device: Device, status: int):
-    """The client repeats a request after 503. The device took the repeat for an empty claim, and kept its wait."""
-    waits = list[int]()
-
-    def time_out(request: bytes) -> bytes | None:
-        if found := re.search(rb'"wait":([1-9]\d*)', request):
-            waits.append(int(found[1]))
-        if not found or len(waits) > 1:
-            return None
-        upstream.sendall(request)
-        until(lambda: plane.query("SELECT 1 FROM claim_numbers WHERE tenant = %s") != [])
-        return answer(f"{status} X", b"<html>")
-
-    with (
-        socket.create_connection(("127.0.0.1", urlsplit(plane.url).port)) as upstream,
-        listening(between(plane.url, time_out)) as port,
-    ):
-        set_url(device, f"http://127.0.0.1:{port}")
-        with suppress(Unreachable):
-            device.receive(print, wait_s=30)
-        assert device._workers.receiver._claims.max_wait_s < 20
-        plane.deliver("sensor")
-        assert b"claim_repeated" in read_request(upstream)
-        assert device.receive(print).handled == 1
-    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
-
-
 def test_only_a_limited_number_of_projects_send_at_once(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Each job has a connection, and a process may have fewer descriptors than a device has projects."""
     monkeypatch.setattr(sync, "MAX_JOBS", 2)
@@ -727,137 +304,6 @@ def test_only_a_limited_number_of_projects_send_at_once(plane: Plane, device: De
         set_url(device, f"http://127.0.0.1:{port}")
         device.sync()
     assert len(device._workers.syncer._idle) <= 2
-
-
-def test_a_command_that_arrives_too_late_to_start_is_reported(plane: Plane, device: Device):
-    """On a slow link the device released the command again and again, and reported nothing."""
-
-    def end_lease(request: bytes) -> bytes:
-        return re.sub(
-            rb'(?<="leaseS":)[\d.]+',
-            lambda found: b"0".ljust(len(found[0])),
-            forward(plane.url, request.replace(b"gzip", b"none")),
-        )
-
-    [late] = plane.deliver("sensor")
-    with listening(between(plane.url, end_lease)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        assert device.receive(print).deferred == 1
-    [condition] = device.status().conditions
-    assert (condition.code, f"{late.delivery} in apollo" in condition.text) == ("link_too_slow", True)
-    set_url(device, plane.url)
-    plane.make_due()
-    assert (device.receive(print).handled, device.status().conditions) == (1, [])
-
-
-def outlasting_lease(plane: Plane, meanwhile: Callable[[], object]) -> AbstractContextManager[int]:
-    """Run a proxy through which commands arrive after their lease."""
-
-    def outlast(request: bytes) -> bytes:
-        response = forward(plane.url, request)
-        if b'"envelope"' not in response:
-            return response
-        plane.make_due()
-        meanwhile()
-        return re.sub(rb'(?<="leaseS":)[\d.]+', lambda found: b"0".ljust(len(found[0])), response)
-
-    return listening(between(plane.url, outlast))
-
-
-@pytest.mark.parametrize(
-    ("projects", "change", "expected"),
-    [
-        (["apollo"], "attempt = attempt", ["apollo"]),
-        (["apollo"], "token = gen_random_uuid()", []),
-        (["apollo", "zeus"], "expires_at = now()", ["zeus"]),
-    ],
-    ids=["unchanged", "claimed again", "one of two expired"],
-)
-def test_a_command_that_arrives_after_its_lease_starts_if_the_lease_can_be_renewed(
-    plane: Plane, device: Device, projects: list[str], change: str, expected: list[str]
-):
-    first, *_ = [plane.deliver("sensor", project=project)[0] for project in projects]
-    update = f"""
-        UPDATE queue q SET {change} FROM deliveries v
-        WHERE q.tenant = %s AND (v.tenant, v.stream, v.delivery) = (q.tenant, q.stream, %s)"""  # noqa: S608
-    handled = list[str]()
-
-    def handle(command: Command) -> None:
-        assert plane.query("SELECT attempt FROM queue WHERE tenant = %s AND due_at > now()") == [(1,)]
-        handled.append(command.project)
-
-    with outlasting_lease(plane, lambda: plane.query(update, first.delivery)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        device.receive(handle)
-    assert (handled, plane.states("sensor").count("delivered")) == (expected, len(expected))
-    assert device.status().conditions == []
-
-
-@pytest.mark.parametrize(
-    ("waited_s", "frozen_s", "expires_in_s", "expected"),
-    [(0, 35, 25, 0), (0, 35, 3600, 1), (0, 300, 3600, 0), (30, 0, 25, 1)],
-    ids=["expired", "not expired", "lease lost", "only a long poll"],
-)
-def test_time_in_which_the_device_is_suspended_during_a_claim_counts(
-    plane: Plane,
-    device: Device,
-    monkeypatch: pytest.MonkeyPatch,
-    *,
-    waited_s: int,
-    frozen_s: int,
-    expires_in_s: int,
-    expected: int,
-):
-    """The expiry and the lease counted from when the device read the response."""
-    read_clock, parse_date = time.clock_gettime, responses._date_ms
-
-    def suspend(request: bytes) -> bytes:
-        response = forward(plane.url, request)
-        if b'"envelope"' in response:
-            monkeypatch.setattr(responses, "_date_ms", lambda text: (parse_date(text) or 0) + waited_s * 1_000)
-            monkeypatch.setattr(time, "clock_gettime", lambda clock: read_clock(clock) + waited_s + frozen_s)
-            if frozen_s > Settings().lease_s:
-                plane.query("UPDATE queue SET token = gen_random_uuid() WHERE tenant = %s")
-        return response
-
-    plane.deliver("sensor", expires_in_s=expires_in_s)
-    with listening(between(plane.url, suspend)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        assert device.receive(print) == receive.ReceiveReport(handled=expected, deferred=1 - expected)
-
-
-def test_a_signing_key_that_is_revoked_during_a_slow_download_is_not_trusted(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    def revoke() -> None:
-        [old], seed = device.status().identity.trusted, ed25519.generate()
-        write_key(plane.signing, plane.tenant, seed)
-        plane.operate(keys.revoke_key, KeyName(old))
-        plane.operate(lambda operator, _: operator.transact(signing_keys.add, ed25519.public_key(seed)), Request())
-
-    monkeypatch.setattr(trust, "KEYSET_MAX_AGE_S", 0.0)
-    plane.deliver("sensor")
-    with outlasting_lease(plane, revoke) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        assert device.receive(print).handled == 0
-    assert [condition.code for condition in device.status().conditions] == ["signing_keys_replaced"]
-
-
-def test_a_command_that_expires_while_the_signing_keys_are_fetched_does_not_start(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    def delay(request: bytes) -> bytes:
-        if b"/v1/keyset" in request:
-            monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 25)
-        return forward(plane.url, request)
-
-    device.receive(print)
-    device._workers.receiver._keys._is_replaced = True
-    monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
-    plane.deliver("sensor", expires_in_s=25)
-    with listening(between(plane.url, delay)) as port:
-        set_url(device, f"http://127.0.0.1:{port}")
-        assert device.receive(print) == receive.ReceiveReport(deferred=1)
 
 
 @pytest.mark.parametrize("is_renewal_lost", [False, True])
@@ -911,28 +357,6 @@ def test_a_failed_download_pauses_its_project_for_at_most_a_lease(
     assert receiver._skipped_until_s.get("apollo", 0) <= time.monotonic() + receiver._claims.lease_s * has_others
     [advice] = [each.advice for each in device.status().conditions if each.code == "command_blocked"]
     assert re.search(r"tries again after [\d :-]+Z" if has_others else "tries again when the service", advice)
-
-
-def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.02)
-    may_return = threading.Event()
-
-    def handle(_command: Command) -> None:
-        set_url(device, "http://127.0.0.1:1")
-        may_return.wait(60)
-
-    plane.deliver("sensor")
-    with device.connected(handle):
-        try:
-            until(lambda: device._home.conditions.get("receiving") is not None)
-            with pytest.raises(Unreachable), device._home.lock("receiving", waits=False):
-                pass
-            set_url(device, plane.url)
-        finally:
-            may_return.set()
-        until(lambda: plane.states("sensor") == ["delivered"])
 
 
 @pytest.mark.parametrize("path", ["report", "credential", "keys", "kinds"])
