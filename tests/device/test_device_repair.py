@@ -223,6 +223,29 @@ def test_a_repair_waits_for_a_read_fault_to_end(home: Path, opened: Opened, code
     assert (len(pending(opened(home))) < 200) == is_lost
 
 
+@pytest.mark.parametrize(
+    "ends", ["time.sleep = lambda _: os.unsetenv('BAD_BLOCKS')", "repair.READ_RETRY_S = 0"], ids=["during", "after"]
+)
+@pytest.mark.parametrize("name", ["device.db", "device.db-wal"])
+def test_a_read_fault_that_begins_during_a_repair_loses_nothing(home: Path, opened: Opened, name: str, ends: str):
+    """Regression: the repair checked the files only before it copied them."""
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(61, 201)])
+    run_program(home, DIES)
+    environment = with_bad_blocks(home.parent, home / name, range(1, 10_000))
+    code = f"""from postseal.device import repair
+{ends}
+os.unsetenv("BAD_BLOCKS")
+wait = repair._wait_until_readable
+repair._wait_until_readable = lambda *files: (wait(*files), os.putenv("BAD_BLOCKS", "1"))
+os.rename(home + "/device.db", home + "/damaged/device.db")
+Device.inspect(home)"""
+    (home / "damaged").mkdir(0o700)
+    run_program(home, code, env=environment)
+    assert (home / "damaged-1").exists() == ("sleep" in ends)
+    assert sorted(pending(opened(home))) == list(range(1, 201))
+
+
 @pytest.mark.parametrize(("clock", "is_lost"), [("time", False), ("monotonic", True)])
 def test_only_running_time_ends_the_wait_of_a_repair(home: Path, opened: Opened, clock: str, *, is_lost: bool):
     """Regression: a step of the wall clock, or a night without power, gave up all events."""

@@ -7,10 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from plane import PROJECT, Plane, running_plane, set_url
+from plane import PROJECT, Plane, run_program, running_plane, set_url
 
 from databases import copied
-from disks import in_own_namespace, mounted
+from disks import in_own_namespace, mounted, with_bad_blocks
 from postseal.database.access import Access
 from postseal.device import Device, Event, OutboxFull, SyncReport, enrolment, outbox
 from postseal.device.home import Home
@@ -142,6 +142,24 @@ def test_a_disk_full_of_pending_events_is_repaired_on_a_larger_disk(
     assert not list(small_home.glob("*.repaired*"))
     with Device(shutil.move(small_home, tmp_path / "larger")) as device:
         assert device.sync().acknowledged == count
+
+
+def test_a_brief_read_fault_does_not_stop_a_disk_full_of_pending_events(
+    plane: Plane, small_home: Path | None, tmp_path: Path
+):
+    """Regression: the intact database waited for a repair that had no room."""
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    count = fill(small_home, [LARGE] * 2)
+    code = """time.sleep = lambda _: os.unsetenv("BAD_BLOCKS")
+with Device(home) as device:
+    print(len(device.outbox.entries("pending")), os.system("test -z $BAD_BLOCKS"))"""
+    with Device(small_home) as other:
+        environment = with_bad_blocks(tmp_path, small_home / "device.db", range(100, 200))
+        assert run_program(small_home, code, env=environment).split() == [str(count), "0"]
+        assert not list(small_home.glob("damaged*"))
+        assert other.sync().acknowledged == count
 
 
 def test_a_disk_full_of_pending_events_is_renamed_on_a_larger_disk(

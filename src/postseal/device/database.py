@@ -6,7 +6,7 @@ import sqlite3
 import time
 import zlib
 from collections.abc import Generator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -270,6 +270,21 @@ def is_intact(database: sqlite3.Connection) -> bool:
         return result == "ok" and has_our_schema(database)
     except (sqlite3.DatabaseError, UnicodeDecodeError):
         return False
+
+
+def passes_all_checks(file: Path, snapshot: repair.Snapshot | None) -> bool:
+    """Whether a database and its WAL need no repair. The process must have no other connection to them."""
+    with suppress(sqlite3.DatabaseError, UnicodeDecodeError, OSError, Damaged):
+        if (wal := Path(f"{file}-wal")).exists() and repair.has_gap(wal):
+            return False
+        if file.stat().st_size < repair.PAGE or repair.has_unknown_write_version(file):
+            return False
+        with closing(connect(file, mode="ro")) as database:
+            header = database.execute("SELECT * FROM pragma_application_id, pragma_user_version").fetchone()
+            if header == (APPLICATION_ID, VERSION) and is_intact(database):
+                Checksum().verify(database)
+                return snapshot is None or not contradicts(database, snapshot)
+    return False
 
 
 def is_damage(error: Exception, database: sqlite3.Connection | None) -> bool:

@@ -5,7 +5,8 @@
 3. Read each leaf page on its own, so that a damaged page costs only its own rows.
 4. Put the new database in place, and rename the folder to `damaged-1`, `damaged-2` and so on.
 
-If the disk has no room for all rows, the acknowledged events are left out.
+If the disk has no room for all rows, the acknowledged events are left out. If the other rows do not fit either, and
+the files turn out to be intact, they return to their place.
 The next repair resumes an interrupted one. The tables `device` and `streams` also have a snapshot in a separate file,
 so the device keeps its identity and never assigns a sequence twice. Format: https://www.sqlite.org/fileformat2.html
 
@@ -14,6 +15,7 @@ the higher generation wins.
 """
 
 import errno
+import math
 import os
 import shutil
 import sqlite3
@@ -21,7 +23,7 @@ import struct
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -64,6 +66,42 @@ Snapshot = dict[str, list[Row]]  # The tables `device` and `streams`.
 class _Report(msgspec.Struct, frozen=True):
     saved: int
     lost: int  # Assigned sequences that have neither an event nor an acknowledgement.
+
+
+class _Pages:
+    """Reads a file for a repair. A missing file is empty. Page numbers start at 1."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = (file if file.exists() else Path(os.devnull)).open("rb")
+        self.unreadable = set(self.list_numbers())  # The pages that no call of `retry` could read.
+
+    def close(self) -> None:
+        self._file.close()
+
+    def list_numbers(self) -> range:
+        return range(1, math.ceil(os.fstat(self._file.fileno()).st_size / PAGE) + 1)
+
+    def retry(self) -> int:
+        """Try the unreadable pages once, and return how many remain."""
+        self.unreadable = {number for number in self.unreadable if not self._read_once(number)}
+        return len(self.unreadable)
+
+    def read(self, number: int) -> bytes:
+        """Return a page, or nothing if it is missing or `unreadable`. Raises OSError if a new read fault lasts."""
+        until_s = time.monotonic() + READ_RETRY_S
+        while not (page := self._read_once(number)) and number not in self.unreadable and number in self.list_numbers():
+            if time.monotonic() >= until_s:
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            time.sleep(READ_RETRY_S / 20)
+        return page
+
+    def read_all(self) -> bytes:
+        """Return the content, with zeros for unreadable pages."""
+        content = b"".join(self.read(number).ljust(PAGE, b"\0") for number in self.list_numbers())
+        return content[: os.fstat(self._file.fileno()).st_size]
+
+    def _read_once(self, number: int) -> bytes:
+        return read_at(self._file.fileno(), (number - 1) * PAGE, PAGE)
 
 
 def past_repairs(file: Path) -> Iterator[Condition]:
@@ -138,8 +176,13 @@ def discard_snapshot(file: Path) -> None:
 
 def read_snapshot(file: Path) -> Snapshot | None:
     """Return the snapshot, or None if it is missing or damaged."""
-    with suppress(OSError, struct.error, msgspec.DecodeError):
-        raw, _ = read_file(Path(f"{file}-copy"))
+    with suppress(OSError):
+        return _decode_snapshot(read_file(Path(f"{file}-copy"))[0])
+    return None
+
+
+def _decode_snapshot(raw: bytes) -> Snapshot | None:
+    with suppress(struct.error, msgspec.DecodeError):
         size, checksum = struct.unpack_from("<II", raw)
         if zlib.crc32(content := raw[8 : 8 + size]) == checksum:
             return msgspec.msgpack.decode(content, type=Snapshot)
@@ -160,18 +203,22 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
     damaged = folder / file.name
     if not (damaged.exists() and file.exists()):  # Otherwise only the folder's rename is left to do.
         _move_aside(file, damaged)
-        _wait_until_readable(file, damaged)
-        _apply_wal(damaged)
-        delete_unfinished(file)
-        create_empty(rebuilt)
-        with closing(sqlite3.connect(rebuilt, isolation_level=None)) as database:
+        with ExitStack() as stack:
+            paths = (damaged, Path(f"{damaged}-wal"), Path(f"{file}-copy"))
+            pages, wal, snapshot = (stack.enter_context(closing(_Pages(path))) for path in paths)
+            _wait_until_readable(file, folder, [pages, wal, snapshot])
+            _apply_wal(damaged, pages, wal.read_all())
+            delete_unfinished(file)
+            create_empty(rebuilt)
+            database = stack.enter_context(closing(sqlite3.connect(rebuilt, isolation_level=None)))
             # A WAL would need the space twice, and on a full disk its rows would not reach the renamed file.
             database.executescript("""
                 PRAGMA journal_mode = MEMORY;
                 PRAGMA temp_store = MEMORY;
                 CREATE TEMP TABLE omitted (project, sequence, PRIMARY KEY (project, sequence)) WITHOUT ROWID;
                 BEGIN""")
-            _copy_rows(database, damaged, read_snapshot(file) or {}, keeps_acknowledged=keeps_acknowledged)
+            saved = _decode_snapshot(snapshot.read_all()) or {}
+            _copy_rows(database, pages, saved, keeps_acknowledged=keeps_acknowledged)
             report = _reconcile(database)
             database.execute("COMMIT")
             database.execute("PRAGMA main.journal_mode = WAL")
@@ -200,6 +247,16 @@ def replace(file: Path, copy: Path) -> None:
     shutil.rmtree(folder)
 
 
+def move_back(file: Path) -> None:
+    """End a repair without a copy. The next repair follows an interruption. Raises OSError."""
+    folder = file.with_name("damaged")
+    for suffix in (*SIDECARS, ""):
+        with suppress(FileNotFoundError):
+            (folder / f"{file.name}{suffix}").rename(f"{file}{suffix}")
+        sync_folder(file.parent)  # After a power cut, the database must not be there without its WAL.
+    shutil.rmtree(folder)
+
+
 def has_gap(wal: Path) -> bool:
     """Whether a committed frame is damaged. Raises OSError."""
     pages, page_count = _committed_pages(read_file(wal)[0], 0)
@@ -218,43 +275,37 @@ def _move_aside(file: Path, damaged: Path) -> None:
     sync_folder(file.parent)
 
 
-def _wait_until_readable(file: Path, damaged: Path) -> None:
+def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
     """Give a read fault time to end, because heartbeats replace unreadable events for good. Raises HomeUnusable."""
-    while count := sum(map(_count_unreadable, (damaged, Path(f"{damaged}-wal"), Path(f"{file}-copy")))):
-        waited_s = measure_wait_s(damaged.parent)
+    while count := sum(each.retry() for each in files):
+        waited_s = measure_wait_s(folder)
         if waited_s >= (READ_RETRY_S if count <= MAX_BAD_BLOCKS else POSTPONE_S):
             return
         if waited_s >= READ_RETRY_S:
             advice = f"If the fault lasts for {POSTPONE_S / 60:g} minutes, the device goes on without their events."
             raise HomeUnusable(f"{count} blocks of {file} cannot be read", f"{DISK_ADVICE[errno.EIO]} {advice}")
         time.sleep(READ_RETRY_S / 20)
+    os.utime(folder)  # If this repair fails, the next fault gets a wait of its own.
 
 
-def _count_unreadable(file: Path) -> int:
-    with suppress(FileNotFoundError), file.open("rb") as opened:
-        return sum(not read_at(opened.fileno(), offset) for offset in range(0, file.stat().st_size, BLOCK))
-    return 0
-
-
-def _apply_wal(damaged: Path) -> None:
+def _apply_wal(damaged: Path, pages: _Pages, wal: bytes) -> None:
     """Write the committed pages into the file, and discard the old copies of the pages that a shrink has moved.
 
     An old copy may hold rows that were deleted later. Truncating the file would lose rows if the WAL's end is missing.
     """
-    if not (damaged.exists() and Path(f"{damaged}-wal").exists()):
+    if not wal:
         return
-    wal, _ = read_file(Path(f"{damaged}-wal"))
-    pages, page_count = _committed_pages(wal, damaged.stat().st_size // PAGE)
+    committed, page_count = _committed_pages(wal, damaged.stat().st_size // PAGE)
     with os.fdopen(open_private(damaged), "r+b") as database:
-        for number, content in pages:
+        for number, content in committed:
             database.seek((number - 1) * PAGE)
             database.write(content)
     if page_count is None:  # An old copy may be the only one.
         return
-    logged = {_identify_rows(content) for _, content in pages}
+    logged = {_identify_rows(content) for _, content in committed}
     with os.fdopen(open_private(damaged), "r+b", buffering=0) as database:
-        for number in range(page_count + 1, damaged.stat().st_size // PAGE + 1):
-            if (rows := _identify_rows(_read_page(database.fileno(), number))) and rows in logged:
+        for number in pages.list_numbers()[page_count:]:
+            if (rows := _identify_rows(pages.read(number))) and rows in logged:
                 database.seek((number - 1) * PAGE)
                 database.write(b"\0")  # The page is no longer a leaf.
 
@@ -310,21 +361,20 @@ def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
     return struct.pack(">II", first, second)
 
 
-def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot, *, keeps_acknowledged: bool) -> None:
+def _copy_rows(database: sqlite3.Connection, pages: _Pages, snapshot: Snapshot, *, keeps_acknowledged: bool) -> None:
     names = ("device", "streams", "events", "received")
     tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
     conflicting: list[Row] = []
-    with damaged.open("rb") as file:
-        for rowid, values in _read_records(file.fileno()):
-            for table, columns in tables.items():
-                if (row := _match_row(columns, rowid, values)) and (table != "events" or _is_intact(row)):
-                    if row.get("state") == "acknowledged" and not keeps_acknowledged:
-                        database.execute("INSERT OR IGNORE INTO omitted VALUES (:project, :sequence)", row)
-                        continue
-                    # The file may hold two versions of a page. Listings would miss an id below 1.
-                    is_new = (table != "events" or rowid > 0) and _insert(database, table, row, "IGNORE")
-                    if table == "events" and not is_new:
-                        conflicting.append(row)
+    for rowid, values in _read_records(pages):
+        for table, columns in tables.items():
+            if (row := _match_row(columns, rowid, values)) and (table != "events" or _is_intact(row)):
+                if row.get("state") == "acknowledged" and not keeps_acknowledged:
+                    database.execute("INSERT OR IGNORE INTO omitted VALUES (:project, :sequence)", row)
+                    continue
+                # The file may hold two versions of a page. Listings would miss an id below 1.
+                is_new = (table != "events" or rowid > 0) and _insert(database, table, row, "IGNORE")
+                if table == "events" and not is_new:
+                    conflicting.append(row)
     for row in conflicting:  # On a damaged page, SQLite can give two events the same id.
         _insert(database, "events", row | {"id": None}, "IGNORE")
     snapshot = _drop_older_identity(database, snapshot)
@@ -432,13 +482,13 @@ def _reconcile(database: sqlite3.Connection) -> _Report:
     return _Report(saved, max(0, lost))
 
 
-def _read_records(file: int) -> Iterator[tuple[int, list[Any]]]:
-    free = _free_pages(file)  # Their rows were deleted or moved.
-    for number in range(1, os.fstat(file).st_size // PAGE + 1):
-        page = b"" if number in free else _read_page(file, number)
+def _read_records(pages: _Pages) -> Iterator[tuple[int, list[Any]]]:
+    free = _free_pages(pages)  # Their rows were deleted or moved.
+    for number in pages.list_numbers():
+        page = b"" if number in free else pages.read(number)
         for offset in _find_cells(page):
             with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
-                yield _read_cell(file, page, offset)
+                yield _read_cell(pages, page, offset)
 
 
 def _find_cells(page: bytes) -> tuple[int, ...]:
@@ -449,21 +499,17 @@ def _find_cells(page: bytes) -> tuple[int, ...]:
     return struct.unpack_from(f">{min(count, (PAGE - 8) // 2)}H", page, 8)
 
 
-def _read_page(file: int, number: int) -> bytes:
-    return read_at(file, (number - 1) * PAGE, PAGE)
-
-
-def _free_pages(file: int) -> set[int]:
-    free, header = set[int](), _read_page(file, 1)
+def _free_pages(pages: _Pages) -> set[int]:
+    free, header = set[int](), pages.read(1)
     trunk = int.from_bytes(header[32:36]) if header.startswith(b"SQLite") else 0
-    while trunk and trunk not in free and len(page := _read_page(file, trunk)) == PAGE:
+    while trunk and trunk not in free and len(page := pages.read(trunk)) == PAGE:
         free.add(trunk)
         trunk, count = struct.unpack_from(">II", page)
         free.update(struct.unpack_from(f">{min(count, PAGE // 4 - 2)}I", page, 8))
     return free
 
 
-def _read_cell(file: int, page: bytes, offset: int) -> tuple[int, list[Any]]:
+def _read_cell(pages: _Pages, page: bytes, offset: int) -> tuple[int, list[Any]]:
     size, offset = _read_varint(page, offset)
     rowid, offset = _read_varint(page, offset)
     local = size
@@ -474,7 +520,7 @@ def _read_cell(file: int, page: bytes, offset: int) -> tuple[int, list[Any]]:
     if local < size:
         [next_page] = struct.unpack_from(">I", page, offset + local)
         while next_page and len(record) < size:
-            overflow = _read_page(file, next_page)
+            overflow = pages.read(next_page)
             [next_page] = struct.unpack_from(">I", overflow)
             record += overflow[4 : 4 + size - len(record)]
     if len(record) != size:

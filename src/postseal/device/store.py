@@ -43,6 +43,7 @@ from postseal.device.database import (
     has_our_schema,
     is_damage,
     is_intact,
+    passes_all_checks,
     result_code,
     translate_errors,
 )
@@ -605,10 +606,29 @@ class Store:
                 result = repair.rebuild(self._file, create, keeps_acknowledged=True)
         except OutboxFull:
             repair.delete_damaged(self._file)
-            with self._translate_repair_errors():
-                result = repair.rebuild(self._file, create, keeps_acknowledged=False)
+            try:
+                with self._translate_repair_errors():
+                    result = repair.rebuild(self._file, create, keeps_acknowledged=False)
+            except OutboxFull:
+                if self._keep_intact_files():
+                    return
+                raise
         self._set_wal_state(WAL_SAFE)
         _log.error("%s", result)
+
+    def _keep_intact_files(self) -> bool:
+        """Undo a repair that a brief read fault has started, and return whether that was possible."""
+        damaged = self._folder / "damaged" / self._file.name
+        # The repair has released the locks of all connections of this process, so none of them may stay open.
+        self._disconnect()
+        _disconnect_all()
+        if any(store.inode == _inode(damaged) for store in list(_connected_stores)):
+            return False
+        if not passes_all_checks(damaged, repair.read_snapshot(self._file)):
+            return False
+        repair.move_back(self._file)
+        _log.warning("a read of %s failed, but the file is intact. %s", self._file, DISK_ADVICE[errno.EIO])
+        return True
 
     @contextmanager
     def _translate_repair_errors(self) -> Generator[None]:
