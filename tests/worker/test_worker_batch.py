@@ -212,6 +212,21 @@ async def test_a_push_that_lost_its_lease_is_cancelled(access: Access, database:
     assert stages(access) == {"leased": 2}
 
 
+async def test_a_push_whose_lease_ends_while_it_is_paced_is_not_sent(
+    access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: after a freeze, a worker sent a delivery that had been cancelled meanwhile."""
+
+    def freeze(_flow: object, _now_s: float) -> float:
+        clock.now_s += LONG_S
+        return 1e-9
+
+    make_destination(access, queued=1)
+    monkeypatch.setattr("postseal.rules.delivery.Flow.begin", freeze)
+    assert await run_batch(batch_worker(database, sender := at_once(), clock=clock)) == Counts(claimed=1, released=1)
+    assert sender.begun == []
+
+
 async def test_an_expired_lease_can_be_settled_until_it_is_reclaimed(access: Access, database: Database):
     make_destination(access, queued=2)
     gate = asyncio.Event()

@@ -443,7 +443,7 @@ class Worker:
             if wait_s := flow.begin(began_s):
                 await asyncio.sleep(wait_s)
                 began_s = self._clock()
-            if flow.is_paused(began_s):
+            if flow.is_paused(began_s) or began_s >= push.leased_until_s:  # The process may have been frozen.
                 return
             destination = lease.tenant, lease.stream
             on_slow = asyncio.get_running_loop().call_later(QUICK_S, self._concurrency.record_overdue, *destination)
