@@ -58,6 +58,7 @@ GARBAGE = [
     b"HTTP/1.1 099 Huh\r\nContent-Length: 0\r\n\r\n" + NO_CONTENT,
     b"HTTP/1.1 2000 Huh\r\n\r\n",
     b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nContent-Length: 6\r\n\r\nhello",
+    b"HTTP/1.1 200 OK\r\nContent-Length: 5, 55\r\n\r\nhello",
     b"HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\n",
     b"HTTP/1.1 200 OK\r\nbad header\r\n\r\n",
     b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n",

@@ -57,6 +57,7 @@ async def test_connection_is_reused_only_after_a_short_body(size: int, expected:
         b"HTTP/1.1 100 Continue\r\n\r\n" + response(200, "X: folded", " value"),
         response(200, "Transfer-Encoding: chunked", body=b"0\r\n\r\n"),
         b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\ncontent-length:2 \r\n\r\nok",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2, 2\r\n\r\nok",
     ],
 )
 async def test_irregular_response_counts_but_its_connection_is_not_reused(script: bytes):

@@ -52,7 +52,7 @@ PROXY_MAX_STALE_S = 600.0
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
-_CONTENT_LENGTH = re.compile(rb"\r?\ncontent-length:[ \t]*+(\d{1,9})[ \t]*+(?=\r?\n)", re.IGNORECASE)
+_CONTENT_LENGTH = re.compile(rb"\r?\ncontent-length:[ \t]*+(\d{1,9})(?:, ?\1)*+[ \t]*+(?=\r?\n)", re.IGNORECASE)
 _REFUSALS = (b"HTTP/1.1 4", b"HTTP/1.1 5", b"HTTP/1.0 4", b"HTTP/1.0 5")
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
     403: "If it allows names only, set egress_proxy_resolves.",
@@ -265,9 +265,9 @@ class _ResponseReader:
     def _restart_leniently(self) -> None:
         """Parse again, and accept bare line feeds, folded headers, a repeated length, and a length beside chunks."""
         received, self._received = bytes(self._received), bytearray()
-        if length := _CONTENT_LENGTH.search(received):  # The parser has no leniency for an identical second line.
+        if length := _CONTENT_LENGTH.search(received):  # The parser has no leniency for a repeated value.
             rest = _CONTENT_LENGTH.sub(lambda each: b"" if each[1] == length[1] else each[0], received[length.end() :])
-            received = received[: length.end()] + rest
+            received = received[: length.end(1)] + rest
         self.size = self._header_size = self._parts = 0
         self.is_lenient, self._headers = True, {}
         self._parser = httptools.HttpResponseParser(self)
