@@ -232,7 +232,7 @@ class KeyUnusable(HomeUnusable):
 
 
 class Repaired(HomeUnusable):
-    """The device's database was damaged and has been repaired. The call had no effect and can be retried."""
+    """The device's database has been repaired, or can be read again. The call had no effect and can be retried."""
 
     code = "database_repaired"
 

@@ -6,7 +6,7 @@ import sqlite3
 import time
 import zlib
 from collections.abc import Generator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -272,21 +272,6 @@ def is_intact(database: sqlite3.Connection) -> bool:
         return False
 
 
-def passes_all_checks(file: Path, snapshot: repair.Snapshot | None) -> bool:
-    """Whether a database and its WAL need no repair. The process must have no other connection to them."""
-    with suppress(sqlite3.DatabaseError, UnicodeDecodeError, OSError, Damaged):
-        if (wal := Path(f"{file}-wal")).exists() and repair.has_gap(wal):
-            return False
-        if file.stat().st_size < repair.PAGE or repair.has_unknown_write_version(file):
-            return False
-        with closing(connect(file, mode="ro")) as database:
-            header = database.execute("SELECT * FROM pragma_application_id, pragma_user_version").fetchone()
-            if header == (APPLICATION_ID, VERSION) and is_intact(database):
-                Checksum().verify(database)
-                return snapshot is None or not contradicts(database, snapshot)
-    return False
-
-
 def is_damage(error: Exception, database: sqlite3.Connection | None) -> bool:
     """Whether the error calls for a repair. This may read the whole file."""
     code = result_code(error)
@@ -298,7 +283,12 @@ def is_damage(error: Exception, database: sqlite3.Connection | None) -> bool:
         return database is not None and not is_intact(database)
     if str(error).startswith("Could not decode to UTF-8"):  # Python's own error has no code, and quotes the value.
         return True
-    return code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or code in READ_ERRORS
+    return code & 0xFF == sqlite3.SQLITE_NOTADB or may_be_read_fault(error)
+
+
+def may_be_read_fault(error: Exception) -> bool:
+    """Whether a failed read can explain the error. SQLite reports most failed reads as corruption."""
+    return result_code(error) & 0xFF == sqlite3.SQLITE_CORRUPT or result_code(error) in READ_ERRORS
 
 
 def result_code(error: Exception) -> int:

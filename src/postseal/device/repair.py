@@ -5,8 +5,7 @@
 3. Read each leaf page on its own, so that a damaged page costs only its own rows.
 4. Put the new database in place, and rename the folder to `damaged-1`, `damaged-2` and so on.
 
-If the disk has no room for all rows, the acknowledged events are left out. If the other rows do not fit either, and
-the files turn out to be intact, they return to their place.
+If the disk has no room for all rows, the acknowledged events are left out.
 The next repair resumes an interrupted one. The tables `device` and `streams` also have a snapshot in a separate file,
 so the device keeps its identity and never assigns a sequence twice. Format: https://www.sqlite.org/fileformat2.html
 
@@ -244,16 +243,6 @@ def replace(file: Path, copy: Path) -> None:
     _move_aside(file, folder / file.name)
     copy.replace(file)
     sync_folder(file.parent)
-    shutil.rmtree(folder)
-
-
-def move_back(file: Path) -> None:
-    """End a repair without a copy. The next repair follows an interruption. Raises OSError."""
-    folder = file.with_name("damaged")
-    for suffix in (*SIDECARS, ""):
-        with suppress(FileNotFoundError):
-            (folder / f"{file.name}{suffix}").rename(f"{file}{suffix}")
-        sync_folder(file.parent)  # After a power cut, the database must not be there without its WAL.
     shutil.rmtree(folder)
 
 

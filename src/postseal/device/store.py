@@ -43,7 +43,7 @@ from postseal.device.database import (
     has_our_schema,
     is_damage,
     is_intact,
-    passes_all_checks,
+    may_be_read_fault,
     result_code,
     translate_errors,
 )
@@ -462,6 +462,9 @@ class Store:
                 yield connection
             except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
                 self._note_write_error(error)
+                if may_be_read_fault(error) and self._outwait_read_fault(connection or self._connection):
+                    self._disconnect()  # The fault may have interrupted the checks of `_connect`.
+                    raise Repaired(f"a read of {self._file} failed", "Try again.") from None
                 if isinstance(error, Damaged) or is_damage(error, self._connection):
                     raise Damaged(self.inode) from None
                 if result_code(error) == sqlite3.SQLITE_READONLY and self._is_writable():
@@ -476,6 +479,21 @@ class Store:
             finally:
                 if connection is not None and connection is not self._connection:
                     connection.close()
+
+    def _outwait_read_fault(self, connection: sqlite3.Connection | None) -> bool:
+        """Return whether the database proves intact within READ_RETRY_S. With room for a copy, return False at once.
+
+        A repair that does not fit stops the device, and cannot be undone while other processes have the files open.
+        """
+        if connection is None or _size(self._file) + _size(self._wal) <= self.spare_bytes():
+            return False
+        until_s = time.monotonic() + repair.READ_RETRY_S
+        while not is_intact(connection) or (_size(self._wal) and repair.has_gap(self._wal)):
+            if time.monotonic() >= until_s:
+                return False
+            time.sleep(repair.READ_RETRY_S / 20)
+        _log.warning("a read of %s failed, but the file is intact. %s", self._file, DISK_ADVICE[errno.EIO])
+        return True
 
     def _open(self, *, is_immutable: bool) -> sqlite3.Connection:
         self._has_secured_wal = False
@@ -606,29 +624,10 @@ class Store:
                 result = repair.rebuild(self._file, create, keeps_acknowledged=True)
         except OutboxFull:
             repair.delete_damaged(self._file)
-            try:
-                with self._translate_repair_errors():
-                    result = repair.rebuild(self._file, create, keeps_acknowledged=False)
-            except OutboxFull:
-                if self._keep_intact_files():
-                    return
-                raise
+            with self._translate_repair_errors():
+                result = repair.rebuild(self._file, create, keeps_acknowledged=False)
         self._set_wal_state(WAL_SAFE)
         _log.error("%s", result)
-
-    def _keep_intact_files(self) -> bool:
-        """Undo a repair that a brief read fault has started, and return whether that was possible."""
-        damaged = self._folder / "damaged" / self._file.name
-        # The repair has released the locks of all connections of this process, so none of them may stay open.
-        self._disconnect()
-        _disconnect_all()
-        if any(store.inode == _inode(damaged) for store in list(_connected_stores)):
-            return False
-        if not passes_all_checks(damaged, repair.read_snapshot(self._file)):
-            return False
-        repair.move_back(self._file)
-        _log.warning("a read of %s failed, but the file is intact. %s", self._file, DISK_ADVICE[errno.EIO])
-        return True
 
     @contextmanager
     def _translate_repair_errors(self) -> Generator[None]:

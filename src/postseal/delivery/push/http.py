@@ -357,7 +357,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case TimeoutError():
             return AttemptResult(Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT)
         case ssl.SSLError():
-            # This machine may have a late clock, a wrong `ca_file` or a slow processor.
+            # This machine's clock may be behind, its `ca_file` wrong, or its processor slow.
             is_in_doubt = getattr(error, "verify_code", None) in (_NOT_VALID_YET, *_UNKNOWN_AUTHORITY)
             is_ours = is_in_doubt or isinstance(error, tls.TooCostly)
             return AttemptResult(Code.TLS_FAILED, ours=is_ours and not sent, advice=_explain_tls_error(error))
