@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from hostile import answer, between, listening
+from hostile import answer, between, listening, problem
 from plane import Opened, Plane, beat, require_once, send, set_url
 
 from disks import in_own_namespace, mounted, read_only
@@ -17,6 +17,7 @@ from postseal.device.enrolment import enrol
 from postseal.device.home import DISK_ADVICE, FileLock, Home
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
+from until import WAIT_LIMIT_S
 
 
 def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_path: Path):
@@ -220,6 +221,60 @@ def test_a_restored_device_sends_nothing_while_its_outbox_is_unwritable(
     with pytest.raises(HomeUnusable):
         device.sync()
     assert plane.numbers("sensor") == []
+
+
+def sync_unwritable(home: Path, retry_for_s: float = 0) -> str:
+    """Sync like a new process that cannot record verdicts, and return the problem."""
+
+    def refuse(*_: object) -> None:
+        raise HomeUnusable("the disk is read-only")
+
+    with Device(home) as device, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(device.outbox, "settle", refuse)
+        with pytest.raises(HomeUnusable) as raised:
+            device.sync(retry_for_s=retry_for_s)
+    return raised.value.problem
+
+
+@pytest.mark.parametrize(("runs", "retry_for_s"), [(4, 0), (1, WAIT_LIMIT_S)], ids=["new processes", "retries"])
+def test_a_backlog_leaves_an_unwritable_outbox_under_a_rate_limit(
+    plane: Plane, device: Device, home: Path, monkeypatch: pytest.MonkeyPatch, runs: int, retry_for_s: float
+):
+    """Regression: each process began with the first event again, and stopped at the rate limit."""
+    monkeypatch.setattr("postseal.device.batches.BATCH_EVENTS", 2)
+    batches, limited = list[bytes](), answer("429 No", problem("sync_rate_limited", retryable=True))
+
+    def limit(request: bytes) -> bytes | None:
+        batches.extend([request] if b"/batch" in request else [])
+        if len(batches) <= 5:
+            return None
+        batches.clear()
+        return limited
+
+    sent = send(device, *range(1, 19))
+    with listening(between(plane.url, limit)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        problems = [sync_unwritable(home, retry_for_s) for _ in range(runs)]
+    assert (plane.cursor("sensor"), "Uploading also fails" in problems[-1]) == ((18, 18), False)
+    set_url(device, plane.url)
+    assert device.sync().acknowledged == 18
+    require_once(plane, device, "sensor", sent)
+
+
+@pytest.mark.parametrize("shared", [0, 1, 4])
+def test_an_unwritable_outbox_skips_no_events_that_a_clone_has_replaced(
+    plane: Plane, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared: int
+):
+    monkeypatch.setattr("postseal.device.batches.BATCH_EVENTS", 2)
+    with Device(home) as device:
+        send(device, *range(1, shared + 1))
+    with Device(shutil.copytree(home, tmp_path / "clone")) as clone, Device(home) as device:
+        send(clone, *range(shared + 1, 8))
+        clone.sync()
+        send(device, *range(101, 111))
+    for _ in range(2):
+        assert "sequence_conflict" in sync_unwritable(home)
+    assert plane.numbers("sensor") == [*range(1, 8)]
 
 
 def send_on(device: Device, sent: dict[str, int]) -> None:

@@ -316,59 +316,85 @@ class Sender:
         if batcher.suspects:
             raise next(iter(batcher.suspects.values())).error
 
-    def send_unrecorded(self, job: Job) -> None:
+    def send_unrecorded(self, job: Job, retry_for_s: float) -> None:
         """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
-        self.batcher.suspects, self.batcher.failure = {}, None
-        try:
-            stream = self.batcher.read_stream()
-            if not self._outbox.pending_sizes(self.project, 1, self._unrecorded):
-                return
-            reason = stream.blocked
-            if not (reason or self.is_reconciled):
-                if (remote := fetch_stream(job.http, self._store, self.project)) is None:
-                    reason = Reason.ROUTE_MISMATCH
-                elif remote.highest > max(stream.next - 1, remote.replay_floor):
-                    reason = Reason.SEQUENCE_CONFLICT
-                elif remote.highest >= stream.next:
-                    return  # An operator has raised the replay floor, so the events need new sequences.
-            reason = reason or self._post_unrecorded(job)
-            if (
-                reason == Reason.KEY_UNKNOWN
-                and not stream.blocked
-                and job.renewer.replace_refused_key(reason, job.stop)
-            ):
-                reason = self._post_unrecorded(job)
-            if reason:
-                raise DeviceError(*explain_blocked(self.project, reason), code=reason)
-        except (OutboxFull, HomeUnusable):
-            pass  # The caller reports the disk.
-        except DeviceError as error:
-            self.unrecorded_error = Unreachable(error.problem, advice=error.advice, code=error.code)
+        backoff = Backoff()
+        while True:
+            self.batcher.suspects, self.batcher.failure, self.unrecorded_error = {}, None, None
+            try:
+                return self._attempt_unrecorded(job)
+            except (OutboxFull, HomeUnusable):
+                return None  # The caller reports the disk.
+            except DeviceError as error:
+                self.unrecorded_error = Unreachable(error.problem, advice=error.advice, code=error.code)
+                pause_s = backoff.pause_s(error.retry_after_s) if isinstance(error, Unreachable) else math.inf
+            if job.idle_s + pause_s >= retry_for_s or job.wait(pause_s):
+                return None
+
+    def _attempt_unrecorded(self, job: Job) -> None:
+        stream = self.batcher.read_stream()
+        if not self._outbox.pending_sizes(self.project, 1, self._unrecorded):
+            return
+        reason = stream.blocked
+        if not (reason or self.is_reconciled):
+            if (remote := fetch_stream(job.http, self._store, self.project)) is None:
+                reason = Reason.ROUTE_MISMATCH
+            elif remote.highest > max(stream.next - 1, remote.replay_floor):
+                reason = Reason.SEQUENCE_CONFLICT
+            elif remote.highest >= stream.next:
+                return  # An operator has raised the replay floor, so the events need new sequences.
+        reason = reason or self._post_unrecorded(job)
+        if reason == Reason.KEY_UNKNOWN and not stream.blocked and job.renewer.replace_refused_key(reason, job.stop):
+            reason = self._post_unrecorded(job)
+        if reason:
+            raise DeviceError(*explain_blocked(self.project, reason), code=reason)
 
     def _post_unrecorded(self, job: Job) -> str | None:
-        """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`."""
-        batcher = self.batcher
-        while not job.stop.is_set() and job.idle_s <= TIMEOUTS_S and (events := batcher.next(self._unrecorded)):
+        """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`.
+
+        An earlier process may have sent many of the events. After a batch without a refusal, the last event that the
+        service has without a gap goes next, alone. Its verdict shows whether the service has a clone's events instead.
+        """
+        batcher, last_held = self.batcher, list[PendingEvent]()
+        while not job.stop.is_set() and (events := last_held or batcher.next(self._unrecorded)):
             skipped = [pause.error for number, pause in batcher.suspects.items() if number != events[0].number]
-            if not (result := self._deliver(job, events)):
+            result = None
+            if last_held:
+                with suppress(RequestLost):  # This loss leaves no gap, so the batcher must not suspect the event.
+                    result = self._post(job, last_held)
+            else:
+                result = self._deliver(job, events)
+            last_held = []
+            if not result:
+                if batcher.failure and job.idle_s > TIMEOUTS_S:
+                    break
                 continue
-            job.report.acknowledged += sum(bool(each.outcome) for each in result[0])
             if skipped and not self.gap_cause:
                 self.gap_cause = skipped[0].problem
-            for event, verdict in zip(events, result[0], strict=True):
-                if self._blocks_stream(event, verdict):
-                    return verdict.reason
-                needs_filler = verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable
-                if needs_filler and not (verdict.outcome or self.gap_cause):
-                    self.gap_cause = f"the service refused sequence {event.sequence} ({verdict.reason})"
+            if reason := self._check_refusals(events, result[0]):
+                return reason
             verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
             if any(each.retryable for each in verdicts):
                 raise _deferred()
             if verdicts and not any(each.outcome for each in verdicts):
                 return None
+            job.report.acknowledged += sum(bool(each.outcome) for each in verdicts)
             self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
+            if not self.gap_cause and (held := result[0][-1].contiguous_through) > self._unrecorded:
+                found = self._outbox.load([*self._outbox.pending_sizes(self.project, 1, held - 1)])
+                last_held = [event for event in found if event.sequence == held]
         if error := batcher.failure or next((pause.error for pause in batcher.paused.values()), None):
             raise error
+        return None
+
+    def _check_refusals(self, events: Sequence[PendingEvent], verdicts: list[Verdict]) -> str | None:
+        """Record the first refusal that leaves a gap. Return the reason if the service refuses the whole stream."""
+        for event, verdict in zip(events, verdicts, strict=True):
+            if self._blocks_stream(event, verdict):
+                return verdict.reason
+            needs_filler = verdict.reason == Reason.KIND_UNKNOWN or not verdict.retryable
+            if needs_filler and not (verdict.outcome or self.gap_cause):
+                self.gap_cause = f"the service refused sequence {event.sequence} ({verdict.reason})"
         return None
 
     def _blocks_stream(self, event: PendingEvent, verdict: Verdict) -> bool:

@@ -146,19 +146,19 @@ class Syncer:
                         raise error
                     is_complete = not stop.is_set()
         except (OutboxFull, HomeUnusable) as error:
-            raise self._send_unrecorded(error, stop) from None
+            raise self._send_unrecorded(error, retry_for_s, stop) from None
         finally:
             if not (is_complete or report.settled):  # Another process may have a network that works.
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
-    def _send_unrecorded(self, error: DeviceError, stop: threading.Event) -> DeviceError:
+    def _send_unrecorded(self, error: DeviceError, retry_for_s: float, stop: threading.Event) -> DeviceError:
         """Send from an unwritable outbox. Return the disk's `error`, extended by the result and by other problems."""
         conditions, report, problem, advice = self._home.conditions, SyncReport(), error.problem, error.advice
         for sender in self._senders.values():
             sender.unrecorded_error = None
         with suppress(DeviceError):  # The database may be unreadable too.
-            self._run_jobs(Sender.send_unrecorded, report, stop)
+            self._run_jobs(partial(Sender.send_unrecorded, retry_for_s=retry_for_s), report, stop)
         if report.acknowledged:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
         if gaps := [f"{each.project}: {each.gap_cause}" for each in self._senders.values() if each.gap_cause]:
