@@ -276,12 +276,70 @@ def test_single_calls_pass_two_broken_addresses(
     assert plane.states("sensor") == ["delivered"]
 
 
+def failing_posts(plane: Plane, fault: str) -> Script:
+    """Proxy the service, with a fault that spares GET requests."""
+
+    def intercept(request: bytes) -> bytes | None:
+        if not request.startswith(b"POST"):
+            return None
+        if fault in ("Signature", "Content-Type"):
+            return forward(plane.url, request.replace(f"\r\n{fault}".encode(), f"\r\nX-{fault}".encode()))
+        return {"reset": b"", "403": answer("403 No", b"<html>"), **BROKEN}[fault]
+
+    return between(plane.url, intercept)
+
+
 @pytest.mark.usefixtures("two_addresses")
-@pytest.mark.parametrize("other", ["502", "no database"])
+@pytest.mark.parametrize("fault", ["Signature", "Content-Type"])
+def test_single_calls_pass_a_gateway_that_removes_a_header(
+    plane: Plane, device: Device, home: Path, opened: Opened, fault: str
+):
+    """Regression: the service's refusal made the address count as working."""
+    credential = issue(plane.access, plane.tenant, None, [PROJECT], "sender").reveal()
+    set_url(device, url := f"http://two.example:{port_of(plane)}")
+    send(device, 1)
+    with listening(failing_posts(plane, fault), at=("127.0.0.2", port_of(plane))):
+        assert opened(home).sync(retry_for_s=0).acknowledged == 1
+        opened(home).rotate_key()
+        with Commands(url, credential, PROJECT, allow_http=True) as commands:
+            commands.send("sensor", "heartbeat", beat(1))
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("fault", ["reset", "403", "no database", "Signature", "Content-Type"])
+def test_a_single_receive_passes_addresses_that_serve_only_reads(plane: Plane, device: Device, fault: str):
+    """Regression: each process got the key set from the first address, and gave up after its claim there."""
+    port, gateway = port_of(plane), failing_posts(plane, fault)
+    host = "two.example" if fault == "no database" else "three.example"  # A second `unavailable` counts as an outage.
+    set_url(device, f"http://{host}:{port}")
+    plane.deliver("sensor")
+    with listening(gateway, at=("127.0.0.2", port)), listening(gateway, at=("127.0.0.3", port)):
+        assert device.receive(lambda _: None).handled == 1
+    assert (plane.states("sensor"), device.status().conditions) == (["delivered"], [])
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize(("response", "count"), [(b"", 2), (answer("403 No", problem("signature_invalid")), 3)])
+def test_claims_that_fail_at_every_address_end_the_call(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, response: bytes, count: int
+):
+    monkeypatch.setattr(failover, "RECONNECT_S", 0)
+    claims = list[bytes]()
+    gateway = between(plane.url, lambda request: claims.append(request) or response if b'"limit"' in request else None)
+    with listening(gateway) as port, listening(gateway, at=("127.0.0.2", port)):
+        set_url(device, f"http://two.example:{port}")
+        with pytest.raises(Unreachable):
+            device.receive(print)
+    assert len(claims) == count
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("other", ["502", "no database", "changed header"])
 @pytest.mark.parametrize("is_first", [True, False])
 def test_a_broken_address_does_not_hide_a_refusal(other: str, *, is_first: bool):
     """The device must see a gateway's 401 to look for a credential that works."""
-    scripts = [responding(answer("401 No", b"<html>")), responding(BROKEN[other])]
+    broken = BROKEN | {"changed header": answer("403 No", problem("signature_invalid"))}
+    scripts = [responding(answer("401 No", b"<html>")), responding(broken[other])]
     with (
         listening(scripts[is_first]) as port,
         listening(scripts[not is_first], at=("127.0.0.2", port)),

@@ -29,6 +29,7 @@ MIN_SCALE: Final = 0.001
 QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run into a timeout.
 QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses are blamed on the size.
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
+ADDRESS_REFUSALS: Final = (Reason.UNAUTHENTICATED, Reason.UNSUPPORTED_MEDIA_TYPE)
 log: Final = get_logger("postseal.consumer")
 cancellation: Final = ContextVar[threading.Event | None]("cancellation", default=None)
 """If a thread serves an asyncio call, this event is set when that call is cancelled."""
@@ -41,10 +42,10 @@ class _Client(HttpClient):
     may_repeat = False  # Not every operation is safe to repeat, and a gateway may have forwarded the request.
 
     def request(self, method: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
-        """Try the next address after `unauthenticated`, which has no effect. The tenant may have left this cell."""
+        """Try the next address after a refusal that has no effect, and that another cell or a gateway may cause."""
         for _ in range(MAX_ADDRESSES - 1):
             response = super().request(method, path, body, headers, wait_s)
-            if not (response.reason == Reason.UNAUTHENTICATED and self.failover.should_repeat):
+            if not (response.reason in ADDRESS_REFUSALS and self.failover.should_repeat):
                 return response
         return super().request(method, path, body, headers, wait_s)
 

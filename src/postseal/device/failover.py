@@ -6,8 +6,8 @@
 3. After one of the WRONG_SERVER_REASONS, the client leaves each of up to MAX_ADDRESSES addresses once in RECONNECT_S.
    In a database outage, the whole fleet gets these responses, and must not flood the proxy with new connections.
    The limit does not apply while another address works, or if another one accepted the credential last.
-4. A failed request is tried at up to MAX_ADDRESSES addresses if no address has worked yet, or if a server is
-   unavailable. A process that makes a single call would otherwise never get past a broken address.
+4. A failed request is tried at up to MAX_ADDRESSES addresses if no address has worked yet, if a server is unavailable,
+   or if a gateway has changed its headers. A single call would otherwise never get past a broken address.
 5. Other requests are repeated once: at the working address if they failed elsewhere, or else after a gateway's 5xx.
    A timeout is then probably the link's fault, and two timeouts would add up.
 """
@@ -19,15 +19,17 @@ from http import HTTPStatus
 from typing import Final
 
 from postseal.device.connection import Connection
-from postseal.device.responses import ForeignResponse, Response, Throttled
+from postseal.device.responses import CHANGED_HEADERS, ForeignResponse, Response, Throttled
 from postseal.errors import Reason, Unreachable
 
 MAX_ADDRESSES: Final = 3
 RECONNECT_S: Final = 60.0
 LAST_ADDRESS_S: Final = 600.0  # `has_moved` ignores a last working address that has failed for this long.
 TRUST_ADDRESS_S: Final = 15.0  # An address "has just worked" for this long after a response.
-WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.SIGNING_UNAVAILABLE, Reason.UNAUTHENTICATED)
-"""The server may lack its database or the tenant's key file, or may belong to a cell that the tenant has left."""
+WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.SIGNING_UNAVAILABLE, Reason.UNAUTHENTICATED, *CHANGED_HEADERS)
+"""The server may lack its database or the tenant's key file, or may belong to a cell that the tenant has left.
+Its gateway may also change the request's headers.
+"""
 
 
 @dataclass(slots=True)
@@ -120,7 +122,8 @@ def choose_outcome(outcomes: list[Response | Unreachable]) -> Response:
     """Return or raise the most definite outcome of one request. A broken address must not hide a refusal."""
 
     def rank(outcome: Response | Unreachable) -> tuple[bool, bool]:
-        return isinstance(outcome, Response) and outcome.reason != Reason.UNAVAILABLE, _is_refusal(outcome)
+        is_definite = isinstance(outcome, Response) and outcome.reason not in (Reason.UNAVAILABLE, *CHANGED_HEADERS)
+        return is_definite, _is_refusal(outcome)
 
     if isinstance(outcome := max(reversed(outcomes), key=rank), Unreachable):
         raise outcome

@@ -28,6 +28,7 @@ from postseal import tracing
 from postseal.device.claims import Claim, Claims, Delivery, Download
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.events import ANY_KIND, decode_payload
+from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt, Watcher
 from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import Backoff, HttpClient
@@ -240,11 +241,11 @@ class Receiver:
                 self._settle([])
             if self._recover_claim():
                 continue
+            address = self._http.session.last_response.address
             try:
                 claim = self._claim(0 if count else wait_s)
-            except RequestLost:
-                may_wait_less = wait_s > 1 and not count  # A gateway's timeout is no fault while the wait can shrink.
-                if self._claims.stop.is_set() or not (self._claims.lost and (self._recover_claim() or may_wait_less)):
+            except Unreachable as error:
+                if not self._recover_from(error, address, count, wait_s):
                     raise
                 continue
             if self._claims.lost:
@@ -257,6 +258,17 @@ class Receiver:
             is_stuck = self._call.report.deferred == all_deferred or self._call.errors.keys() >= self._list_projects()
             if is_stuck or self._call.handler is None or self._call.has_threads or not may_have_more:
                 return
+
+    def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
+        """Return whether to claim again. `count` claims preceded the failed one, and `address` had worked last."""
+        if not isinstance(error, RequestLost):  # `HttpClient` repeats no claim at the next address.
+            return self._http.failover.should_repeat and count + 1 < MAX_ADDRESSES
+        if self._claims.stop.is_set() or not self._claims.lost:
+            return False
+        if self._recover_claim():
+            return True
+        # The first loss is no fault if the wait can shrink, or if the recovery has found another working address.
+        return not count and (wait_s > 1 or self._http.session.last_response.address != address)
 
     def _require_room(self) -> None:
         """Raise unless the result of another command can be stored."""
