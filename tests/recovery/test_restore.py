@@ -33,6 +33,7 @@ from postseal.recovery.backup import (
     restore,
     write_manifest,
 )
+from postseal.recovery.cells import CELL_BITS
 from postseal.recovery.verify import verify
 
 LATEST = migrations()[-1].version
@@ -270,6 +271,17 @@ def test_an_archive_with_violations_needs_allow_violations(access: Access, incon
     assert contents(target)["streams"] == contents(access)["streams"]
     assert [event["violations"] for event in events(target, "database.restore")] == [4]
     assert asyncio.run(verify(target.owner)).counts == {"highest_wrong": 1}
+
+
+@pytest.mark.parametrize("cell", [0, 3])
+def test_a_restored_cell_does_not_reuse_stream_ids(taken: Path, archive: Path, target: Access, cell: int):
+    """Regression: tenants could not move, because a tenant that had left after the backup had the same ids."""
+    shutil.copytree(taken, archive)
+    sequences = read_manifest(taken).sequences
+    last = sequences["stream_ids"] + (cell << CELL_BITS)
+    changed(sequences=sequences | {"stream_ids": last})(archive)
+    restore(target, archive, "os:tester")
+    assert last + 10**6 < new_destination(target, "later").stream < (cell + 1) << CELL_BITS
 
 
 def test_sequences_come_only_from_the_archive_that_is_restored(taken: Path, archive: Path, target: Access):

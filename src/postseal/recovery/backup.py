@@ -40,6 +40,7 @@ from postseal.delivery.failover import begin_timeline
 from postseal.errors import ArchiveError
 from postseal.private_files import sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
+from postseal.recovery.cells import skip_stream_ids
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
 from postseal.recovery.verify import SCAN_SETTINGS, Report, run_checks
 from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
@@ -363,7 +364,7 @@ def check_files(archive: Path, manifest: Manifest) -> None:
     if missing := manifest.files.keys() - files:
         raise ArchiveError(f"{archive} is not a complete archive: {min(missing)} is missing.")
     if unknown := files.keys() - manifest.files:
-        raise ArchiveError(f"{archive} was edited: its manifest does not list {min(unknown)}.")
+        raise ArchiveError(f"{archive} was edited: its manifest does not list {min(unknown)}. Remove that file.")
     for name, path in files.items():
         if hash_file(path) != manifest.files[name]:
             raise ArchiveError(f"{path} was edited or damaged: it does not match the manifest.")
@@ -394,6 +395,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
                 [[advance]] = await (await connection.execute(ADVANCE_SEQUENCES)).fetchall()
                 await connection.execute(advance)
             await begin_timeline(connection)
+            await skip_stream_ids(connection)
             detail = {
                 "takenAtMs": manifest.taken_at_ms,
                 "postsealVersion": manifest.postseal_version,

@@ -189,6 +189,19 @@ async def number_cell(access: Access, number: int) -> None:
         await cell.query("SELECT nextval('stream_ids')")
 
 
+# The new position follows the clock, at 64 ids per second since 2026. Two restores of one backup thus differ too.
+SKIP_STREAM_IDS: LiteralString = """
+SELECT setval('stream_ids', greatest(last_value, (last_value >> %(bits)s << %(bits)s) + least(
+    64 * extract(epoch FROM now() - '2026-01-01Z')::bigint, 1::bigint << (%(bits)s - 1)
+))) FROM stream_ids
+"""
+
+
+async def skip_stream_ids(connection: Connection) -> None:
+    """After a restore, skip the ids that the cell gave out after the backup. Their tenant may be in another cell."""
+    await connection.execute(SKIP_STREAM_IDS, {"bits": CELL_BITS})
+
+
 def conflict(message: str) -> AdminError:
     """Return the error for a command that the state of a cell does not allow."""
     return AdminError(Reason.CONFLICT, message)

@@ -424,7 +424,10 @@ async def _check_cells(source: Cell, target: Cell) -> None:
     ours, theirs = await _find_tenant(source), await target.query(FIND_TENANT)
     ids = [stream for (stream,) in await source.query(OWN_IDS)]
     if source.number == target.number or await target.query(CLASHING_IDS, ids=ids, bits=CELL_BITS):
-        raise conflict("The cells share a range of stream ids. Number each new cell with `postseal migrate --cell`.")
+        raise conflict(
+            "The cells share a range of stream ids. They had the same number, or one has reused ids after losing "
+            "commits. Choose another target, and number a new cell with `postseal migrate --cell` before its first use."
+        )
     fence = await read_fence(target)
     if theirs and (theirs != ours or fence is None or fence.state not in ("arriving", "moved")):
         raise conflict(
