@@ -427,7 +427,9 @@ def test_logins_are_allowed_listed_and_disallowed(outbound: Cli, access: Access)
     assert outbound("login", "allow", "acme", "billing", "--project", "zeus", "--json").document["projects"] == ["zeus"]
     assert outbound("login", "list", "acme", "--json").document["items"] == [{"login": "billing", "projects": ["zeus"]}]
     assert outbound("login", "list", "acme").text.splitlines()[1].split() == ["billing", "zeus"]
-    assert outbound("login", "disallow", "acme", "billing", "--json").document == {"tenant": "acme", "login": "billing"}
+    disallowed = outbound("login", "disallow", "acme", "billing", "--json")
+    assert json.loads(disallowed.out) == {"tenant": "acme", "login": "billing"}
+    assert "open transactions" in disallowed.err
     assert "tenant 'acme' allows no such login" in outbound("login", "disallow", "acme", "billing").why
     assert audit_log(access) == [
         ("login.allow", {"login": "billing", "projects": ["apollo", "zeus"]}),

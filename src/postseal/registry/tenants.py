@@ -187,3 +187,7 @@ async def disallow_login(operator: Operator, request: LoginName) -> None:
             Reason.NOT_FOUND, f"tenant {operator.tenant!r} allows no such login: see `postseal login list`"
         )
     await operator.audit("login.disallow", login=request.login)
+    operator.warnings.add(
+        "the login's open transactions can still insert intents: to stop them, "
+        "run ALTER ROLE with NOLOGIN, and end the login's sessions with pg_terminate_backend"
+    )
