@@ -750,6 +750,13 @@ def test_broadcast_results_omit_a_later_device_with_the_same_key(plane: Plane, c
     assert list(commands.results(broadcast, wait_s=0)) == ["sensor"]
 
 
+def test_an_empty_command_id_is_refused_at_once(commands: Commands):
+    """`results` gives this id to a device that was refused."""
+    for call in (commands.status, commands.cancel):
+        with pytest.raises(ValueError, match="id is empty"):
+            call("")
+
+
 @pytest.mark.usefixtures("device")
 def test_an_empty_idempotency_key_is_refused(plane: Plane, commands: Commands):
     """A random key in its place would let a repeated call take effect twice."""

@@ -194,7 +194,7 @@ class Commands:
         while True:
             began_s = time.monotonic()
             poll_s = math.ceil(min(max(deadline_s - began_s, 0), MAX_WAIT_S))
-            status = self._request("GET", f"/commands/{command}", CommandStatus, wait_s=poll_s)
+            status = self._request("GET", _path_of(command), CommandStatus, wait_s=poll_s)
             if status.done or time.monotonic() >= deadline_s:
                 return status
             self._closed.wait(began_s + MIN_POLL_S - time.monotonic())
@@ -233,7 +233,7 @@ class Commands:
 
         Raises Refused (`conflict`) if the device holds the lease, or if the command has ended in another way.
         """
-        return self._request("POST", f"/commands/{command}/cancel", CommandStatus)
+        return self._request("POST", f"{_path_of(command)}/cancel", CommandStatus)
 
     def cancel_all(self, broadcast: Broadcast) -> None:
         """Cancel a broadcast for all devices that have not handled it. A command in flight may still run."""
@@ -275,6 +275,12 @@ class Commands:
             return transport.call(method, path, schema, **arguments)
         finally:
             self._idle.append(transport)
+
+
+def _path_of(command: str) -> str:
+    if not command:
+        raise ValueError("The command's id is empty. A refused command has no id: see its `code`.")
+    return f"/commands/{command}"
 
 
 def _in_thread(

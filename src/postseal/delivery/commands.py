@@ -172,7 +172,8 @@ def _describe(row: _Row) -> Command:
 async def _require(connection: Connection, tenant: str, project: str, command: str) -> _Row:
     if rows := await _read(connection, tenant, project, [command]):
         return rows[0]
-    raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: see `postseal command list`")
+    advice = "see `postseal command list`. An intent becomes a command only when it is signed"
+    raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: {advice}")
 
 
 async def find_command(connection: Connection, tenant: str, project: str, command: str) -> Command:
