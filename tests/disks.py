@@ -47,6 +47,36 @@ ssize_t read(int descriptor, void *buffer, size_t size) {
 }
 """
 
+# Fails COUNT calls after the first SKIP, on files named NAME.
+CALL_SHIM = r"""
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+static int fails(const char *call, const char *path) {
+    static int calls;
+    const char *name = strrchr(path, '/');
+    if (strcmp(call, getenv("CALL")) || !name || strcmp(name + 1, getenv("NAME"))) return 0;
+    int number = calls++ - atoi(getenv("SKIP"));
+    return number >= 0 && number < atoi(getenv("COUNT")) && (errno = EIO);
+}
+static ssize_t transfer(const char *call, int descriptor, const void *buffer, size_t size, off64_t at) {
+    char link[32], path[4096] = "";
+    sprintf(link, "/proc/self/fd/%d", descriptor);
+    if (readlink(link, path, sizeof path - 1) > 0 && fails(call, path)) return -1;
+    return ((ssize_t (*)(int, const void *, size_t, off64_t))dlsym(RTLD_NEXT, call))(descriptor, buffer, size, at);
+}
+ssize_t pread64(int file, void *buffer, size_t size, off64_t at) { return transfer("pread64", file, buffer, size, at); }
+ssize_t pwrite64(int file, const void *from, size_t n, off64_t at) { return transfer("pwrite64", file, from, n, at); }
+int open64(const char *path, int flags, int mode) {
+    if (fails("open64", path)) return -1;
+    return ((int (*)(const char *, int, int))dlsym(RTLD_NEXT, "open64"))(path, flags, mode);
+}
+"""
+
 
 @contextmanager
 def mounted(folder: Path, mib: int, inodes: int = 0) -> Generator[Path]:
@@ -94,6 +124,15 @@ def with_bad_blocks(folder: Path, file: Path, blocks: range) -> dict[str, str]:
     command = ["gcc", "-shared", "-fPIC", *values, "-x", "c", "-", "-o", str(folder / "read_shim.so")]
     subprocess.run(command, input=READ_SHIM, text=True, check=True)
     return os.environ | {"LD_PRELOAD": str(folder / "read_shim.so"), "BAD_BLOCKS": "1"}
+
+
+def with_failing_calls(folder: Path, call: str, name: str, *, skip: int = 0, count: int = 1) -> dict[str, str]:
+    """Return an environment in which `count` calls of open64, pread64 or pwrite64 fail for files with this name."""
+    if not (library := folder / "call_shim.so").exists():
+        subprocess.run(
+            ["gcc", "-shared", "-fPIC", "-x", "c", "-", "-o", library], input=CALL_SHIM, text=True, check=True
+        )
+    return os.environ | {"LD_PRELOAD": str(library), "CALL": call, "NAME": name, "SKIP": str(skip), "COUNT": str(count)}
 
 
 def _mount(folder: Path, flags: int, options: str) -> None:

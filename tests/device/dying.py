@@ -77,8 +77,8 @@ def die_after(steps: int) -> None:
 
     connect = database.connect
 
-    def watched(file: Path) -> Any:
-        connection = connect(file)
+    def watched(file: Path, mode: str = "rw") -> Any:
+        connection = connect(file, mode)
         connection.set_trace_callback(step)
         return connection
 

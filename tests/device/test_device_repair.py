@@ -12,7 +12,7 @@ from random import Random
 import pytest
 from plane import Opened, Plane, beat, pending, run_program, send
 
-from disks import in_own_namespace, mounted, with_bad_blocks
+from disks import in_own_namespace, mounted, with_bad_blocks, with_failing_calls
 from postseal.device import Device, DeviceError, Event, repair
 from postseal.device.database import create
 from postseal.device.store import WAL_FAILED
@@ -244,6 +244,40 @@ Device.inspect(home)"""
     run_program(home, code, env=environment)
     assert (home / "damaged-1").exists() == ("sleep" in ends)
     assert sorted(pending(opened(home))) == list(range(1, 201))
+
+
+def test_a_later_call_retries_the_last_unreadable_blocks(home: Path, opened: Opened):
+    """Regression: after an outage, a flaky disk lost each page that failed once."""
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
+    page = events_page(home / "device.db")
+    code = """from postseal.device import repair
+repair.measure_wait_s = lambda _: repair.READ_RETRY_S
+time.sleep = lambda _: os.unsetenv('BAD_BLOCKS')
+Device(home).outbox.entries("pending")"""
+    run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(page, page + 1)))
+    assert (home / "damaged-1").exists()
+    assert len(pending(opened(home))) == 200
+
+
+@pytest.mark.parametrize("count", range(1, 7))
+def test_failures_to_open_the_wal_index_lose_nothing(home: Path, opened: Opened, count: int):
+    """Regression: SQLite deleted the WAL when it closed the failed connection."""
+    run_program(home, DIES)
+    run_program(
+        home, "Device.inspect(home)", env=with_failing_calls(home.parent, "open64", "device.db-shm", count=count)
+    )
+    assert pending(opened(home)) == list(range(1, 61))
+
+
+def test_a_database_that_cannot_take_the_wal_is_reported(home: Path, opened: Opened):
+    """Regression: the WAL filled the disk without a sign of the cause."""
+    run_program(home, DIES)
+    run_program(home, "send(Device(home), 61)", env=with_failing_calls(home.parent, "pwrite64", "device.db", count=999))
+    device = opened(home)
+    assert [condition.code for condition in device.status().conditions] == ["disk_error"]
+    send(device, 62)
+    assert (device.status().conditions, len(pending(device))) == ([], 62)
 
 
 @pytest.mark.parametrize(("clock", "is_lost"), [("time", False), ("monotonic", True)])

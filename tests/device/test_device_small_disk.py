@@ -10,7 +10,7 @@ import pytest
 from plane import PROJECT, Plane, run_program, running_plane, set_url
 
 from databases import copied
-from disks import in_own_namespace, mounted, with_bad_blocks
+from disks import in_own_namespace, mounted, with_bad_blocks, with_failing_calls
 from postseal.database.access import Access
 from postseal.device import Device, Event, OutboxFull, SyncReport, enrolment, outbox
 from postseal.device.home import Home
@@ -160,6 +160,21 @@ with Device(home) as device:
         assert run_program(small_home, code, env=environment).split() == [str(count), "0"]
         assert not list(small_home.glob("damaged*"))
         assert other.sync().acknowledged == count
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_one_failed_read_while_connecting_starts_no_repair_that_cannot_fit(
+    plane: Plane, small_home: Path | None, tmp_path: Path, *, is_full: bool
+):
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    count = fill(small_home, [LARGE] * 2)
+    if is_full:
+        (small_home.parent / "log").write_bytes(bytes(shutil.disk_usage(small_home).free))
+    for skip in range(6):
+        run_program(small_home, "Device(home)", env=with_failing_calls(tmp_path, "pread64", "device.db", skip=skip))
+    assert Device.inspect(small_home).streams[0].pending == count
 
 
 def test_a_disk_full_of_pending_events_is_renamed_on_a_larger_disk(

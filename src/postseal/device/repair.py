@@ -266,13 +266,16 @@ def _move_aside(file: Path, damaged: Path) -> None:
 
 def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
     """Give a read fault time to end, because heartbeats replace unreadable events for good. Raises HomeUnusable."""
+    until_s, count_before = time.monotonic() + READ_RETRY_S, math.inf
     while count := sum(each.retry() for each in files):
-        waited_s = measure_wait_s(folder)
-        if waited_s >= (READ_RETRY_S if count <= MAX_BAD_BLOCKS else POSTPONE_S):
-            return
-        if waited_s >= READ_RETRY_S:
+        waited_s, is_improving, count_before = measure_wait_s(folder), count < count_before, count
+        if is_improving:
+            continue
+        if count > MAX_BAD_BLOCKS and READ_RETRY_S <= waited_s < POSTPONE_S:
             advice = f"If the fault lasts for {POSTPONE_S / 60:g} minutes, the device goes on without their events."
             raise HomeUnusable(f"{count} blocks of {file} cannot be read", f"{DISK_ADVICE[errno.EIO]} {advice}")
+        if waited_s >= READ_RETRY_S and time.monotonic() >= until_s:  # An earlier call may have seen other pages fail.
+            return
         time.sleep(READ_RETRY_S / 20)
     os.utime(folder)  # If this repair fails, the next fault gets a wait of its own.
 

@@ -17,7 +17,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -50,6 +50,7 @@ from postseal.device.database import (
 from postseal.device.home import (
     DISK_ADVICE,
     NO_SPACE,
+    Conditions,
     FileLock,
     file_error,
     interruptible,
@@ -67,6 +68,7 @@ FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, becaus
 VACUUM_PAGES: Final = 16  # Per transaction. Moving a page changes up to three others, and all must fit the reserve.
 WAL_SAFE, WAL_IN_DOUBT, WAL_FAILED = range(3)
 WAL_INDEX_ERRORS: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY}
+WRITING: Final = "writing the database"  # The subject of a condition.
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -95,6 +97,7 @@ class Store:
         self.inode: Inode = None  # Changes with a repair or a restore.
         self._wal_inode: Inode = None
         self._wal_index_inode: Inode = None
+        self._conditions = Conditions(file.parent)
         self._lock_file = file.with_name("writing")
         self._file_lock = FileLock(self._lock_file, self._explain_lock)
         self._writers = defaultdict[bool, list[SimpleQueue[None]]](list)  # The queues of `_write_lock`.
@@ -384,7 +387,11 @@ class Store:
         try:
             [[is_busy, *_]] = self._execute_syncing(connection, f"PRAGMA wal_checkpoint({mode})")
         except sqlite3.OperationalError as error:
+            if result_code(error) == sqlite3.SQLITE_IOERR_WRITE:  # Sends still succeed, so nothing else shows this.
+                text = f"{self._file} cannot be written, so {self._wal.name} will grow until the disk is full"
+                self._conditions.report(WRITING, "disk_error", text, MESSAGES[sqlite3.SQLITE_IOERR][1])
             return result_code(error)
+        self._conditions.clear(WRITING)
         return sqlite3.SQLITE_BUSY if is_busy else sqlite3.SQLITE_OK
 
     def _execute_syncing(self, connection: sqlite3.Connection, statement: str) -> list[Any]:
@@ -462,8 +469,9 @@ class Store:
                 yield connection
             except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
                 self._note_write_error(error)
-                if may_be_read_fault(error) and self._outwait_read_fault(connection or self._connection):
-                    self._disconnect()  # The fault may have interrupted the checks of `_connect`.
+                if connection is not None and connection is not self._connection:
+                    connection.close()  # Its exclusive lock would block the check.
+                if may_be_read_fault(error) and self._outwait_read_fault(is_immutable=is_immutable):
                     raise Repaired(f"a read of {self._file} failed", "Try again.") from None
                 if isinstance(error, Damaged) or is_damage(error, self._connection):
                     raise Damaged(self.inode) from None
@@ -480,15 +488,22 @@ class Store:
                 if connection is not None and connection is not self._connection:
                     connection.close()
 
-    def _outwait_read_fault(self, connection: sqlite3.Connection | None) -> bool:
+    def _outwait_read_fault(self, *, is_immutable: bool) -> bool:
         """Return whether the database proves intact within READ_RETRY_S. With room for a copy, return False at once.
 
         A repair that does not fit stops the device, and cannot be undone while other processes have the files open.
         """
-        if connection is None or _size(self._file) + _size(self._wal) <= self.spare_bytes():
+        if _size(self._file) + _size(self._wal) <= self.spare_bytes():
             return False
         until_s = time.monotonic() + repair.READ_RETRY_S
-        while not is_intact(connection) or (_size(self._wal) and repair.has_gap(self._wal)):
+        while True:
+            with suppress(sqlite3.DatabaseError, UnicodeDecodeError, OSError, Damaged, DeviceError):
+                if not (_size(self._wal) and repair.has_gap(self._wal)):  # Otherwise the repair needs the WAL.
+                    self._disconnect()  # The fault may have interrupted `_open`.
+                    connection = self._open(is_immutable=is_immutable)
+                    with nullcontext() if connection is self._connection else closing(connection):
+                        if is_intact(connection):
+                            break
             if time.monotonic() >= until_s:
                 return False
             time.sleep(repair.READ_RETRY_S / 20)
@@ -542,8 +557,13 @@ class Store:
         if self.inode is None or _size(self._file) < repair.PAGE:
             raise Damaged
         _connected_stores.add(self)
-        self._connection = connect(self._file)
-        [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
+        with ExitStack() as stack:
+            # A connection that fails to open the WAL index can delete the WAL when it closes, without a checkpoint.
+            # A read-only connection never deletes it, so it opens the index first.
+            if _size(self._wal):
+                stack.enter_context(closing(connect(self._file, mode="ro"))).execute("PRAGMA user_version").fetchall()
+            self._connection = connect(self._file)
+            [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
         [version] = self._connection.execute("PRAGMA user_version").fetchone()
         has_our_header = (application_id, version) == (APPLICATION_ID, VERSION)
         if has_our_header != has_our_schema(self._connection):
