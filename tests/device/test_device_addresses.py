@@ -19,6 +19,7 @@ from plane import PROJECT, Opened, Plane, beat, send, set_url
 from certificates import make_authority
 from fleet import issue
 from postseal.consumer import Commands, Feed, Refused
+from postseal.consumer.transport import Transport
 from postseal.device import Device, Unreachable, failover, http
 from postseal.device.claims import Claims, Download
 from postseal.device.http import HttpClient, Session
@@ -284,6 +285,11 @@ def failing_posts(plane: Plane, fault: str) -> Script:
             return None
         if fault in ("Signature", "Content-Type"):
             return forward(plane.url, request.replace(f"\r\n{fault}".encode(), f"\r\nX-{fault}".encode()))
+        head, _, body = request.partition(b"\r\n\r\n")
+        if fault in ("half a body", "no body", "GET"):
+            body = body[: len(body) // 2] if fault == "half a body" else b""
+            head = re.sub(rb"Content-Length: \d+", b"Content-Length: %d" % len(body), head)
+            return forward(plane.url, (b"GET" + head[4:] if fault == "GET" else head) + b"\r\n\r\n" + body)
         return {"reset": b"", "403": answer("403 No", b"<html>"), **BROKEN}[fault]
 
     return between(plane.url, intercept)
@@ -303,6 +309,53 @@ def test_single_calls_pass_a_gateway_that_removes_a_header(
         opened(home).rotate_key()
         with Commands(url, credential, PROJECT, allow_http=True) as commands:
             commands.send("sensor", "heartbeat", beat(1))
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("fault", ["half a body", "no body", "GET"])
+def test_single_calls_pass_a_gateway_that_damages_requests(
+    plane: Plane, device: Device, home: Path, opened: Opened, fault: str
+):
+    set_url(device, f"http://two.example:{port_of(plane)}")
+    send(device, 1)
+    plane.deliver("sensor")
+    with listening(failing_posts(plane, fault), at=("127.0.0.2", port_of(plane))):
+        assert opened(home).sync(retry_for_s=WAIT_LIMIT_S if fault == "half a body" else 0).acknowledged == 1
+        assert opened(home).receive(lambda _: None).handled == 1
+        opened(home).rotate_key()
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize(
+    ("method", "reason", "stays"),
+    [
+        ("POST", "request_timeout", False),
+        ("POST", "a_future_reason", False),
+        ("POST", "key_unknown", True),
+        ("GET", "method_not_allowed", True),
+    ],
+)
+def test_a_device_stays_only_after_a_refusal_that_it_can_cause(method: str, reason: str, *, stays: bool):
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(responding(answer("400 No", problem(reason))), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+    ):
+        assert client.request(method, "/", None, {}, 0).reason == (reason if stays else "")
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_mistake_of_a_consumer_is_reported_without_reconnecting(plane: Plane):
+    requests, url = list[bytes](), f"http://two.example:{(port := port_of(plane))}"
+    credential = issue(plane.access, plane.tenant, None, [PROJECT], "sender").reveal()
+    with (
+        listening(between(plane.url, requests.append), at=("127.0.0.2", port)),
+        closing(Transport(url, credential, PROJECT, retry_for_s=0, allow_http=True)) as transport,
+    ):
+        for _ in range(3):
+            with pytest.raises(Refused, match="request_invalid"):
+                transport.call("POST", "/deliveries", object, document=[], headers={"Idempotency-Key": "a"})
+    assert len(requests) == 3
 
 
 @pytest.mark.usefixtures("two_addresses")

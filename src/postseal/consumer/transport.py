@@ -41,6 +41,11 @@ class _Client(HttpClient):
     max_response_bytes = 64 << 20  # An operator's page can hold many large results.
     may_repeat = False  # Not every operation is safe to repeat, and a gateway may have forwarded the request.
 
+    @staticmethod
+    def blames_address(reason: str) -> bool:
+        """The caller builds these requests, so most refusals are its own mistake."""
+        return reason in (*ADDRESS_REFUSALS, Reason.UNAVAILABLE, Reason.SIGNING_UNAVAILABLE)
+
     def request(self, method: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
         """Try the next address after a refusal that has no effect, and that another cell or a gateway may cause."""
         for _ in range(MAX_ADDRESSES - 1):

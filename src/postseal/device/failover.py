@@ -3,33 +3,46 @@
 1. A failure makes the client leave the address. It goes to the address that works for its session, or else to the next.
 2. A gateway's 4xx at an address that has just worked is probably about the request. The client stays, but never twice
    in a row.
-3. After one of the WRONG_SERVER_REASONS, the client leaves each of up to MAX_ADDRESSES addresses once in RECONNECT_S.
+3. A refusal by the service blames the address, unless the client can cause it: see REQUEST_REASONS.
+   The client then leaves each of up to MAX_ADDRESSES addresses once in RECONNECT_S.
    In a database outage, the whole fleet gets these responses, and must not flood the proxy with new connections.
    The limit does not apply while another address works, or if another one accepted the credential last.
 4. A failed request is tried at up to MAX_ADDRESSES addresses if no address has worked yet, if a server is unavailable,
-   or if a gateway has changed its headers. A single call would otherwise never get past a broken address.
+   or if a gateway has changed it. A single call would otherwise never get past a broken address.
 5. Other requests are repeated once: at the working address if they failed elsewhere, or else after a gateway's 5xx.
    A timeout is then probably the link's fault, and two timeouts would add up.
 """
 
 import math
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
 from postseal.device.connection import Connection
-from postseal.device.responses import CHANGED_HEADERS, ForeignResponse, Response, Throttled
+from postseal.device.responses import ForeignResponse, Response, Throttled
 from postseal.errors import Reason, Unreachable
 
 MAX_ADDRESSES: Final = 3
 RECONNECT_S: Final = 60.0
 LAST_ADDRESS_S: Final = 600.0  # `has_moved` ignores a last working address that has failed for this long.
 TRUST_ADDRESS_S: Final = 15.0  # An address "has just worked" for this long after a response.
-WRONG_SERVER_REASONS: Final = (Reason.UNAVAILABLE, Reason.SIGNING_UNAVAILABLE, Reason.UNAUTHENTICATED, *CHANGED_HEADERS)
-"""The server may lack its database or the tenant's key file, or may belong to a cell that the tenant has left.
-Its gateway may also change the request's headers.
+REQUEST_REASONS: Final = (
+    *(Reason.BODY_TOO_LARGE, Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED),
+    *(Reason.KEY_UNKNOWN, Reason.KEY_REVOKED, Reason.KEY_RETIRED, Reason.STREAM_RETIRED),
+    *(Reason.ENROLMENT_REFUSED, Reason.CLAIM_REPEATED, Reason.NOT_FOUND, Reason.CONFLICT),
+)
+"""The refusals that a device's intact request can get from a working server.
+
+After any other refusal, a gateway may have changed or stalled the request. The server may also lack its database or the
+tenant's key file, or may belong to a cell that the tenant has left.
 """
+
+
+def blames_address(reason: str) -> bool:
+    """Whether another address may serve a device's request. `reason` is empty for a success."""
+    return reason not in ("", *REQUEST_REASONS)
 
 
 @dataclass(slots=True)
@@ -55,10 +68,10 @@ class LastResponse:
 class Failover:
     """Applies the module's rules to one client's connection."""
 
-    def __init__(self, connection: Connection, last: LastResponse) -> None:
+    def __init__(self, connection: Connection, last: LastResponse, blames: Callable[[str], bool]) -> None:
         self.should_repeat = False  # Whether the next address may serve the request that has just failed.
         self.has_moved = False  # Whether the latest response came from another address than the last working one.
-        self._connection, self._last = connection, last
+        self._connection, self._last, self._blames = connection, last, blames
         self._failed: list[str | None] = []  # The addresses at which the current request has failed.
         self._left_s: dict[str | None, float] = {}  # The recent departures of rule 3, by address.
         self._has_stayed = False  # Whether the previous failure kept the address.
@@ -89,7 +102,7 @@ class Failover:
         address, last, now_s = self._connection.address, self._last, time.monotonic()
         is_last_relevant = last.address in self._connection.addresses and now_s - last.failed_s < LAST_ADDRESS_S
         self.has_moved = address != last.address and is_last_relevant
-        if reason not in WRONG_SERVER_REASONS:
+        if not self._blames(reason):
             last.address, last.at_s, last.failed_s = address, now_s, math.inf
             return
         last.on_failure(*self._connection.skipped)
@@ -97,7 +110,7 @@ class Failover:
         is_due = address not in self._left_s and len(self._left_s) < MAX_ADDRESSES
         if is_due or (self.has_moved and (reason == Reason.UNAUTHENTICATED or last.working_address)):
             self._left_s[address] = now_s
-            self._leave(tries_all=reason != Reason.UNAUTHENTICATED)
+            self._leave(tries_all=reason not in (Reason.UNAUTHENTICATED, Reason.REQUEST_TIMEOUT))
         last.on_failure(address)
 
     def _leave(self, *, is_outage: bool = False, tries_all: bool = False) -> None:
@@ -121,9 +134,11 @@ class Failover:
 def choose_outcome(outcomes: list[Response | Unreachable]) -> Response:
     """Return or raise the most definite outcome of one request. A broken address must not hide a refusal."""
 
-    def rank(outcome: Response | Unreachable) -> tuple[bool, bool]:
-        is_definite = isinstance(outcome, Response) and outcome.reason not in (Reason.UNAVAILABLE, *CHANGED_HEADERS)
-        return is_definite, _is_refusal(outcome)
+    def rank(outcome: Response | Unreachable) -> tuple[bool, bool, bool]:
+        if not isinstance(outcome, Response):
+            return False, _is_refusal(outcome), False
+        is_definite = outcome.reason in ("", *REQUEST_REASONS, Reason.UNAUTHENTICATED, Reason.SIGNING_UNAVAILABLE)
+        return is_definite, False, outcome.reason != Reason.UNAVAILABLE
 
     if isinstance(outcome := max(reversed(outcomes), key=rank), Unreachable):
         raise outcome

@@ -21,7 +21,7 @@ import msgspec
 from postseal import tracing
 from postseal.device import responses, system
 from postseal.device.connection import Connection, network_error
-from postseal.device.failover import Failover, LastResponse, choose_outcome
+from postseal.device.failover import Failover, LastResponse, blames_address, choose_outcome
 from postseal.device.responses import (
     LONGEST_PAUSE_S,
     MAX_RESPONSE_BYTES,
@@ -134,13 +134,14 @@ class HttpClient:
     success_statuses: tuple[int, ...] = (HTTPStatus.OK,)
     max_response_bytes = MAX_RESPONSE_BYTES
     may_repeat = True  # Every request of a device is safe to repeat.
+    blames_address = staticmethod(blames_address)
 
     def __init__(self, session: Session) -> None:
         self.failed_s = -math.inf  # When a request last got no response from the service.
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.session, self.connection = session, Connection(group=session)
-        self.failover = Failover(self.connection, session.last_response)
+        self.failover = Failover(self.connection, session.last_response, self.blames_address)
         self._lock = threading.Lock()
         self._is_long_poll = self._is_throttled = False
         self._started_s = 0.0  # The start of the latest request.
@@ -336,17 +337,18 @@ class HttpClient:
                 raise RequestLost(problem, advice=advice, code="link_too_slow") from None
             raise network_error(target.hostname, error, is_connected=opened is not None) from None
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
-        return self._on_response(replace(parsed, sent_s=sent_s), has_nonce="postseal-nonce" in response.headers)
+        return self._on_response(method, replace(parsed, sent_s=sent_s), has_nonce="postseal-nonce" in response.headers)
 
-    def _on_response(self, response: Response, *, has_nonce: bool) -> Response:
+    def _on_response(self, method: str, response: Response, *, has_nonce: bool) -> Response:
         self._is_throttled = False
-        self.failover.on_response(response.reason)
+        is_expected = (method, response.reason) == ("GET", Reason.METHOD_NOT_ALLOWED)  # A `probe` asks for this.
+        self.failover.on_response("" if is_expected else response.reason)
         limit_s = math.inf if has_nonce else LONGEST_PAUSE_S  # It may be a proxy's.
         retry_after_s = response.retry_after_s and min(response.retry_after_s, limit_s)
-        return replace(response, retry_after_s=retry_after_s, on_foreign=self._on_foreign_body)
+        return replace(response, retry_after_s=retry_after_s, on_foreign=self.leave_address)
 
-    def _on_foreign_body(self, error: RequestLost) -> None:
-        """Leave a server that responds with some other JSON document. Only the caller can tell that."""
+    def leave_address(self, error: RequestLost) -> None:
+        """Leave the address after a successful response whose body shows a fault. Only the caller can tell that."""
         if self._lock.acquire(blocking=False):
             try:
                 self.failover.on_failure(error, was_connected=True)

@@ -498,7 +498,9 @@ class Sender:
         for event, verdict in zip(events, result[0], strict=True):
             if verdict.reason in UNVERIFIED and not self._outbox.is_damaged(event.number):
                 advice = f"{RETRIES} look for a proxy that changes or truncates request bodies."
-                raise RequestLost(f"an event was damaged in transit ({verdict.reason})", advice=advice)
+                error = RequestLost(f"an event was damaged in transit ({verdict.reason})", advice=advice)
+                job.http.leave_address(error)
+                raise error
         job.has_delivered = True
         return result
 
