@@ -1127,10 +1127,16 @@ def test_bad_blocks_hide_no_waiting_result(home: Path, device: Device, commands:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)
         device.receive(echo)
-    program = "try: Device(home).receive(print)\nexcept HomeUnusable: pass"
-    run_program(home, program, env=with_bad_blocks(home.parent, home / "results", blocks))
-    expected = ["result_damaged"] if len(blocks) == 1 else ["result_damaged", "home_unusable"]
-    assert [condition.code for condition in device.status().conditions] == expected
+    program = """
+for _ in range(2):
+    try:
+        Device(home).receive(print)
+    except HomeUnusable as error:
+        print(error.problem)
+    time.monotonic = lambda read=time.monotonic: read() + 601"""
+    output = run_program(home, program, env=with_bad_blocks(home.parent, home / "results", blocks))
+    assert output.splitlines() == [f"{home / 'results'} cannot be read, so a command could run twice"]
+    assert [condition.code for condition in device.status().conditions] == ["result_damaged"]
     device.sync()
     assert ((status := commands.status(command)).state, status.code) == ("succeeded", code)
 

@@ -152,8 +152,8 @@ def _enrol(
                 database.execute("UPDATE device SET keyid_before = nullif(?, '')", [" ".join(earlier)])
                 if is_replacement:
                     readdress(database, keys)
-                if previous is None or is_replacement:
-                    write_waiting(home, [])  # Any remaining results may belong to another service.
+                if (previous is None or is_replacement) and not write_waiting(home, []):
+                    home.results.unlink(missing_ok=True)  # Any remaining results may belong to another service.
                 discard_snapshot(home.database)  # It is rewritten after the commit, but that can fail.
             _finish(home, store, next_sequences.keys(), is_same_device=previous is not None and not is_replacement)
     if identity.rotating:
@@ -336,7 +336,11 @@ def _require_empty_outbox(database: sqlite3.Connection) -> None:
 def _read_attempts(home: Home) -> dict[str, str]:
     """Return the key id for the hash of each code that was tried since the last enrolment."""
     with suppress(FileNotFoundError, ValueError):  # A damaged file counts as missing.
-        return msgspec.json.decode(read_file(home.attempts)[0], type=dict[str, str])
+        content, bad_blocks = read_file(home.attempts)
+        if bad_blocks:
+            advice = "Check this disk: see `dmesg`. If the fault lasts, delete the file and use a new code."
+            raise HomeUnusable(f"{home.attempts} cannot be read", advice)
+        return msgspec.json.decode(content, type=dict[str, str])
     return {}
 
 

@@ -164,6 +164,13 @@ def measure_wait_s(path: Path) -> float:
     return now_s - since_s
 
 
+def end_wait(path: Path) -> None:
+    """Make the next call of `measure_wait_s` start a new wait."""
+    with suppress(OSError):
+        if path.stat().st_mtime <= time.monotonic():
+            os.utime(path, (STAMP_EPOCH_S, STAMP_EPOCH_S))
+
+
 def stamp(file: Path, ahead_s: float = 0) -> None:
     """Create an empty file whose modification time stores the monotonic clock, as in `measure_wait_s`."""
     with suppress(OSError):
@@ -329,13 +336,15 @@ class FileLock:
         self.holder_pid = self.held_since_s = 0  # The other process at the last failed attempt, if known.
         self.refused_since_s = math.inf  # Since then, every attempt has found another process's lock.
 
-    def is_held(self) -> bool:
-        """Whether another process or thread is known to hold the lock."""
+    def is_held(self, *, is_strict: bool = False) -> bool:
+        """Whether another process or thread is known to hold the lock. `is_strict` raises HomeUnusable for a fault."""
         try:
             self._file.stat()  # Creating the file would count as activity.
             with self.hold(timeout_s=0, poll_s=0):
                 return False
         except OSError as error:
+            if is_strict and error.errno in (errno.EIO, errno.EMFILE):
+                raise file_error(self._file, "read", error) from None
             return isinstance(error, TimeoutError)
 
     @interruptible
@@ -513,8 +522,10 @@ class Conditions:
             raise
         if not stop.is_set():
             self.clear(subject)
-            settling = [file.name.removeprefix("condition.") for file in self._folder.glob("condition.settling*")]
-            for other in ("sending", "receiving", *settling):
+            others = ["sending", "receiving"]
+            with suppress(OSError):
+                others += [file.name.removeprefix("condition.") for file in self._folder.glob("condition.settling*")]
+            for other in others:
                 # A process that has exited cannot clear its own condition.
                 stale = self.get(other)  # A full disk or another PID namespace leaves no process id.
                 if stale and stale.code not in KEY_CODES and not (stale.pid and system.is_running(stale.pid)):

@@ -55,6 +55,10 @@ KEY_PROBLEMS: Final[dict[str, str]] = {
 TOO_MANY_KEYS: Final = "The device has too many keys. Ask an operator to revoke old ones."
 
 
+class KeyUnreadable(KeyUnusable):
+    """The key's file exists, and may be intact."""
+
+
 class SigningKey:
     """An Ed25519 private key."""
 
@@ -139,7 +143,8 @@ class KeyStore:
         except OSError as error:
             reraise_interrupt(error)
             advice = OWNER_ADVICE if isinstance(error, PermissionError) else None  # The key may be intact.
-            raise KeyUnusable(f"the private key {source} cannot be read: {error.strerror}", advice) from None
+            failure = KeyUnusable if isinstance(error, FileNotFoundError) else KeyUnreadable
+            raise failure(f"the private key {source} cannot be read: {error.strerror}", advice) from None
         except ValueError:
             raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
         return self._cache.setdefault(keyid, key)
@@ -469,8 +474,13 @@ class Renewer:
             identity = read_identity(self._store)
             signer, key = self._keys.find(identity.keyid), None  # Fail before a rotation is recorded.
             if identity.rotating:
-                with suppress(HomeUnusable):
+                try:
                     key = self._keys.find(identity.rotating)
+                except KeyUnreadable as error:  # The service may have accepted this key, and retired the current one.
+                    advice = "Check its owner, and this disk: see `dmesg`. If the key is lost, delete the file."
+                    raise KeyUnusable(error.problem, advice) from None
+                except KeyUnusable:
+                    pass
             if key is None:
                 key = self._keys.generate()
                 self._store.write("UPDATE device SET rotating = ?", key.keyid)

@@ -36,7 +36,7 @@ from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
 from postseal.device.responses import LONGEST_PAUSE_S
-from postseal.device.results import Result, Results
+from postseal.device.results import Result, Results, ResultsUnreadable
 from postseal.device.settlements import Settlement, Settlements
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -279,9 +279,6 @@ class Receiver:
                 if not self._results.is_writable():
                     raise  # A command that cannot be recorded could run again.
         if not self._has_room():
-            if self._results.is_unreadable():
-                problem = f"{self._home.results} cannot be read, so a command could run twice"
-                raise HomeUnusable(problem, "Check its owner, and this disk: see `dmesg`. To go on, delete the file.")
             if not self._results.waiting():
                 problem = f"{self._home.results} cannot be allocated, so a command could run twice"
                 raise OutboxFull(problem, "Free some space, and check that this account can write the file.")
@@ -369,7 +366,7 @@ class Receiver:
         orphaned: set[str] = set()
         for project in self._list_projects() - {*self._call.threads}:
             file, subject = self._home.program_lock(project), f"program in {project}"
-            if (lock := FileLock(file)).is_held():
+            if (lock := FileLock(file)).is_held(is_strict=True):
                 orphaned.add(project)
                 problem = f"commands of {project} wait until the program of an earlier receiver has ended"
                 advice = f"If it hangs, end process {lock.holder_pid or f'that has {file} open'}."
@@ -465,12 +462,13 @@ class Receiver:
         def handle_all(leases: list[_Lease], settlements: list[Settlement]) -> None:
             for lease in leases:
                 delivery, verdict = lease.delivery, "release"
-                if not stop.is_set() and not lease.is_late and self._has_room():
-                    span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
-                    with self._watcher.watch(delivery, lease.duration_s), span:
-                        verdict = self._handle(lease)
-                        error = None if verdict in ("delivered", "release") else verdict
-                        tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
+                with suppress(ResultsUnreadable):  # The handler has not started. The next claim reports the fault.
+                    if not stop.is_set() and not lease.is_late and self._has_room():
+                        span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
+                        with self._watcher.watch(delivery, lease.duration_s), span:
+                            verdict = self._handle(lease)
+                            error = None if verdict in ("delivered", "release") else verdict
+                            tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
                 if verdict != "release":
                     self._watcher.clear_crash(delivery, is_ordered=delivery.ordered)
                 fence = {name: getattr(delivery, name) for name in ("project", "sequence", "attempt", "token")}

@@ -9,8 +9,11 @@ gets `result_lost`. A value that does not fit stays in memory, and replaces its 
 
 Results fill the start of the file. Substitutes follow in slots of a fixed size, so that values cannot take their room
 and one bad block does not destroy both lines. A handler starts only if a slot is free for it.
+
+A read fault counts as damage only after POSTPONE_S. Until then, no handler starts and the file is not overwritten.
 """
 
+import math
 import os
 import re
 import zlib
@@ -22,13 +25,13 @@ from typing import Final
 import msgspec
 
 from postseal.device.events import Event
-from postseal.device.home import MAX_BAD_BLOCKS, Home, measure_wait_s, read_file
+from postseal.device.home import MAX_BAD_BLOCKS, Home, end_wait, measure_wait_s, read_file
 from postseal.device.identity import Identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
 from postseal.device.repair import POSTPONE_S
 from postseal.device.store import retry_repaired
-from postseal.errors import DeviceError
+from postseal.errors import DeviceError, HomeUnusable
 from postseal.private_files import open_private, rewrite_in_place
 from postseal.wire.payload import MAX_VALUE_BYTES, RESULT_KEY_PREFIX
 
@@ -40,6 +43,10 @@ DAMAGE_SHOWN_S: Final = 86_400
 WAITING: Final = "results of commands wait outside the outbox"
 
 _log = get_logger("postseal.device")
+
+
+class ResultsUnreadable(HomeUnusable):
+    """A read fault may hide the results of handled commands, and has lasted less than POSTPONE_S."""
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -88,12 +95,19 @@ def _list_slots(size: int) -> range:
 
 
 def _read(home: Home) -> tuple[bytes, bool]:
-    """Return the file's content, and whether it may be overwritten. A fault of the whole disk may end."""
+    """Return the file's content, and whether it may be overwritten. Raises ResultsUnreadable."""
     try:
         content, bad_blocks = read_file(home.results)
     except OSError as error:
-        return b"", isinstance(error, FileNotFoundError)
-    return content, bad_blocks <= MAX_BAD_BLOCKS
+        content, bad_blocks = b"", 0 if isinstance(error, FileNotFoundError) else math.inf
+    if not bad_blocks:
+        end_wait(home.results)
+        return content, True
+    with suppress(OSError):
+        if measure_wait_s(home.results) >= POSTPONE_S:
+            return content, bad_blocks <= MAX_BAD_BLOCKS  # A fault of the whole disk may still end.
+    problem = f"{home.results} cannot be read, so a command could run twice"
+    raise ResultsUnreadable(problem, "Check its owner, and this disk: see `dmesg`. To go on, delete the file.")
 
 
 def _decode(content: bytes) -> tuple[list[Result], bool]:
@@ -151,12 +165,15 @@ def write_waiting(home: Home, results: list[Result], projects: int = 0) -> bool:
         missing = RESULTS_BYTES + (SPARE_SLOTS + projects) * SLOT_BYTES - os.lseek(file.fileno(), 0, os.SEEK_END)
         with suppress(OSError):  # On a full disk, the results use the space that the file already has.
             os.write(file.fileno(), b"\n" * missing)
-        if (content := _arrange(read_file(home.results)[0], results)) is None:
+        (before, bad_blocks), status = read_file(home.results), os.fstat(file.fileno())
+        if (content := _arrange(before, results)) is None:
             return False
         os.lseek(file.fileno(), 0, os.SEEK_SET)
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
+        if bad_blocks:  # If the write has not cured them, the wait of `_read` must not start again.
+            os.utime(home.results, (status.st_atime, status.st_mtime))
         return True
     return False
 
@@ -171,24 +188,21 @@ class Results:
         self._owner: Identity | None = None  # The device that handled the commands of `_in_memory`.
 
     def waiting(self) -> list[Result]:
-        """Return the results that are not in the outbox yet, oldest first."""
+        """Return the results that are not in the outbox yet, oldest first. Raises ResultsUnreadable."""
         return _merge(_decode(_read(self._home)[0])[0] + self._in_memory)
 
     def has_room(self, count: int) -> bool:
-        """Whether `count` handlers may run. Each needs a slot. Once results are waiting, large values must fit too."""
+        """Whether `count` handlers may run. Each needs a slot. Once results are waiting, large values must fit too.
+
+        Raises ResultsUnreadable.
+        """
         content, is_readable = _read(self._home)
         if self._in_memory or not is_readable:
-            return not (self._in_memory or self.is_unreadable())
+            return not self._in_memory
         waiting, _ = _decode(content)
         if len(waiting) + count > len(_list_slots(len(content))):
             return False
         return not waiting or b"\n" * (min(count, RESERVED_VALUES) * 2 * MAX_VALUE_BYTES) in content[:RESULTS_BYTES]
-
-    def is_unreadable(self) -> bool:
-        """Whether a read fault may hide the results of handled commands, and has lasted less than POSTPONE_S."""
-        with suppress(OSError):
-            return not _read(self._home)[1] and measure_wait_s(self._home.results) < POSTPONE_S
-        return True
 
     def is_writable(self) -> bool:
         """Whether the file can be overwritten. On a full disk, a copy-on-write file system refuses that."""
@@ -207,7 +221,9 @@ class Results:
 
     def store(self, *new: Result) -> bool:
         """Put the waiting and the new results into the outbox if possible. Return whether the disk records them all."""
-        content, is_readable = _read(self._home)
+        content, is_readable = b"", False
+        with suppress(ResultsUnreadable):  # The new results must not wait for the file.
+            content, is_readable = _read(self._home)
         on_disk, is_damaged = _decode(content)
         waiting = _merge(on_disk + self._in_memory)
         tenant = self._owner.tenant if self._owner else ""
@@ -233,7 +249,10 @@ class Results:
             if left != waiting or is_damaged or self._in_memory or self.count_slots() < SPARE_SLOTS + self._projects:
                 self._in_memory = left
                 if is_recorded := is_readable and write_waiting(self._home, left, self._projects):
-                    whole = {each.event_identity for each in _decode(_read(self._home)[0])[0] if not each.is_substitute}
+                    whole = set[bytes]()
+                    with suppress(ResultsUnreadable):
+                        written, _ = _decode(_read(self._home)[0])
+                        whole = {each.event_identity for each in written if not each.is_substitute}
                     self._in_memory = [
                         each for each in left if not (each.is_substitute or each.event_identity in whole)
                     ]

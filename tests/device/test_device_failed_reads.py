@@ -1,0 +1,159 @@
+"""A read that fails briefly never counts as an empty or missing file."""
+
+import errno
+import os
+import time
+from collections.abc import Callable, Container, Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from plane import Opened, Plane
+
+from postseal.device import Device, HomeUnusable, OutboxFull, Unreachable, enrolment, identity, receive, results
+from postseal.device.home import FileLock, Home, read_file
+from postseal.device.store import Store
+
+FAULT = OSError(errno.EIO, "Input/output error")
+
+
+@contextmanager
+def failing_reads(numbers: Container[int], fault: str = "open") -> Generator[list[None]]:
+    """Fail these reads of the results file, counted from 0. Yield a list with an item for each read."""
+    reads = list[None]()
+
+    def read(file: Path) -> tuple[bytes, int]:
+        reads.append(None)
+        content, _ = read_file(file)
+        if len(reads) - 1 not in numbers:
+            return content, 0
+        if fault == "open":
+            raise FAULT
+        for start in (starts := {"value": [0], "both lines": [0, results.RESULTS_BYTES]}[fault]):
+            content = content[:start] + bytes(4096) + content[start + 4096 :]
+        return content, len(starts)
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(results, "read_file", read)
+        yield reads
+
+
+@contextmanager
+def unsettled_on_a_full_disk() -> Generator[None]:
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", Mock(side_effect=OutboxFull("the disk is full")))
+        patched.setattr(receive.Receiver, "_settle", Mock())
+        yield
+
+
+def values(device: Device) -> list[object]:
+    device.sync()
+    return [entry.data.get("value") for entry in device.outbox.entries("acknowledged")]
+
+
+@pytest.mark.parametrize("fault", ["open", "value", "both lines"])
+def test_no_failed_read_repeats_a_command(plane: Plane, home: Path, device: Device, opened: Opened, fault: str):
+    handler = Mock(return_value={"run": 1})
+    plane.deliver("sensor")
+    with unsettled_on_a_full_disk():
+        device.receive(handler)
+        plane.make_due()
+        with failing_reads(()) as reads:
+            assert opened(home).receive(handler).duplicates == 1
+        for number in range(len(reads)):
+            plane.make_due()
+            with failing_reads([number], fault), suppress(HomeUnusable, OutboxFull):
+                opened(home).receive(handler)
+    assert (handler.call_count, values(device)) == (1, [{"run": 1}])
+
+
+def test_each_read_fault_gets_its_own_wait(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    plane.deliver("sensor")
+    for _ in range(2):
+        device._results.resume(identity.read_identity(device._store))
+        with failing_reads(range(100)), pytest.raises(HomeUnusable, match="could run twice"):
+            device.receive(print)
+        monkeypatch.setattr(time, "monotonic", lambda read=time.monotonic: read() + results.POSTPONE_S + 1)
+
+
+def test_a_read_outage_leaves_no_condition(device: Device):
+    device.receive(print)
+    with failing_reads(range(100), "value"), suppress(HomeUnusable):
+        device.receive(print)
+    device.receive(print)
+    assert device.status().conditions == []
+
+
+def test_unreadable_results_keep_the_home_from_becoming_another_device(plane: Plane, home: Path, device: Device):
+    plane.deliver("sensor")
+    with unsettled_on_a_full_disk():
+        device.receive(lambda _: {"run": 1})
+    with failing_reads(range(100)), pytest.raises(HomeUnusable):
+        plane.enrol(home, "other")
+    assert values(device) == [{"run": 1}]
+
+
+def test_a_new_device_inherits_no_results(plane: Plane, home: Path, device: Device, tmp_path: Path):
+    plane.deliver("sensor")
+    with unsettled_on_a_full_disk():
+        device.receive(print)
+    (other := Home(tmp_path / "other")).create()
+    (home / "results").rename(other.results)
+    with failing_reads([0]):
+        plane.enrol(other.root, "other")
+    with Device(other.root) as new:
+        assert values(new) == []
+
+
+def fail_for(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, is_hit: Callable[..., bool]) -> None:
+    real = getattr(owner, name)
+
+    def call(*args: object, **options: object) -> object:
+        if is_hit(*args):
+            raise FAULT
+        return real(*args, **options)
+
+    monkeypatch.setattr(owner, name, call)
+
+
+def test_unreadable_attempts_are_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """After a lost response, the service accepts the code only with the same key."""
+    (home := Home(tmp_path / "new")).create()
+    keys = identity.KeyStore(home)
+    key, inode = enrolment._key_for_code(home, keys, "code"), home.attempts.stat().st_ino
+    with monkeypatch.context() as patched:
+        fail_for(patched, os, "read", lambda descriptor, _: os.fstat(descriptor).st_ino == inode)
+        with pytest.raises(HomeUnusable, match="attempts cannot be read"):
+            enrolment._key_for_code(home, keys, "code")
+    assert enrolment._key_for_code(home, keys, "code") is key
+
+
+def test_an_unreadable_key_of_an_interrupted_rotation_is_kept(
+    home: Path, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """The service may have accepted the key, and retired the previous one."""
+    with monkeypatch.context() as patched, suppress(Unreachable):
+        patched.setattr(identity.Renewer, "_register", Mock(side_effect=Unreachable("the response was lost")))
+        device.rotate_key()
+    keyid = identity.read_identity(device._store).rotating
+    with monkeypatch.context() as patched:
+        fail_for(patched, identity, "read_private", lambda file, _: file.stem == keyid)
+        with pytest.raises(HomeUnusable, match="cannot be read"):
+            opened(home).rotate_key()
+    assert opened(home).rotate_key() == keyid
+
+
+def test_an_unreadable_lock_does_not_hide_a_running_program(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    plane.deliver("sensor")
+    with FileLock(lock := device._home.program_lock("apollo")).hold(0, 0):
+        fail_for(monkeypatch, Path, "stat", lambda file: file.name == lock.name)
+        with pytest.raises(HomeUnusable, match="cannot be read"):
+            device.receive(print)
+
+
+def test_a_failed_listing_of_conditions_does_not_fail_a_sync(device: Device, monkeypatch: pytest.MonkeyPatch):
+    fail_for(monkeypatch, Path, "glob", lambda _, pattern: pattern.startswith("condition."))
+    assert device.sync().pending == 0
