@@ -261,6 +261,19 @@ def test_a_backlog_leaves_an_unwritable_outbox_under_a_rate_limit(
     require_once(plane, device, "sensor", sent)
 
 
+def test_an_unwritable_outbox_sends_the_events_above_a_raised_floor(
+    plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.batches.BATCH_EVENTS", 4)
+    for numbers in (range(1, 6), range(6, 20)):
+        with Device(home) as device:
+            send(device, *numbers)
+        if 6 in numbers:
+            plane.raise_floor("sensor", 6, force=True)
+        sync_unwritable(home)
+    assert plane.cursor("sensor") == (19, 19)
+
+
 @pytest.mark.parametrize("shared", [0, 1, 4])
 def test_an_unwritable_outbox_skips_no_events_that_a_clone_has_replaced(
     plane: Plane, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared: int

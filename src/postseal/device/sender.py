@@ -352,8 +352,8 @@ class Sender:
     def _post_unrecorded(self, job: Job) -> str | None:
         """Send batches. Return the reason if the service refuses the whole stream. Raises like `post_batch`.
 
-        An earlier process may have sent many of the events. After a batch without a refusal, the last event that the
-        service has without a gap goes next, alone. Its verdict shows whether the service has a clone's events instead.
+        An earlier process may have sent many of the events, so this skips to the service's cursor. It first sends the
+        event at that cursor alone, and skips only if the service acknowledges it. A clone's event would conflict.
         """
         batcher, last_held = self.batcher, list[PendingEvent]()
         while not job.stop.is_set() and (events := last_held or batcher.next(self._unrecorded)):
@@ -364,7 +364,7 @@ class Sender:
                     result = self._post(job, last_held)
             else:
                 result = self._deliver(job, events)
-            last_held = []
+            is_probe, last_held = bool(last_held), []
             if not result:
                 if batcher.failure and job.idle_s > TIMEOUTS_S:
                     break
@@ -377,6 +377,8 @@ class Sender:
             if any(each.retryable for each in verdicts):
                 raise _deferred()
             if verdicts and not any(each.outcome for each in verdicts):
+                if is_probe:  # The refusal has set `gap_cause`, so no further probe follows.
+                    continue
                 return None
             job.report.acknowledged += sum(bool(each.outcome) for each in verdicts)
             self._unrecorded, job.progress_s = events[-1].sequence, time.monotonic()
