@@ -280,6 +280,33 @@ def test_a_database_that_cannot_take_the_wal_is_reported(home: Path, opened: Ope
     assert (device.status().conditions, len(pending(device))) == ([], 62)
 
 
+def test_the_report_of_one_failed_write_ends_with_the_next_send(home: Path):
+    run_program(home, DIES)
+    code = "send(device := Device(home), 61)\nsend(device, 62)\nprint(device.status().conditions)"
+    assert run_program(home, code, env=with_failing_calls(home.parent, "pwrite64", "device.db")) == "[]\n"
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_the_wait_for_a_read_fault_keeps_a_damaged_wal(
+    home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, *, is_connected: bool
+):
+    """Regression: on a small disk, the check closed the last connection, and SQLite discarded the WAL."""
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(61, 201)])
+    if is_connected:
+        device = opened(home)
+    run_program(home, DIES)
+    wal_bytes = (home / "device.db-wal").stat().st_size
+    scribble(home / "device.db-wal", wal_bytes // 4096 - 1 if is_connected else 0, bytes(8192 if is_connected else 32))
+    if not is_connected:
+        scribble(home / "device.db", 3)
+    monkeypatch.setattr(repair, "READ_RETRY_S", 0)
+    monkeypatch.setattr("postseal.device.store.Store.spare_bytes", lambda *_: 0)
+    monkeypatch.setattr(repair, "delete_damaged", lambda _: None)
+    assert pending(device if is_connected else opened(home))
+    assert (home / "damaged-1" / "device.db-wal").stat().st_size >= wal_bytes
+
+
 @pytest.mark.parametrize(("clock", "is_lost"), [("time", False), ("monotonic", True)])
 def test_only_running_time_ends_the_wait_of_a_repair(home: Path, opened: Opened, clock: str, *, is_lost: bool):
     """Regression: a step of the wall clock, or a night without power, gave up all events."""

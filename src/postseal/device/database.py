@@ -6,7 +6,7 @@ import sqlite3
 import time
 import zlib
 from collections.abc import Generator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -270,6 +270,20 @@ def is_intact(database: sqlite3.Connection) -> bool:
         return result == "ok" and has_our_schema(database)
     except (sqlite3.DatabaseError, UnicodeDecodeError):
         return False
+
+
+def are_files_intact(file: Path) -> bool:
+    """Check the database, its WAL and its snapshot. The connection is read-only, so it never deletes the WAL."""
+    wal, snapshot = Path(f"{file}-wal"), repair.read_snapshot(file)
+    with suppress(sqlite3.DatabaseError, UnicodeDecodeError, OSError):
+        if file.stat().st_size < repair.PAGE:  # Any connection deletes the WAL of an empty file.
+            return False
+        has_wal = wal.exists() and wal.stat().st_size > 0
+        # A full disk has no room for a WAL index, and an immutable file needs none.
+        with closing(connect(file, mode="ro" if has_wal else "ro&immutable=1")) as database:
+            if is_intact(database) and not (has_wal and repair.has_gap(wal)):
+                return snapshot is None or not contradicts(database, snapshot)
+    return False
 
 
 def is_damage(error: Exception, database: sqlite3.Connection | None) -> bool:

@@ -261,7 +261,7 @@ class Receiver:
 
     def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
         """Return whether to claim again. `count` claims preceded the failed one, and `address` had worked last."""
-        if not isinstance(error, RequestLost):  # `HttpClient` repeats no claim at the next address.
+        if not isinstance(error, RequestLost):  # `HttpClient` repeats no claim at the next address, so this does.
             return self._http.failover.should_repeat and count + 1 < MAX_ADDRESSES
         if self._claims.stop.is_set() or not self._claims.lost:
             return False

@@ -274,7 +274,7 @@ def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
         if count > MAX_BAD_BLOCKS and READ_RETRY_S <= waited_s < POSTPONE_S:
             advice = f"If the fault lasts for {POSTPONE_S / 60:g} minutes, the device goes on without their events."
             raise HomeUnusable(f"{count} blocks of {file} cannot be read", f"{DISK_ADVICE[errno.EIO]} {advice}")
-        if waited_s >= READ_RETRY_S and time.monotonic() >= until_s:  # An earlier call may have seen other pages fail.
+        if waited_s >= READ_RETRY_S and time.monotonic() >= until_s:  # Each call retries before it gives up.
             return
         time.sleep(READ_RETRY_S / 20)
     os.utime(folder)  # If this repair fails, the next fault gets a wait of its own.

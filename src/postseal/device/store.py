@@ -35,6 +35,7 @@ from postseal.device.database import (
     Checksum,
     Damaged,
     Inode,
+    are_files_intact,
     connect,
     contradicts,
     create,
@@ -98,6 +99,7 @@ class Store:
         self._wal_inode: Inode = None
         self._wal_index_inode: Inode = None
         self._conditions = Conditions(file.parent)
+        self._has_failed_checkpoint = False  # Only a checkpoint that succeeds ends the condition.
         self._lock_file = file.with_name("writing")
         self._file_lock = FileLock(self._lock_file, self._explain_lock)
         self._writers = defaultdict[bool, list[SimpleQueue[None]]](list)  # The queues of `_write_lock`.
@@ -172,7 +174,7 @@ class Store:
             if (spare_bytes := self.spare_bytes()) < RESERVE_BYTES:
                 repair.delete_damaged(self._file)
             # A WAL that no longer fits into the database would block every write, including deletions.
-            if spare_bytes < 2 * CHECKPOINT_BYTES or _size(self._wal) > CHECKPOINT_BYTES:
+            if spare_bytes < 2 * CHECKPOINT_BYTES or _size(self._wal) > CHECKPOINT_BYTES or self._has_failed_checkpoint:
                 self._checkpoint(current, "PASSIVE")
             if durable and (_size(self._lock_file) != WAL_SAFE or not self._has_secured_wal):
                 self._secure_wal(current)
@@ -388,9 +390,11 @@ class Store:
             [[is_busy, *_]] = self._execute_syncing(connection, f"PRAGMA wal_checkpoint({mode})")
         except sqlite3.OperationalError as error:
             if result_code(error) == sqlite3.SQLITE_IOERR_WRITE:  # Sends still succeed, so nothing else shows this.
+                self._has_failed_checkpoint = True
                 text = f"{self._file} cannot be written, so {self._wal.name} will grow until the disk is full"
                 self._conditions.report(WRITING, "disk_error", text, MESSAGES[sqlite3.SQLITE_IOERR][1])
             return result_code(error)
+        self._has_failed_checkpoint = False
         self._conditions.clear(WRITING)
         return sqlite3.SQLITE_BUSY if is_busy else sqlite3.SQLITE_OK
 
@@ -471,7 +475,8 @@ class Store:
                 self._note_write_error(error)
                 if connection is not None and connection is not self._connection:
                     connection.close()  # Its exclusive lock would block the check.
-                if may_be_read_fault(error) and self._outwait_read_fault(is_immutable=is_immutable):
+                if may_be_read_fault(error) and self._can_avoid_repair():
+                    self._disconnect()  # The fault may have interrupted the checks of `_connect`.
                     raise Repaired(f"a read of {self._file} failed", "Try again.") from None
                 if isinstance(error, Damaged) or is_damage(error, self._connection):
                     raise Damaged(self.inode) from None
@@ -488,22 +493,15 @@ class Store:
                 if connection is not None and connection is not self._connection:
                     connection.close()
 
-    def _outwait_read_fault(self, *, is_immutable: bool) -> bool:
-        """Return whether the database proves intact within READ_RETRY_S. With room for a copy, return False at once.
+    def _can_avoid_repair(self) -> bool:
+        """Return whether the disk has no room for a copy, and the database proves intact within READ_RETRY_S.
 
         A repair that does not fit stops the device, and cannot be undone while other processes have the files open.
         """
         if _size(self._file) + _size(self._wal) <= self.spare_bytes():
             return False
         until_s = time.monotonic() + repair.READ_RETRY_S
-        while True:
-            with suppress(sqlite3.DatabaseError, UnicodeDecodeError, OSError, Damaged, DeviceError):
-                if not (_size(self._wal) and repair.has_gap(self._wal)):  # Otherwise the repair needs the WAL.
-                    self._disconnect()  # The fault may have interrupted `_open`.
-                    connection = self._open(is_immutable=is_immutable)
-                    with nullcontext() if connection is self._connection else closing(connection):
-                        if is_intact(connection):
-                            break
+        while not are_files_intact(self._file):
             if time.monotonic() >= until_s:
                 return False
             time.sleep(repair.READ_RETRY_S / 20)

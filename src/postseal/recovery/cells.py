@@ -198,7 +198,7 @@ SELECT setval('stream_ids', greatest(last_value, (last_value >> %(bits)s << %(bi
 
 
 async def skip_stream_ids(connection: Connection) -> None:
-    """After a restore, skip the ids that the cell gave out after the backup. Their tenant may be in another cell."""
+    """After a restore, skip the ids given out since the backup. An id that two cells use would prevent moves."""
     await connection.execute(SKIP_STREAM_IDS, {"bits": CELL_BITS})
 
 
