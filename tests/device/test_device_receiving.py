@@ -8,8 +8,8 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from hostile import answer, between, forward, listening
-from plane import BOOT_ID, Opened, Plane, beat, set_url
+from hostile import answer, between, forward, listening, problem
+from plane import BOOT_ID, Opened, Plane, beat, send, set_url
 
 from fleet import as_owner
 from postseal.cli import own_device
@@ -274,6 +274,24 @@ def test_signing_key_endorsed_by_the_old_key_is_trusted(
     assert len(device.status().identity.trusted) == (1 if is_full else 2)
 
 
+def test_a_new_device_claims_nothing_until_the_service_can_sign_its_key_set(
+    plane: Plane, tmp_path: Path, opened: Opened
+):
+    """Regression: a server without the key's file let the device use up the attempts of its commands."""
+    keyless = [answer("503 No", problem("signing_unavailable", retryable=True))]
+    with listening(
+        between(plane.url, lambda request: keyless[0] if keyless and b"/keyset" in request else None)
+    ) as port:
+        plane.enrol(tmp_path / "new", "new", url=f"http://127.0.0.1:{port}")
+        plane.deliver("new")
+        send(device := opened(tmp_path / "new"), 1)
+        assert (device.sync().acknowledged, device.status().conditions) == (1, [])
+        with pytest.raises(Unreachable, match="copy its file to every server"):
+            device.receive(print)
+        keyless.clear()
+        assert device.receive(print).handled == 1
+
+
 def test_a_device_that_only_sends_follows_the_signing_keys(plane: Plane, home: Path, opened: Opened):
     """It kept trusting a revoked key. Each sync is that of a new process, which must not fetch an unchanged set."""
     fetches, responses = list[bytes](), [answer("403 Forbidden", b"<html>")]
@@ -306,8 +324,8 @@ def test_signing_keys_in_transit_do_not_reach_another_tenant(
     """Unlike a receiver, the upkeep holds no lock that keeps `init` from changing the tenant."""
     fetch, enrolled = trust.fetch_keyset, list[object]()
 
-    def fetch_then_enrol(*arguments: Any) -> Any:
-        fetched: Any = fetch(*arguments)
+    def fetch_then_enrol(*arguments: Any, **options: Any) -> Any:
+        fetched: Any = fetch(*arguments, **options)
         plane.with_tenant().enrol(home, "sensor")
         enrolled.append(Device.inspect(home).identity.trusted)
         return SimpleNamespace(version=2**50, trusted=fetched.trusted)

@@ -376,7 +376,7 @@ def _redeem(
         session.credential = enrolment.credential
         next_sequences = _read_next_sequences(store, http, enrolment)
         try:
-            signing_keys = _repeat_read(partial(fetch_keyset, get, tenant, {}, 0))
+            signing_keys = _repeat_read(partial(fetch_keyset, get, tenant, {}, 0, is_optional=True))
         except KeysetRefused as refused:
             raise HomeUnusable(f"the tenant's key set is not valid: {refused}", "Ask the service's operator.") from None
     identity = Identity(

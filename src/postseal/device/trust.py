@@ -28,17 +28,26 @@ class _PublicKeys(msgspec.Struct, frozen=True):
 
 
 def fetch_keyset(
-    get: Callable[[str], Response], tenant: str, trusted: Mapping[str, bytes], version: int
+    get: Callable[[str], Response],
+    tenant: str,
+    trusted: Mapping[str, bytes],
+    version: int,
+    *,
+    is_optional: bool = False,
 ) -> keyset.Keyset | None:
-    """Fetch the tenant's signing keys, if any. Raises KeysetRefused. An empty `trusted` means trust on first use."""
+    """Fetch the tenant's signing keys, if any. Raises KeysetRefused. An empty `trusted` means trust on first use.
+
+    If the service cannot sign the set, this raises Unreachable, or returns None with `is_optional`.
+    """
     if not trusted and not get("/v1/keys").read(_PublicKeys).keys:
         return None  # A tenant needs no signing key. Asking for the signed set would be audited as a refusal.
     response = get("/v1/keyset")
     if response.reason == Reason.SIGNING_UNAVAILABLE:
-        if trusted:  # A trusted key may have been revoked.
-            advice = "Ask an operator to activate a signing key, and to copy its file to every server."
-            raise Unreachable("the service cannot sign its key set", advice=advice, code=response.reason)
-        return None
+        if is_optional:
+            return None
+        # A trusted key may have been revoked. Without a trusted key, each claim would cost its command an attempt.
+        advice = "Ask an operator to activate a signing key, and to copy its file to every server."
+        raise Unreachable("the service cannot sign its key set", advice=advice, code=response.reason)
     response.read(keyset.SignedKeyset)
     if not trusted:
         return keyset.trust_on_first_use(response.body, tenant=tenant)
@@ -70,8 +79,8 @@ class TrustedKeys:
         The announcement is not signed, so it does not replace `refresh` before a claim.
         """
         self.resume(read_identity(self._store))
-        if version > self._read_identity().keyset_version:
-            self._refresh(KEYSET_MAX_AGE_S if self._is_replaced else KEYSET_RETRY_S)
+        if version > (identity := self._read_identity()).keyset_version:
+            self._refresh(KEYSET_MAX_AGE_S if self._is_replaced else KEYSET_RETRY_S, is_optional=not identity.trusted)
 
     def verify(self, envelope: Envelope) -> Identity:
         """Return the identity that trusts the envelope's signature. Raises Refused and Unreachable."""
@@ -91,9 +100,16 @@ class TrustedKeys:
             return replace(stored, trusted=latest.trusted(), keyset_version=latest.version)
         return stored
 
-    def _fetch(self, identity: Identity) -> keyset.Keyset | None:
+    def _fetch(self, identity: Identity, *, is_optional: bool) -> keyset.Keyset | None:
         """If no trusted key has signed the set, ask the next address. A server may lack the old keys' files."""
-        fetch = partial(fetch_keyset, self._http.get, identity.tenant, identity.trusted, identity.keyset_version)
+        fetch = partial(
+            fetch_keyset,
+            self._http.get,
+            identity.tenant,
+            identity.trusted,
+            identity.keyset_version,
+            is_optional=is_optional,
+        )
         try:
             return fetch()
         except keyset.KeysetUntrusted:
@@ -103,12 +119,12 @@ class TrustedKeys:
                     return fetch()
             raise
 
-    def _refresh(self, max_age_s: float) -> None:
+    def _refresh(self, max_age_s: float, *, is_optional: bool = False) -> None:
         if uptime_s() - self._fetched_s < max_age_s:
             return
         identity = self._read_identity()
         try:
-            latest = self._fetch(identity)
+            latest = self._fetch(identity, is_optional=is_optional)
         except RequestLost as error:  # The device would miss the revocation of a key.
             problem = f"commands wait until the signing keys are refreshed: {error.problem}"
             advice = f"{error.advice} A proxy must allow GET /v1/keys and GET /v1/keyset."
