@@ -281,6 +281,19 @@ async def test_a_failing_webhook_causes_no_loop_and_misses_nothing(watched: Watc
     assert len(webhook.rows()) == 2
 
 
+async def test_a_process_that_cannot_sign_leaves_the_tenant_to_the_others(
+    watched: Watched, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the same process won every evaluation, so no alert arrived."""
+    monkeypatch.setattr(alerts, "EVALUATE_EVERY_S", 600.0)
+    webhook = new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    keyless = outbox_of(Settings(signing_keys_dir=str(tmp_path / "empty")), watched.outbox.database)
+    await Watched(access, watched.operator, keyless).evaluate(CLONE)
+    await watched.evaluator().once()
+    assert len(webhook.rows()) == 1
+
+
 async def test_a_slow_signer_pushes_all_alerts_without_a_warning(
     watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
 ):

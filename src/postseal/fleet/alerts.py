@@ -293,6 +293,9 @@ WHERE tenant = (
 )
 RETURNING tenant
 """
+RELEASE_TENANT: LiteralString = """
+UPDATE alert_feeds SET evaluated_at = now() - make_interval(secs => %(every_s)s) WHERE tenant = %(tenant)s
+"""
 LOCK_FEED: LiteralString = "SELECT FROM alert_feeds WHERE tenant = %(tenant)s FOR NO KEY UPDATE"
 # Only changes are written, so a lasting problem costs no writes.
 OBSERVE: LiteralString = """
@@ -465,6 +468,8 @@ class Evaluator:
                     if isinstance(result, NotEnqueued):
                         if result.tried:  # Otherwise only the time for signing has run out.
                             _log.warning("alerts_not_pushed", tenant=operator.tenant, code=result.code.value)
+                        if result.reason is Reason.SIGNING_UNAVAILABLE:  # Another process may have the key's file.
+                            await operator.transact(Operator.execute, RELEASE_TENANT, every_s=EVALUATE_EVERY_S)
                         # A conflict would last for ever, and block all later alerts.
                         if result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
                             return
