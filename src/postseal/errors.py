@@ -264,6 +264,7 @@ PATTERNS: Final = {
     "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}": "a UUID in lower case",
     "[a-z_][a-z0-9_]{0,39}": "1 to 40 characters of a-z, 0-9 and _ that do not begin with a digit",
     "(debug|info|warning|error)": "debug, info, warning or error",
+    r"https?://[^/\\s]+": "a URL without a path or a final slash",
 }
 _TYPES: Final = {
     "str": "a string",

@@ -205,11 +205,13 @@ def load_settings(
 
 def _from_file(file: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(file.read_text("utf-8"))
+        return tomllib.loads(file.read_text("utf-8-sig"))
     except OSError as error:
         raise StartupError(f"cannot read the settings file {file}: {error.strerror}") from None
-    except (ValueError, RecursionError):
-        raise StartupError(f"the settings file {file} is not valid TOML") from None
+    except (ValueError, RecursionError) as error:  # The rest of the message may quote a secret.
+        line = re.search(r"\(at (line \d+), column \d+\)\Z", str(error))
+        advice = f"check {line[1]}" if line else "check its end, and that it is UTF-8"
+        raise StartupError(f"the settings file {file} is not valid TOML: {advice}") from None
 
 
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:

@@ -51,7 +51,8 @@ def assert_startup_fails(cli: Cli, monkeypatch: pytest.MonkeyPatch, message: str
         ("DATABSE_URL", CANARY, "the variable POSTSEAL_DATABSE_URL is not a setting: correct or remove it"),
         ("CONFIG", "typo.toml", "unknown setting 'databaseurl'"),
         ("CONFIG", "none.toml", "cannot read the settings file none.toml: No such file or directory"),
-        ("CONFIG", "wrong.pgpass", "the settings file wrong.pgpass is not valid TOML"),
+        ("CONFIG", "wrong.pgpass", "the settings file wrong.pgpass is not valid TOML: check line 1"),
+        ("CONSOLE_URL", "https://example.net/", "expected a URL without a path or a final slash"),
         ("DATA_DIR", "/dev/null/home", "cannot use /dev/null/home: .*choose another --data-dir"),
     ],
 )

@@ -82,7 +82,7 @@ def serve(
             try:
                 console = stack.enter_context(bind_console(settings))
             except StartupError as error:
-                _log.warning("console_not_started", why=str(error), advice="set `console_port` to a free port")
+                _log.warning("console_not_started", why=str(error), advice="check `console_host` and `console_port`")
             else:
                 addresses["consoleUrl"] = address_of(console)
                 _log.info(

@@ -87,7 +87,7 @@ def bind(host: str, port: int) -> socket.socket:
         return socket.create_server((host, port), family=family, backlog=BACKLOG)
     except OSError as error:
         # Python's message repeats the address, and resolver errors have no system error number.
-        cause = error.strerror if isinstance(error, socket.gaierror) else os.strerror(error.errno or 0)
+        cause = os.strerror(code) if (code := error.errno or 0) >= 0 else "the host name cannot be resolved"
         raise StartupError(f"cannot listen on {host} port {port}: {cause}") from None
 
 

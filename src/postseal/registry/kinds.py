@@ -142,7 +142,8 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
     except SchemaError as error:
         raise AdminError(Reason.REQUEST_INVALID, f"the schema is invalid at {error}") from None
     if (folder := operator.settings.kinds_dir) and Path(folder, f"{name}.json").exists():  # noqa: ASYNC240 - one stat
-        raise AdminError(Reason.CONFLICT, f"the deployment defines {name} in `kinds_dir`: choose another name")
+        advice = "choose another name, or restart the service if the file is new"
+        raise AdminError(Reason.CONFLICT, f"the deployment defines {name} in `kinds_dir`: {advice}")
     rows = await operator.fetch(
         StoredKind, PUT_KIND, kind=name, text=text, account=operator.account, max_kinds=MAX_KINDS
     )
