@@ -329,7 +329,6 @@ def test_single_calls_pass_a_gateway_that_damages_requests(
 @pytest.mark.parametrize(
     ("method", "reason", "stays"),
     [
-        ("POST", "request_timeout", False),
         ("POST", "a_future_reason", False),
         ("POST", "key_unknown", True),
         ("GET", "method_not_allowed", True),
@@ -342,6 +341,19 @@ def test_a_device_stays_only_after_a_refusal_that_it_can_cause(method: str, reas
         closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
     ):
         assert client.request(method, "/", None, {}, 0).reason == (reason if stays else "")
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("reason", ["request_timeout", "request_invalid"])
+def test_the_next_address_hides_no_refusal(reason: str):
+    """A timeout is not even repeated, because the timeouts of a slow link would add up."""
+    other = answer("200 OK", b"{}") if reason == "request_timeout" else answer("404 No", b"<html>")
+    with (
+        listening(responding(other)) as port,
+        listening(responding(answer("400 No", problem(reason))), at=("127.0.0.2", port)),
+        closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
+    ):
+        assert client.request("POST", "/", None, {}, 0).reason == reason
 
 
 @pytest.mark.usefixtures("two_addresses")

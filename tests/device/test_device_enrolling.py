@@ -488,7 +488,7 @@ def test_an_event_that_outgrows_the_limit_is_rejected_and_leaves_no_gap(
         patched.setattr(
             enrolment,
             "fetch_keyset",
-            lambda *_: patched.setattr(wire_payload.encode_payload, "__defaults__", ({}, largest)),
+            lambda *_, **_options: patched.setattr(wire_payload.encode_payload, "__defaults__", ({}, largest)),
         )
         plane.enrol(home, "sensor-renamed")
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["payload_invalid"]

@@ -3,7 +3,7 @@
 1. A failure makes the client leave the address. It goes to the address that works for its session, or else to the next.
 2. A gateway's 4xx at an address that has just worked is probably about the request. The client stays, but never twice
    in a row.
-3. A refusal by the service blames the address, unless the client can cause it: see REQUEST_REASONS.
+3. A refusal by the service blames the address, unless it is one of the REQUEST_REASONS.
    The client then leaves each of up to MAX_ADDRESSES addresses once in RECONNECT_S.
    In a database outage, the whole fleet gets these responses, and must not flood the proxy with new connections.
    The limit does not apply while another address works, or if another one accepted the credential last.
@@ -33,11 +33,13 @@ REQUEST_REASONS: Final = (
     *(Reason.KEY_UNKNOWN, Reason.KEY_REVOKED, Reason.KEY_RETIRED, Reason.STREAM_RETIRED),
     *(Reason.ENROLMENT_REFUSED, Reason.CLAIM_REPEATED, Reason.NOT_FOUND, Reason.CONFLICT),
 )
-"""The refusals that a device's intact request can get from a working server.
+"""The refusals that show that an address works.
 
 After any other refusal, a gateway may have changed or stalled the request. The server may also lack its database or the
 tenant's key file, or may belong to a cell that the tenant has left.
 """
+AMBIGUOUS_REASONS: Final = (Reason.UNAUTHENTICATED, Reason.SIGNING_UNAVAILABLE, Reason.REQUEST_INVALID)
+"""These refusals blame the address, but a working server can give them too. So they outrank a gateway's error."""
 
 
 def blames_address(reason: str) -> bool:
@@ -110,7 +112,8 @@ class Failover:
         is_due = address not in self._left_s and len(self._left_s) < MAX_ADDRESSES
         if is_due or (self.has_moved and (reason == Reason.UNAUTHENTICATED or last.working_address)):
             self._left_s[address] = now_s
-            self._leave(tries_all=reason not in (Reason.UNAUTHENTICATED, Reason.REQUEST_TIMEOUT))
+            self._leave(tries_all=reason != Reason.UNAUTHENTICATED)
+            self.should_repeat &= reason != Reason.REQUEST_TIMEOUT  # On a slow link, the timeouts would add up.
         last.on_failure(address)
 
     def _leave(self, *, is_outage: bool = False, tries_all: bool = False) -> None:
@@ -137,7 +140,7 @@ def choose_outcome(outcomes: list[Response | Unreachable]) -> Response:
     def rank(outcome: Response | Unreachable) -> tuple[bool, bool, bool]:
         if not isinstance(outcome, Response):
             return False, _is_refusal(outcome), False
-        is_definite = outcome.reason in ("", *REQUEST_REASONS, Reason.UNAUTHENTICATED, Reason.SIGNING_UNAVAILABLE)
+        is_definite = outcome.reason in ("", *REQUEST_REASONS, *AMBIGUOUS_REASONS)
         return is_definite, False, outcome.reason != Reason.UNAVAILABLE
 
     if isinstance(outcome := max(reversed(outcomes), key=rank), Unreachable):

@@ -341,7 +341,7 @@ class HttpClient:
 
     def _on_response(self, method: str, response: Response, *, has_nonce: bool) -> Response:
         self._is_throttled = False
-        is_expected = (method, response.reason) == ("GET", Reason.METHOD_NOT_ALLOWED)  # A `probe` asks for this.
+        is_expected = (method, response.reason) == ("GET", Reason.METHOD_NOT_ALLOWED)  # `probe` GETs a POST route.
         self.failover.on_response("" if is_expected else response.reason)
         limit_s = math.inf if has_nonce else LONGEST_PAUSE_S  # It may be a proxy's.
         retry_after_s = response.retry_after_s and min(response.retry_after_s, limit_s)
