@@ -77,6 +77,31 @@ def test_each_read_fault_gets_its_own_wait(plane: Plane, device: Device, monkeyp
         monkeypatch.setattr(time, "monotonic", lambda read=time.monotonic: read() + results.POSTPONE_S + 1)
 
 
+def test_a_single_bad_block_delays_commands_only_briefly(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """A restart begins the wait again, and some devices never run for ten minutes."""
+    device.receive(print)
+    plane.deliver("sensor")
+    with failing_reads(range(999), "value"):
+        with pytest.raises(HomeUnusable):
+            device.receive(print)
+        monkeypatch.setattr(time, "monotonic", lambda read=time.monotonic: read() + 62)
+        assert device.receive(print).handled == 1
+
+
+def test_a_sync_sends_the_results_in_memory_while_the_file_is_unreadable(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    def handle(_command: object) -> dict[str, int]:
+        monkeypatch.setattr(results, "write_waiting", Mock(return_value=False))
+        return {"run": 1}
+
+    plane.deliver("sensor")
+    with unsettled_on_a_full_disk(), suppress(OutboxFull):
+        device.receive(handle)
+    with failing_reads(range(999)):
+        assert values(device) == [{"run": 1}]
+
+
 def test_a_read_outage_leaves_no_condition(device: Device):
     device.receive(print)
     with failing_reads(range(100), "value"), suppress(HomeUnusable):

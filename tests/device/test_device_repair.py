@@ -280,10 +280,15 @@ def test_a_database_that_cannot_take_the_wal_is_reported(home: Path, opened: Ope
     assert (device.status().conditions, len(pending(device))) == ([], 62)
 
 
-def test_the_report_of_one_failed_write_ends_with_the_next_send(home: Path):
+def test_a_failed_checkpoint_is_repeated_after_a_pause(home: Path):
+    """The report outlived the fault. But each try rewrites the WAL, so a send must not always try."""
     run_program(home, DIES)
-    code = "send(device := Device(home), 61)\nsend(device, 62)\nprint(device.status().conditions)"
-    assert run_program(home, code, env=with_failing_calls(home.parent, "pwrite64", "device.db")) == "[]\n"
+    code = """device = Device(home)
+for number, passed_s in [(61, 0), (62, 0), (63, 3_600)]:
+    time.monotonic = lambda: passed_s
+    send(device, number)
+    print(len(device.status().conditions), end="")"""
+    assert run_program(home, code, env=with_failing_calls(home.parent, "pwrite64", "device.db")) == "110"
 
 
 @pytest.mark.parametrize("is_connected", [False, True])

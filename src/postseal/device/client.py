@@ -255,10 +255,9 @@ class Device:
     def _sync(
         self, retry_for_s: float, stop: threading.Event, needed: set[str] | None = None, *, waits: bool = False
     ) -> SyncReport:
-        with suppress(DeviceError):  # The receiver or a later sync stores them.
-            if self._results.waiting():
-                with self._home.lock("receiving", waits=False):
-                    self._results.resume(read_identity(self._store))
+        if self._results.may_have_waiting():
+            with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
+                self._results.resume(read_identity(self._store))
         return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits))
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:

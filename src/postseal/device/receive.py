@@ -261,7 +261,7 @@ class Receiver:
 
     def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
         """Return whether to claim again. `count` claims preceded the failed one, and `address` had worked last."""
-        if not isinstance(error, RequestLost):  # `HttpClient` repeats no claim at the next address, so this does.
+        if not isinstance(error, RequestLost):  # `HttpClient` leaves a claim's repeats to this function.
             return self._http.failover.should_repeat and count + 1 < MAX_ADDRESSES
         if self._claims.stop.is_set() or not self._claims.lost:
             return False
@@ -462,7 +462,7 @@ class Receiver:
         def handle_all(leases: list[_Lease], settlements: list[Settlement]) -> None:
             for lease in leases:
                 delivery, verdict = lease.delivery, "release"
-                with suppress(ResultsUnreadable):  # The handler has not started. The next claim reports the fault.
+                with suppress(ResultsUnreadable):  # The handler has not started. The next claim checks again.
                     if not stop.is_set() and not lease.is_late and self._has_room():
                         span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
                         with self._watcher.watch(delivery, lease.duration_s), span:

@@ -10,7 +10,7 @@ gets `result_lost`. A value that does not fit stays in memory, and replaces its 
 Results fill the start of the file. Substitutes follow in slots of a fixed size, so that values cannot take their room
 and one bad block does not destroy both lines. A handler starts only if a slot is free for it.
 
-A read fault counts as damage only after POSTPONE_S. Until then, no handler starts and the file is not overwritten.
+A read fault counts as damage only after a wait. Until then, no handler starts and the file is not overwritten.
 """
 
 import math
@@ -40,13 +40,14 @@ SLOT_BYTES: Final = 640  # A substitute with the longest names, and its line bre
 SPARE_SLOTS: Final = 250  # The file also has one slot per project, because all their handlers may run at once.
 RESERVED_VALUES: Final = 4  # Reserving room for every handler's value would let a few that hang stop all others.
 DAMAGE_SHOWN_S: Final = 86_400
+BAD_BLOCK_WAIT_S: Final = 60.0  # For up to MAX_BAD_BLOCKS. A larger read fault gets POSTPONE_S.
 WAITING: Final = "results of commands wait outside the outbox"
 
 _log = get_logger("postseal.device")
 
 
 class ResultsUnreadable(HomeUnusable):
-    """A read fault may hide the results of handled commands, and has lasted less than POSTPONE_S."""
+    """A read fault may hide the results of handled commands, and may still end."""
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -104,7 +105,7 @@ def _read(home: Home) -> tuple[bytes, bool]:
         end_wait(home.results)
         return content, True
     with suppress(OSError):
-        if measure_wait_s(home.results) >= POSTPONE_S:
+        if measure_wait_s(home.results) >= (BAD_BLOCK_WAIT_S if bad_blocks <= MAX_BAD_BLOCKS else POSTPONE_S):
             return content, bad_blocks <= MAX_BAD_BLOCKS  # A fault of the whole disk may still end.
     problem = f"{home.results} cannot be read, so a command could run twice"
     raise ResultsUnreadable(problem, "Check its owner, and this disk: see `dmesg`. To go on, delete the file.")
@@ -172,7 +173,7 @@ def write_waiting(home: Home, results: list[Result], projects: int = 0) -> bool:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
-        if bad_blocks:  # If the write has not cured them, the wait of `_read` must not start again.
+        if bad_blocks:  # The blocks may stay unreadable, and the wait of `_read` must not start again.
             os.utime(home.results, (status.st_atime, status.st_mtime))
         return True
     return False
@@ -190,6 +191,12 @@ class Results:
     def waiting(self) -> list[Result]:
         """Return the results that are not in the outbox yet, oldest first. Raises ResultsUnreadable."""
         return _merge(_decode(_read(self._home)[0])[0] + self._in_memory)
+
+    def may_have_waiting(self) -> bool:
+        """Whether `store` may have work to do."""
+        with suppress(ResultsUnreadable):
+            return bool(self.waiting())
+        return bool(self._in_memory)
 
     def has_room(self, count: int) -> bool:
         """Whether `count` handlers may run. Each needs a slot. Once results are waiting, large values must fit too.

@@ -67,6 +67,7 @@ STALLED_S: Final = 1.0  # If a queue for the write lock stands still for this lo
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, because other programs may fill the disk.
 VACUUM_PAGES: Final = 16  # Per transaction. Moving a page changes up to three others, and all must fit the reserve.
+CHECKPOINT_RETRY_S: Final = 60.0  # After each failure, the next durable transaction rewrites the WAL.
 WAL_SAFE, WAL_IN_DOUBT, WAL_FAILED = range(3)
 WAL_INDEX_ERRORS: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY}
 WRITING: Final = "writing the database"  # The subject of a condition.
@@ -99,7 +100,7 @@ class Store:
         self._wal_inode: Inode = None
         self._wal_index_inode: Inode = None
         self._conditions = Conditions(file.parent)
-        self._has_failed_checkpoint = False  # Only a checkpoint that succeeds ends the condition.
+        self._retry_checkpoint_s = math.inf  # When to check whether a failure to write the database has ended.
         self._lock_file = file.with_name("writing")
         self._file_lock = FileLock(self._lock_file, self._explain_lock)
         self._writers = defaultdict[bool, list[SimpleQueue[None]]](list)  # The queues of `_write_lock`.
@@ -174,7 +175,11 @@ class Store:
             if (spare_bytes := self.spare_bytes()) < RESERVE_BYTES:
                 repair.delete_damaged(self._file)
             # A WAL that no longer fits into the database would block every write, including deletions.
-            if spare_bytes < 2 * CHECKPOINT_BYTES or _size(self._wal) > CHECKPOINT_BYTES or self._has_failed_checkpoint:
+            if (
+                spare_bytes < 2 * CHECKPOINT_BYTES
+                or _size(self._wal) > CHECKPOINT_BYTES
+                or time.monotonic() >= self._retry_checkpoint_s
+            ):
                 self._checkpoint(current, "PASSIVE")
             if durable and (_size(self._lock_file) != WAL_SAFE or not self._has_secured_wal):
                 self._secure_wal(current)
@@ -390,11 +395,11 @@ class Store:
             [[is_busy, *_]] = self._execute_syncing(connection, f"PRAGMA wal_checkpoint({mode})")
         except sqlite3.OperationalError as error:
             if result_code(error) == sqlite3.SQLITE_IOERR_WRITE:  # Sends still succeed, so nothing else shows this.
-                self._has_failed_checkpoint = True
+                self._retry_checkpoint_s = time.monotonic() + CHECKPOINT_RETRY_S
                 text = f"{self._file} cannot be written, so {self._wal.name} will grow until the disk is full"
                 self._conditions.report(WRITING, "disk_error", text, MESSAGES[sqlite3.SQLITE_IOERR][1])
             return result_code(error)
-        self._has_failed_checkpoint = False
+        self._retry_checkpoint_s = math.inf
         self._conditions.clear(WRITING)
         return sqlite3.SQLITE_BUSY if is_busy else sqlite3.SQLITE_OK
 
