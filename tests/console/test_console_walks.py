@@ -190,10 +190,10 @@ def broadcast(mouse: Mouse, _: Tenant):
     mouse.read("progress of a broadcast", "Idempotency key")
 
 
-@walk("login allow acme billing --project apollo")
-def allow_a_login(mouse: Mouse, _: Tenant):
+@walk("login allow acme billing --project apollo", "login disallow acme billing")
+def allow_and_disallow_a_login(mouse: Mouse, _: Tenant):
     mouse.change("Credentials", "Allow database login", login="billing")
-    mouse.read("billing", "Disallow")
+    mouse.change("Disallow", row="billing", shows="may no longer insert intents")
 
 
 @walk("delivery next-sequence acme apollo orders", "delivery enqueue-signed acme apollo FILE")
