@@ -117,7 +117,7 @@ def test_timeouts_of_a_slow_receiver_cause_single_requests_for_a_limited_time():
     for began_s in range(15, 900, 50):
         flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=began_s, now_s=began_s + 15)
         rooms.append(flow.room(began_s + 49, 0))
-    assert (rooms[:10], rooms[-1]) == ([1] * 10, 16)
+    assert (rooms[:10], rooms[-1]) == ([1] * 10, 8)
 
 
 @pytest.mark.parametrize("code", [Code.SEND_TIMEOUT, Code.STATUS_5XX])
@@ -188,3 +188,30 @@ def test_many_deliveries_that_always_get_503_cause_no_long_pause():
     for now_s in range(0, 40, 2):
         flow.record(AttemptResult(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
         assert flow.room(now_s + 1, 0) > 0
+
+
+def send_to_shared_receiver(flow: Flow, work_s: float) -> tuple[int, int]:
+    """Send for 20 minutes to a receiver that divides its time between all requests. Count successes and timeouts."""
+    step_s, timeout_s, delivered, timeouts = 0.05, 15.0, 0, 0
+    in_flight: list[tuple[float, float]] = []  # the start and the remaining work of each request
+    for step in range(int(1200 / step_s)):
+        now_s = step * step_s
+        in_flight = [(began_s, left_s - step_s / len(in_flight)) for began_s, left_s in in_flight]
+        for began_s, left_s in [each for each in in_flight if each[1] <= 0 or now_s - each[0] >= timeout_s]:
+            in_flight.remove((began_s, left_s))
+            flow.record(AttemptResult(None if left_s <= 0 else Code.SEND_TIMEOUT), began_s=began_s, now_s=now_s)
+            delivered, timeouts = delivered + (left_s <= 0), timeouts + (left_s > 0)
+        in_flight += [(now_s, work_s)] * flow.room(now_s, len(in_flight))
+    return delivered, timeouts
+
+
+@pytest.mark.parametrize("work_s", [1.1, 2.0, 4.0])
+@pytest.mark.parametrize("has_succeeded", [False, True])
+def test_a_backlog_does_not_keep_a_slow_receiver_overloaded(work_s: float, has_succeeded: bool):
+    """On a slow link, 16 concurrent requests all timed out. A new worker delivered nothing, and others relapsed."""
+    flow = Flow(16, -work_s)
+    if has_succeeded:
+        flow.record(AttemptResult(), began_s=-work_s, now_s=0.0)
+    delivered, timeouts = send_to_shared_receiver(flow, work_s)
+    assert delivered * work_s > 0.6 * 1200
+    assert timeouts < delivered

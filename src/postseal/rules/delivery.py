@@ -212,7 +212,10 @@ class Flow:
     * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
     * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
     * A timeout does the same only if the receiver is so slow that our concurrent requests can explain it. Otherwise
-      the payload may be the cause, and probing with such payloads would block the other deliveries.
+      the payload may be the cause, and probing with such payloads would block the other deliveries. A receiver whose
+      speed is still unknown gets one probe.
+    * After an overload, concurrency returns quickly to half its earlier level, and then grows by one in each round of
+      requests, like TCP's congestion window (RFC 5681, section 3.1).
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
@@ -221,7 +224,9 @@ class Flow:
     def __init__(self, concurrency: int, now_s: float, resumes: int = 0) -> None:
         self.resumes = resumes
         self.paused_until_s = -inf
-        self._concurrency = self._limit = concurrency
+        self._concurrency = concurrency
+        self._limit: float = concurrency
+        self._safe_limit: float = concurrency  # half the limit at the latest overload
         self._pauses = 0  # since the last success
         self._paused_s = self._succeeded_s = -inf  # the times of the latest pause and the latest success
         self._duration_s = 0.0  # of the latest success
@@ -240,7 +245,7 @@ class Flow:
         if self.is_paused(now_s):
             return 0
         rate = self._rate_at(now_s)
-        left = self._limit - in_flight
+        left = int(self._limit) - in_flight
         if rate is None:
             return left
         ahead_s = now_s + CLAIM_AHEAD_S - max(now_s, self._next_s)
@@ -264,7 +269,7 @@ class Flow:
         if attempted.delivered:
             self._accept(began_s, now_s)
             return None
-        is_overloaded = attempted.code is Code.SEND_TIMEOUT and self._duration_s * self._concurrency > now_s - began_s
+        is_overloaded = attempted.code is Code.SEND_TIMEOUT and self._can_load_explain(now_s - began_s)
         is_refusal = attempted.throttled or attempted.status == HTTPStatus.SERVICE_UNAVAILABLE
         if is_refusal:
             is_ignored = attempted.retry_after_s is None and self._tolerate(attempted, now_s)
@@ -273,7 +278,7 @@ class Flow:
         else:
             is_ignored = True
             if began_s > self._paused_s:  # The probe has reached the receiver.
-                self._limit = min(self._concurrency, 2 * self._limit)
+                self._raise_limit()
         if is_ignored:
             return None
         requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
@@ -284,6 +289,8 @@ class Flow:
         if is_refusal and not attempted.throttled:
             pause_s = FIRST_PAUSE_S  # A bare 503 may concern some deliveries only, and the others must not wait long.
         is_first = now_s - self._paused_s > FORGET_PAUSE_S
+        if is_overloaded and not self._pauses:
+            self._safe_limit = self._limit // 2
         self._pauses += 1
         self._paused_s = now_s
         self.paused_until_s = now_s + pause_s
@@ -295,6 +302,15 @@ class Flow:
         if self._accepted:  # Otherwise the previous pause was too short, which says nothing about the rate.
             self._set_growth(pause_s, now_s)
         return Pause(pause_s, is_first) if attempted.throttled else None
+
+    def _can_load_explain(self, timeout_s: float) -> bool:
+        """Return whether our concurrent requests may have caused a timeout."""
+        if self._succeeded_s == -inf:
+            return not self._pauses
+        return self._duration_s * self._concurrency > timeout_s
+
+    def _raise_limit(self) -> None:
+        self._limit = min(self._concurrency, max(min(2 * self._limit, self._safe_limit), self._limit + 1 / self._limit))
 
     def _set_growth(self, pause_s: float, now_s: float) -> None:
         """Decide whether a refusal confirms a limit. It does not if it is the first, or slowing down does not help."""
@@ -321,7 +337,7 @@ class Flow:
         self._pauses = 0
         self._succeeded_s, self._duration_s = now_s, now_s - began_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
-        self._limit = min(self._concurrency, 2 * self._limit)
+        self._raise_limit()
         passed_s = now_s - self._since_s
         if passed_s > RATE_WINDOW_S:  # Earlier requests count as one second at their mean rate.
             self._accepted /= passed_s
