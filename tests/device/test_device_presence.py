@@ -213,6 +213,21 @@ def test_an_idle_clone_is_found_until_the_key_changes(plane: Plane, home: Path, 
     assert shown(plane).statuses == ["online"]
 
 
+def test_a_volume_that_returns_to_an_earlier_machine_is_no_clone(
+    plane: Plane, home: Path, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """A scheduler moves a container and its volume between nodes, which keep running."""
+    monkeypatch.setattr(report, "BOOT_ID", boot_id := tmp_path / "boot_id")
+    for node in "ababa":
+        boot_id.write_text(node)
+        opened(home).sync()
+    assert shown(plane).statuses == ["online"]
+    copy = opened(shutil.copytree(home, home.with_name("copy")))
+    for device in (copy, opened(home)):
+        device.sync()
+    assert shown(plane).status == "cloned"
+
+
 def test_a_key_that_changed_in_the_future_hides_no_clone(plane: Plane, home: Path, opened: Opened):
     plane.query("UPDATE keys SET changed_at = now() + interval '1 year' WHERE tenant = %s")
     copy, original = opened(shutil.copytree(home, home.with_name("copy"))), opened(home)

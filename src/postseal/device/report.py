@@ -18,6 +18,7 @@ from postseal.device.identity import Renewer
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.store import Store
 from postseal.errors import DeviceError, NotEnrolled, Unreachable
+from postseal.private_files import replace_private
 from postseal.wire import report
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.report import DeviceReport, OutboxReport, RejectedEvent, ReportReceipt
@@ -105,11 +106,25 @@ class Reporter:
         return document
 
     def _instance(self) -> str:
-        """Identify this boot and this directory. A value that is stored in the home would be copied with it."""
-        boot_id = ""
+        """Return a value that changes whenever the home is in another boot or directory, and never changes back.
+
+        Each value depends on the previous one, so a volume that returns to an earlier machine does not look cloned.
+        """
+        boot_id, stored, file = "", "", self._home.root / "instance"
         with suppress(OSError):
             boot_id = BOOT_ID.read_text("ascii")
-        return hashlib.sha256(f"{boot_id} {self._home.root.stat().st_ino}".encode()).hexdigest()[:16]
+        with suppress(OSError):
+            stored = file.read_text("ascii", "replace")
+        place = _digest(f"{boot_id} {self._home.root.stat().st_ino}")
+        if not stored.startswith(place):
+            stored = f"{place} {_digest(stored)}"
+            with suppress(OSError):  # The next report then computes the same value.
+                replace_private(file, stored.encode())
+        return _digest(stored)
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def _clamp(value: float, highest: int) -> int:
