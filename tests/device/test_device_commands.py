@@ -143,6 +143,8 @@ def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, com
     for command, state in ((delivered, "delivered"), (pending, "cancelled")):
         with pytest.raises(CommandFailed, match=f"is {state}: device_retired"):
             commands.result(command, wait_s=0)
+    with pytest.raises(CommandFailed, match="has handled it, but its result is not available"):
+        commands.result(delivered, wait_s=0)
     plane.operate(delete_destination, delete_destination.request_type(PROJECT, "sensor"))
     assert commands.status(delivered).done
 

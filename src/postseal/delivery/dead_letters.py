@@ -478,7 +478,12 @@ async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
     """Send all matching dead letters again, up to 100,000 per project."""
     budget = request.budget or operator.settings.attempt_limit
     change = partial(redrive_some, budget=budget)
-    return Redriven(await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget))
+    if not (redriven := await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget)):
+        operator.warnings.add(
+            "a dead letter is skipped if its payload has expired or its device is retired: "
+            "see `postseal dead-letter list`"
+        )
+    return Redriven(redriven)
 
 
 # A dismissed dead letter counts as cancelled, and its payload keeps its expiry. `coalesce` keeps the planner from using

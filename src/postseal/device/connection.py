@@ -457,7 +457,10 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
     if getattr(error, "errno", None) == errno.EMFILE:
         remedy = "close files in this process, or raise its limit: `ulimit -n`"
     elif isinstance(error, ssl.SSLCertVerificationError):
-        remedy = "check the host name in the URL, and this machine's clock and CA certificates"
+        remedy = (
+            "check the host name in the URL, this machine's clock and CA certificates, and whether the network has a"
+            " login page. If they are right, ask an operator to check the service's certificate"
+        )
     elif type(error) is ssl.SSLError and not is_connected:
         cause = f"the TLS handshake failed ({getattr(error, 'reason', error)})"
         remedy = "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
