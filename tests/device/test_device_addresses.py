@@ -330,6 +330,7 @@ def test_single_calls_pass_a_gateway_that_damages_requests(
     ("method", "reason", "stays"),
     [
         ("POST", "a_future_reason", False),
+        ("POST", "request_timeout", False),
         ("POST", "key_unknown", True),
         ("GET", "method_not_allowed", True),
     ],
@@ -344,16 +345,32 @@ def test_a_device_stays_only_after_a_refusal_that_it_can_cause(method: str, reas
 
 
 @pytest.mark.usefixtures("two_addresses")
-@pytest.mark.parametrize("reason", ["request_timeout", "request_invalid"])
-def test_the_next_address_hides_no_refusal(reason: str):
-    """A timeout is not even repeated, because the timeouts of a slow link would add up."""
-    other = answer("200 OK", b"{}") if reason == "request_timeout" else answer("404 No", b"<html>")
+@pytest.mark.parametrize(
+    ("reason", "other"),
+    [
+        ("request_invalid", answer("404 No", b"<html>")),
+        ("signing_unavailable", answer("400 No", problem("request_invalid"))),
+    ],
+)
+def test_the_next_address_hides_no_refusal(reason: str, other: bytes):
     with (
         listening(responding(other)) as port,
         listening(responding(answer("400 No", problem(reason))), at=("127.0.0.2", port)),
         closing(HttpClient(Session(f"http://two.example:{port}"))) as client,
     ):
         assert client.request("POST", "/", None, {}, 0).reason == reason
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_a_timeout_at_a_working_address_is_not_repeated():
+    """The timeouts of a slow link would add up."""
+    with (
+        listening(responding(answer("200 OK", b"{}"))) as port,
+        listening(responding(answer("408 No", problem("request_timeout"))), at=("127.0.0.2", port)),
+        closing(HttpClient(session := Session(f"http://two.example:{port}"))) as client,
+    ):
+        session.last_response.address = "127.0.0.2"
+        assert client.request("POST", "/", None, {}, 0).reason == "request_timeout"
 
 
 @pytest.mark.usefixtures("two_addresses")

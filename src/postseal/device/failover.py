@@ -39,7 +39,7 @@ After any other refusal, a gateway may have changed or stalled the request. The 
 tenant's key file, or may belong to a cell that the tenant has left.
 """
 AMBIGUOUS_REASONS: Final = (Reason.UNAUTHENTICATED, Reason.SIGNING_UNAVAILABLE, Reason.REQUEST_INVALID)
-"""These refusals blame the address, but a working server can give them too. So they outrank a gateway's error."""
+"""These blame the address, but a working server can give them too. `choose_outcome` prefers them to gateway errors."""
 
 
 def blames_address(reason: str) -> bool:
@@ -113,7 +113,8 @@ class Failover:
         if is_due or (self.has_moved and (reason == Reason.UNAUTHENTICATED or last.working_address)):
             self._left_s[address] = now_s
             self._leave(tries_all=reason != Reason.UNAUTHENTICATED)
-            self.should_repeat &= reason != Reason.REQUEST_TIMEOUT  # On a slow link, the timeouts would add up.
+            if reason == Reason.REQUEST_TIMEOUT and last.address:  # On a slow link, the timeouts would add up.
+                self.should_repeat = False
         last.on_failure(address)
 
     def _leave(self, *, is_outage: bool = False, tries_all: bool = False) -> None:
@@ -141,7 +142,7 @@ def choose_outcome(outcomes: list[Response | Unreachable]) -> Response:
         if not isinstance(outcome, Response):
             return False, _is_refusal(outcome), False
         is_definite = outcome.reason in ("", *REQUEST_REASONS, *AMBIGUOUS_REASONS)
-        return is_definite, False, outcome.reason != Reason.UNAVAILABLE
+        return is_definite, False, outcome.reason not in (Reason.UNAVAILABLE, Reason.REQUEST_INVALID)
 
     if isinstance(outcome := max(reversed(outcomes), key=rank), Unreachable):
         raise outcome
