@@ -138,7 +138,7 @@ async def test_a_failed_write_or_a_late_hold_removes_nothing(history: History, m
     history.execute(SWEEP)
     before = contents(history.access)
     monkeypatch.setattr(archive, "sync_folder", fail)
-    with pytest.raises(OSError, match="disk full"):
+    with pytest.raises(StorageError, match="disk full"):
         await history.archive()
     monkeypatch.setattr(archive, "sync_folder", place_hold)
     assert (await history.archive()).skipped == ["acme"]
@@ -171,6 +171,19 @@ async def test_a_locked_tenant_does_not_end_the_run(
         owner.execute(f"SELECT {lock}".encode())
         totals = await history.archive()
     assert (totals.locked, totals.identities) == (["acme"], 1)
+    assert not await history.violations()
+
+
+async def test_a_tenants_unusable_folder_does_not_end_the_run(history: History) -> None:
+    history.device = enrol(history.access, tenant="umbra")
+    await history.send([history.device.envelope(n) for n in (1, 2)])
+    history.execute(AGE + SWEEP)
+    (history.folder / "acme").touch()
+    with pytest.raises(StorageError, match=r"acme \(File exists\)"):
+        await history.archive()
+    assert stored(history.access, history.device).sequences.keys() == {2}
+    (history.folder / "acme").unlink()
+    assert (await history.archive()).identities == EVENTS - 1
     assert not await history.violations()
 
 

@@ -219,6 +219,7 @@ async def archive(
     if only is not None and not tenants:
         raise AdminError(Reason.NOT_FOUND, f"there is no tenant {only!r}: see `postseal tenant list`")
     totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
+    failures: list[str] = []
     for tenant in sorted(set(tenants) - fenced):
         try:
             async with open_cell(access, tenant) as cell:
@@ -227,6 +228,11 @@ async def archive(
             totals.skipped.append(tenant)
         except (TenantLocked, LockNotAvailable, DeadlockDetected):
             totals.locked.append(tenant)
+        except OSError as error:  # Each tenant has its own folder.
+            failures.append(f"{tenant} ({error.strerror or error})")
+    if failures:
+        problem = f"Cannot write the archive files of these tenants: {', '.join(failures)}."
+        raise StorageError(f"{problem} Check the free space and their folders, then repeat the command.")
     return totals
 
 
