@@ -88,6 +88,19 @@ def test_a_single_bad_block_delays_commands_only_briefly(plane: Plane, device: D
         assert device.receive(print).handled == 1
 
 
+def test_the_end_of_a_long_read_fault_damages_no_result(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """The read during which the fault ends misses only a few blocks, and those have a shorter wait."""
+    plane.deliver("sensor")
+    with unsettled_on_a_full_disk():
+        device.receive(lambda _: {"run": 1})
+    with failing_reads(range(999)), pytest.raises(HomeUnusable):
+        device.receive(print)
+    monkeypatch.setattr(results, "BAD_BLOCK_WAIT_S", 0)
+    with failing_reads([0], "value"), suppress(HomeUnusable):
+        device.receive(print)
+    assert values(device) == [{"run": 1}]
+
+
 def test_a_sync_sends_the_results_in_memory_while_the_file_is_unreadable(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
@@ -166,6 +179,10 @@ def test_an_unreadable_key_of_an_interrupted_rotation_is_kept(
         fail_for(patched, identity, "read_private", lambda file, _: file.stem == keyid)
         with pytest.raises(HomeUnusable, match="cannot be read"):
             opened(home).rotate_key()
+    (file := home / "keys" / f"{keyid}.pem").chmod(0o644)
+    with pytest.raises(HomeUnusable, match="chmod 600"):
+        opened(home).rotate_key()
+    file.chmod(0o600)
     assert opened(home).rotate_key() == keyid
 
 

@@ -139,7 +139,7 @@ class KeyStore:
             if key.keyid != keyid:
                 raise ValueError("wrong key id")
         except NotPrivate as error:
-            raise KeyUnusable(f"the private key {source} is not used: {error}") from None
+            raise KeyUnreadable(f"the private key {source} is not used: {error}") from None
         except OSError as error:
             reraise_interrupt(error)
             advice = OWNER_ADVICE if isinstance(error, PermissionError) else None  # The key may be intact.

@@ -105,8 +105,13 @@ def _read(home: Home) -> tuple[bytes, bool]:
         end_wait(home.results)
         return content, True
     with suppress(OSError):
-        if measure_wait_s(home.results) >= (BAD_BLOCK_WAIT_S if bad_blocks <= MAX_BAD_BLOCKS else POSTPONE_S):
-            return content, bad_blocks <= MAX_BAD_BLOCKS  # A fault of the whole disk may still end.
+        waited_s = measure_wait_s(home.results)
+        if bad_blocks > MAX_BAD_BLOCKS:
+            if waited_s >= POSTPONE_S:
+                return content, False  # A fault of the whole disk may still end.
+        # If a larger fault has ended during the read, a second read differs.
+        elif waited_s >= BAD_BLOCK_WAIT_S and read_file(home.results) == (content, bad_blocks):
+            return content, True
     problem = f"{home.results} cannot be read, so a command could run twice"
     raise ResultsUnreadable(problem, "Check its owner, and this disk: see `dmesg`. To go on, delete the file.")
 
