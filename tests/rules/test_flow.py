@@ -123,6 +123,7 @@ def test_timeouts_of_a_slow_receiver_cause_single_requests_for_a_limited_time():
 @pytest.mark.parametrize("code", [Code.SEND_TIMEOUT, Code.STATUS_5XX])
 def test_a_failed_probe_that_reaches_the_receiver_raises_the_concurrency(code: Code):
     flow = Flow(16, 0.0)
+    flow.record(AttemptResult(), began_s=0.0, now_s=0.1)
     flow.record(REFUSED, began_s=1.0, now_s=1.0)
     flow.record(AttemptResult(code), began_s=0.0, now_s=15.0)
     assert flow.room(15.0, 0) == 1
@@ -215,3 +216,11 @@ def test_a_backlog_does_not_keep_a_slow_receiver_overloaded(work_s: float, has_s
     delivered, timeouts = send_to_shared_receiver(flow, work_s)
     assert delivered * work_s > 0.6 * 1200
     assert timeouts < delivered
+
+
+def test_a_burst_of_hanging_deliveries_costs_a_new_worker_only_one_probe():
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
+    assert flow.room(16.0, 0) == 1
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=16.0, now_s=31.0)
+    assert flow.room(31.0, 0) == 8

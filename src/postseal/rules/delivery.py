@@ -279,6 +279,8 @@ class Flow:
             is_ignored = True
             if began_s > self._paused_s:  # The probe has reached the receiver.
                 self._raise_limit()
+                if attempted.code is Code.SEND_TIMEOUT and self._succeeded_s == -inf:  # Load was not the cause.
+                    self._limit = max(self._limit, self._safe_limit)
         if is_ignored:
             return None
         requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
