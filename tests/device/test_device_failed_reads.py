@@ -68,6 +68,19 @@ def test_no_failed_read_repeats_a_command(plane: Plane, home: Path, device: Devi
     assert (handler.call_count, values(device)) == (1, [{"run": 1}])
 
 
+def test_a_stored_result_replaces_the_lost_record_of_its_command(plane: Plane, device: Device):
+    """A repair can lose the record and keep the result."""
+    handler = Mock(return_value={"run": 1})
+    plane.deliver("sensor")
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(receive.Receiver, "_settle", Mock())
+        device.receive(handler)
+    device._store.write("DELETE FROM received")
+    plane.make_due()
+    assert device.receive(handler).duplicates == 1
+    assert (handler.call_count, values(device)) == (1, [{"run": 1}])
+
+
 def test_each_read_fault_gets_its_own_wait(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     plane.deliver("sensor")
     for _ in range(2):

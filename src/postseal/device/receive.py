@@ -632,14 +632,15 @@ class Receiver:
             return waiting[0]
         query = retry_repaired(self._store.query)
         select = "SELECT lower(hex(event_identity)), is_rejected FROM received WHERE fingerprint = ?"
-        if not (rows := query(select, digest)):  # SQLite's `hex` also accepts a value whose type is damaged.
-            return None
-        original, status = rows[0][0], {"status": "rejected" if rows[0][1] else "succeeded"}
+        original, status = command.event_identity, dict[str, str]()  # A repair can lose the row and keep the result.
+        if rows := query(select, digest):  # SQLite's `hex` also accepts a value whose type is damaged.
+            original, status = rows[0][0], {"status": "rejected" if rows[0][1] else "succeeded"}
         select = "SELECT payload FROM events WHERE project = ? AND idempotency_key = ?"
         if rows := query(select, command.project, RESULT_KEY_PREFIX + original):
             with suppress(ValueError, KeyError, TypeError):  # The payload may be damaged.
-                return decode_payload(rows[0][0])["data"] | status
-        return status | {"code": "result_lost"}
+                if (data := decode_payload(rows[0][0])["data"])["kind"] == "command-result":
+                    return data | status
+        return status | {"code": "result_lost"} if status else None
 
     def _retry_rejected(self, command: Command) -> dict[str, int]:
         return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}
