@@ -223,6 +223,20 @@ def test_a_repair_waits_for_a_read_fault_to_end(home: Path, opened: Opened, code
     assert (len(pending(opened(home))) < 200) == is_lost
 
 
+def test_a_repair_waits_longer_while_both_copies_of_the_identity_are_unreadable(home: Path, opened: Opened):
+    """Regression: two blocks that failed for five seconds cost all events, because their tenant was unknown."""
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(1, 21)])
+        [[page]] = device._store.query("SELECT rootpage FROM sqlite_master WHERE name = 'device'")
+    code = """from postseal.device import repair
+repair.READ_RETRY_S, read = 0, repair._Pages._read_once
+repair._Pages._read_once = lambda pages, number: b"" if pages._file.name.endswith("-copy") else read(pages, number)
+print(*Device.inspect(home).conditions)"""
+    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(page - 1, page)))
+    assert pending(opened(home)) == list(range(1, 21))
+    assert "2 blocks" in output
+
+
 @pytest.mark.parametrize(
     "ends", ["time.sleep = lambda _: os.unsetenv('BAD_BLOCKS')", "repair.READ_RETRY_S = 0"], ids=["during", "after"]
 )

@@ -55,7 +55,7 @@ CONSTANTS: Final = {0: None, 8: 0, 9: 1}  # By serial type.
 FIRST_BLOB: Final = 12  # Serial type of an empty blob. 13 is an empty text, 14 a blob of one byte, and so on.
 MAX_LEAD: Final = 1_000  # Sequences that a stream may have assigned without any other trace.
 READ_RETRY_S: Final = 5.0  # A repair retries unreadable blocks for this long, and then gives up their rows.
-POSTPONE_S: Final = 600.0  # Applies instead to more than MAX_BAD_BLOCKS. Calls fail meanwhile.
+POSTPONE_S: Final = 600.0  # Applies instead if many events are at risk. Calls fail meanwhile.
 COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
 
 Row = dict[str, Any]
@@ -266,12 +266,15 @@ def _move_aside(file: Path, damaged: Path) -> None:
 
 def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
     """Give a read fault time to end, because heartbeats replace unreadable events for good. Raises HomeUnusable."""
+    *_, snapshot = files
     until_s, count_before = time.monotonic() + READ_RETRY_S, math.inf
     while count := sum(each.retry() for each in files):
         waited_s, is_improving, count_before = measure_wait_s(folder), count < count_before, count
         if is_improving:
             continue
-        if count > MAX_BAD_BLOCKS and READ_RETRY_S <= waited_s < POSTPONE_S:
+        # Without both copies of the identity, the repair drops all events.
+        may_lose_many = count > MAX_BAD_BLOCKS or 0 < len(snapshot.unreadable) < count
+        if may_lose_many and READ_RETRY_S <= waited_s < POSTPONE_S:
             advice = f"If the fault lasts for {POSTPONE_S / 60:g} minutes, the device goes on without their events."
             raise HomeUnusable(f"{count} blocks of {file} cannot be read", f"{DISK_ADVICE[errno.EIO]} {advice}")
         if waited_s >= READ_RETRY_S and time.monotonic() >= until_s:  # Each call retries before it gives up.
