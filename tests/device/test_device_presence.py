@@ -1,5 +1,6 @@
 """What an operator sees of real devices: statuses, reports and rejected events."""
 
+import errno
 import json
 import shutil
 import threading
@@ -226,6 +227,22 @@ def test_a_volume_that_returns_to_an_earlier_machine_is_no_clone(
     for device in (copy, opened(home)):
         device.sync()
     assert shown(plane).status == "cloned"
+
+
+def test_a_disk_fault_does_not_look_like_a_clone(plane: Plane, home: Path, opened: Opened):
+    def fail(file: Path, *_: object) -> None:
+        raise OSError(errno.EIO, "Input/output error", file)
+
+    opened(home).sync()
+    device = opened(shutil.copytree(home, home.with_name("moved")))
+    device.sync()
+    with pytest.MonkeyPatch.context() as patched:
+        read = Path.read_text
+        patched.setattr(Path, "read_text", lambda file, *args: (fail if file.name == "instance" else read)(file, *args))
+        patched.setattr(report, "replace_private", fail)
+        device.sync()
+    device.sync()
+    assert shown(plane).statuses == ["online"]
 
 
 def test_a_key_that_changed_in_the_future_hides_no_clone(plane: Plane, home: Path, opened: Opened):

@@ -113,8 +113,11 @@ class Reporter:
         boot_id, stored, file = "", "", self._home.root / "instance"
         with suppress(OSError):
             boot_id = BOOT_ID.read_text("ascii")
-        with suppress(OSError):
+        try:
             stored = file.read_text("ascii", "replace")
+        except OSError as error:
+            if not isinstance(error, FileNotFoundError):
+                file.unlink()  # Its value must not return. If this fails too, the report is skipped.
         place = _digest(f"{boot_id} {self._home.root.stat().st_ino}")
         if not stored.startswith(place):
             stored = f"{place} {_digest(stored)}"
