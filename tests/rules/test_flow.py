@@ -224,3 +224,16 @@ def test_a_burst_of_hanging_deliveries_costs_a_new_worker_only_one_probe():
     assert flow.room(16.0, 0) == 1
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=16.0, now_s=31.0)
     assert flow.room(31.0, 0) == 8
+
+
+def test_an_old_overload_does_not_slow_the_recovery_from_an_outage():
+    flow = Flow(16, 0.0)
+    for now_s in (0.0, 100.0, 200.0):
+        flow.record(AttemptResult(), began_s=now_s, now_s=now_s + 2)
+        flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=now_s + 2, now_s=now_s + 17)
+    for _ in range(200):
+        flow.record(AttemptResult(), began_s=300.0, now_s=302.0)
+    flow.record(REFUSED, began_s=400.0, now_s=400.0)
+    for _ in range(3):
+        flow.record(AttemptResult(), began_s=500.0, now_s=502.0)
+    assert flow.room(502.0, 0) == 8

@@ -226,7 +226,7 @@ class Flow:
         self.paused_until_s = -inf
         self._concurrency = concurrency
         self._limit: float = concurrency
-        self._safe_limit: float = concurrency  # half the limit at the latest overload
+        self._safe_limit: float = concurrency  # the limit doubles up to this level, and then grows slowly
         self._pauses = 0  # since the last success
         self._paused_s = self._succeeded_s = -inf  # the times of the latest pause and the latest success
         self._duration_s = 0.0  # of the latest success
@@ -313,6 +313,7 @@ class Flow:
 
     def _raise_limit(self) -> None:
         self._limit = min(self._concurrency, max(min(2 * self._limit, self._safe_limit), self._limit + 1 / self._limit))
+        self._safe_limit = max(self._safe_limit, self._limit // 2)
 
     def _set_growth(self, pause_s: float, now_s: float) -> None:
         """Decide whether a refusal confirms a limit. It does not if it is the first, or slowing down does not help."""
