@@ -245,6 +245,15 @@ def test_a_disk_fault_does_not_look_like_a_clone(plane: Plane, home: Path, opene
     assert shown(plane).statuses == ["online"]
 
 
+def test_a_device_reports_even_if_its_instance_can_be_neither_read_nor_removed(
+    plane: Plane, home: Path, opened: Opened
+):
+    (home / "instance").unlink(missing_ok=True)
+    (home / "instance").mkdir()
+    opened(home).sync()
+    assert shown(plane).reported_at_ms
+
+
 def test_a_key_that_changed_in_the_future_hides_no_clone(plane: Plane, home: Path, opened: Opened):
     plane.query("UPDATE keys SET changed_at = now() + interval '1 year' WHERE tenant = %s")
     copy, original = opened(shutil.copytree(home, home.with_name("copy"))), opened(home)

@@ -106,7 +106,7 @@ class Reporter:
         return document
 
     def _instance(self) -> str:
-        """Return a value that changes whenever the home is in another boot or directory, and never changes back.
+        """Return a value that changes whenever the home is in another boot or directory.
 
         Each value depends on the previous one, so a volume that returns to an earlier machine does not look cloned.
         """
@@ -115,9 +115,9 @@ class Reporter:
             boot_id = BOOT_ID.read_text("ascii")
         try:
             stored = file.read_text("ascii", "replace")
-        except OSError as error:
-            if not isinstance(error, FileNotFoundError):
-                file.unlink()  # Its value must not return. If this fails too, the report is skipped.
+        except OSError:
+            with suppress(OSError):  # If the stored value returns later, the device looks cloned.
+                file.unlink()
         place = _digest(f"{boot_id} {self._home.root.stat().st_ino}")
         if not stored.startswith(place):
             stored = f"{place} {_digest(stored)}"
