@@ -480,7 +480,7 @@ async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
     change = partial(redrive_some, budget=budget)
     if not (redriven := await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget)):
         operator.warnings.add(
-            "a dead letter is skipped if its payload has expired or its device is retired: "
+            "no dead letter matches, or their payloads have expired, or their devices are retired: "
             "see `postseal dead-letter list`"
         )
     return Redriven(redriven)
