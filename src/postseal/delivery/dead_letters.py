@@ -478,12 +478,7 @@ async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
     """Send all matching dead letters again, up to 100,000 per project."""
     budget = request.budget or operator.settings.attempt_limit
     change = partial(redrive_some, budget=budget)
-    if not (redriven := await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget)):
-        operator.warnings.add(
-            "no dead letter matches, or their payloads have expired, or their devices are retired: "
-            "see `postseal dead-letter list`"
-        )
-    return Redriven(redriven)
+    return Redriven(await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget))
 
 
 # A dismissed dead letter counts as cancelled, and its payload keeps its expiry. `coalesce` keeps the planner from using
