@@ -153,14 +153,12 @@ def test_a_log_handler_can_send_what_the_store_logs(
     assert ([cause in line for line in forwarded], sorted(pending(device))) == ([True], [1, 2, 3])
 
 
-def test_garbage_in_the_log_is_not_taken_for_pages(home: Path, monkeypatch: pytest.MonkeyPatch):
+def test_garbage_in_the_log_is_not_taken_for_pages(home: Path):
     """Regression: a random page number made the file terabytes long, and the repair read all of it."""
-    monkeypatch.setattr("postseal.device.repair._read_records", lambda _file: [])
     run_program(home, DIES)
     scribble(home / "device.db-wal", 0, b"\0\1\1\1" * 4096)
     with Device(home) as device:
         assert device.send("heartbeat", beat(61)).sequence == 61
-    assert (home / "damaged-1" / "device.db").stat().st_size < 1 << 20
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 0)])
@@ -169,6 +167,15 @@ def test_wal_of_a_dead_process_outlives_its_database(home: Path, opened: Opened,
     run_program(home, DIES)
     damage(home / "device.db")
     assert opened(home).status().streams[0].pending == 60
+
+
+def test_a_repair_does_not_write_to_the_damaged_file(home: Path, opened: Opened):
+    """Regression: the repair copied the WAL into that file first, so it failed while the file refused writes."""
+    run_program(home, DIES)
+    scribble(home / "device.db-wal", 0, bytes(32))
+    before = (home / "device.db").read_bytes()
+    assert pending(opened(home)) == list(range(1, 61))
+    assert (home / "damaged-1" / "device.db").read_bytes() == before
 
 
 def test_processes_switch_to_the_database_that_another_one_repaired(home: Path, opened: Opened):

@@ -1,7 +1,7 @@
 """Repair of a damaged SQLite database: every readable row is copied into a new database.
 
 1. Move the damaged files into the folder `damaged`. If blocks are unreadable, wait for the fault to end.
-2. Apply the write-ahead log (WAL) by hand. SQLite would ignore all frames after a damaged one.
+2. Apply the write-ahead log (WAL) in memory. SQLite would ignore all frames after a damaged one.
 3. Read each leaf page on its own, so that a damaged page costs only its own rows.
 4. Put the new database in place, and rename the folder to `damaged-1`, `damaged-2` and so on.
 
@@ -73,11 +73,13 @@ class _Pages:
     def __init__(self, file: Path) -> None:
         self._file = (file if file.exists() else Path(os.devnull)).open("rb")
         self.unreadable = set(self.list_numbers())  # The pages that no call of `retry` could read.
+        self.changed = dict[int, bytes]()  # These replace or extend the file's pages. The file may refuse writes.
 
     def close(self) -> None:
         self._file.close()
 
     def list_numbers(self) -> range:
+        """Return the numbers of the pages in the file."""
         return range(1, math.ceil(os.fstat(self._file.fileno()).st_size / PAGE) + 1)
 
     def retry(self) -> int:
@@ -87,6 +89,8 @@ class _Pages:
 
     def read(self, number: int) -> bytes:
         """Return a page, or nothing if it is missing or `unreadable`. Raises OSError if a new read fault lasts."""
+        if number in self.changed:
+            return self.changed[number]
         until_s = time.monotonic() + READ_RETRY_S
         while not (page := self._read_once(number)) and number not in self.unreadable and number in self.list_numbers():
             if time.monotonic() >= until_s:
@@ -206,7 +210,7 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
             paths = (damaged, Path(f"{damaged}-wal"), Path(f"{file}-copy"))
             pages, wal, snapshot = (stack.enter_context(closing(_Pages(path))) for path in paths)
             _wait_until_readable(file, folder, [pages, wal, snapshot])
-            _apply_wal(damaged, pages, wal.read_all())
+            _apply_wal(pages, wal.read_all())
             delete_unfinished(file)
             create_empty(rebuilt)
             database = stack.enter_context(closing(sqlite3.connect(rebuilt, isolation_level=None)))
@@ -283,26 +287,19 @@ def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
     os.utime(folder)  # If this repair fails, the next fault gets a wait of its own.
 
 
-def _apply_wal(damaged: Path, pages: _Pages, wal: bytes) -> None:
-    """Write the committed pages into the file, and discard the old copies of the pages that a shrink has moved.
+def _apply_wal(pages: _Pages, wal: bytes) -> None:
+    """Replace pages with their committed versions, and discard the old copies of the pages that a shrink has moved.
 
-    An old copy may hold rows that were deleted later. Truncating the file would lose rows if the WAL's end is missing.
+    An old copy may hold rows that were deleted later. Ignoring the file's end would lose rows if the WAL is cut short.
     """
-    if not wal:
-        return
-    committed, page_count = _committed_pages(wal, damaged.stat().st_size // PAGE)
-    with os.fdopen(open_private(damaged), "r+b") as database:
-        for number, content in committed:
-            database.seek((number - 1) * PAGE)
-            database.write(content)
+    committed, page_count = _committed_pages(wal, len(pages.list_numbers()))
+    pages.changed.update(committed)
     if page_count is None:  # An old copy may be the only one.
         return
     logged = {_identify_rows(content) for _, content in committed}
-    with os.fdopen(open_private(damaged), "r+b", buffering=0) as database:
-        for number in pages.list_numbers()[page_count:]:
-            if (rows := _identify_rows(pages.read(number))) and rows in logged:
-                database.seek((number - 1) * PAGE)
-                database.write(b"\0")  # The page is no longer a leaf.
+    for number in {*pages.list_numbers(), *pages.changed}:
+        if number > page_count and (rows := _identify_rows(page := pages.read(number))) and rows in logged:
+            pages.changed[number] = b"\0" + page[1:]  # The page is no longer a leaf.
 
 
 def _identify_rows(page: bytes) -> tuple[bytes, ...]:
@@ -479,7 +476,7 @@ def _reconcile(database: sqlite3.Connection) -> _Report:
 
 def _read_records(pages: _Pages) -> Iterator[tuple[int, list[Any]]]:
     free = _free_pages(pages)  # Their rows were deleted or moved.
-    for number in pages.list_numbers():
+    for number in sorted({*pages.list_numbers(), *pages.changed}):
         page = b"" if number in free else pages.read(number)
         for offset in _find_cells(page):
             with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
