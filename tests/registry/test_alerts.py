@@ -368,6 +368,16 @@ async def test_alerts_for_a_deleted_destination_are_logged(watched: Watched, acc
     ]
 
 
+async def test_the_status_reports_alerts_that_cannot_be_signed(watched: Watched, access: Access, tmp_path: Path):
+    new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    (tmp_path / "keys").rename(tmp_path / "elsewhere")
+    await watched.evaluate(CLONE)
+    assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
+    watched.execute("UPDATE alert_entries SET fired_at = fired_at - interval '1 hour'")
+    assert "signing key" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+
+
 async def test_logging_a_change_waits_for_the_tenants_turn(watched: Watched, monkeypatch: pytest.MonkeyPatch):
     turns = record_turns(monkeypatch)
     await watched.evaluator().once()

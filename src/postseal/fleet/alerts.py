@@ -593,6 +593,11 @@ SELECT nullif(evaluated_at, '-infinity') AS evaluated_at, project, destination,
        CASE WHEN destination IS NOT NULL THEN head - pushed END AS waiting
 FROM alert_feeds WHERE tenant = %(tenant)s
 """
+FIND_OVERDUE: LiteralString = """
+SELECT FROM alert_feeds f JOIN alert_entries e ON (e.tenant, e.position) = (f.tenant, f.pushed + 1)
+WHERE f.tenant = %(tenant)s AND f.destination IS NOT NULL
+  AND coalesce(e.resolved_at, e.fired_at) < now() - interval '5 minutes'
+"""
 
 
 @operation("GET", "/v1/admin/alerts/status", command="alert status TENANT")
@@ -601,6 +606,11 @@ async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
     status = next(iter(await operator.fetch(AlertStatus, SHOW_STATUS)), AlertStatus())
     if not all(webhook.exists for webhook in await operator.fetch(_Webhook, FIND_WEBHOOK)):
         status.problem = "the destination was deleted: choose another with `postseal alert webhook`"
+    elif await operator.execute(FIND_OVERDUE):
+        status.problem = (
+            "alerts have waited for over 5 minutes: check that a worker runs, that it has the file of the tenant's "
+            "signing key, and that the destination is not full. The log event `alerts_not_pushed` names the cause"
+        )
     return status
 
 
