@@ -392,8 +392,7 @@ def test_a_mistake_of_a_consumer_is_reported_without_reconnecting(plane: Plane):
 def test_a_single_receive_passes_addresses_that_serve_only_reads(plane: Plane, device: Device, fault: str):
     """Regression: each process got the key set from the first address, and gave up after its claim there."""
     port, gateway = port_of(plane), failing_posts(plane, fault)
-    host = "two.example" if fault == "no database" else "three.example"  # A second `unavailable` counts as an outage.
-    set_url(device, f"http://{host}:{port}")
+    set_url(device, f"http://three.example:{port}")
     plane.deliver("sensor")
     with listening(gateway, at=("127.0.0.2", port)), listening(gateway, at=("127.0.0.3", port)):
         assert device.receive(lambda _: None).handled == 1

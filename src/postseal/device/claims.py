@@ -28,6 +28,7 @@ from uuid import uuid4
 
 import msgspec
 
+from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt
 from postseal.device.http import CLAIM_PATH, Backoff, HttpClient
 from postseal.device.identity import Renewer
@@ -184,9 +185,14 @@ class Claims:
 
     def list_leases(self, token: str, *, renew: bool) -> Claim:
         """List the token's leases in `omitted`. `renew` restarts them, and includes expired leases."""
-        self._number += 1
-        request = {"number": self._number, "token": token, "only": list[str]()}
-        return self._repeat(request | {"renew": True} if renew else request, self._http)
+        request, tries = {"token": token, "only": list[str]()} | ({"renew": True} if renew else {}), 0
+        while True:
+            self._number, tries = self._number + 1, tries + 1
+            try:
+                return self._repeat(request | {"number": self._number}, self._http)
+            except Unreachable as error:  # `HttpClient` cannot repeat the request, because it needs a new number.
+                if isinstance(error, RequestLost) or not self._http.failover.should_repeat or tries == MAX_ADDRESSES:
+                    raise
 
     def recover(self, paused: Container[str]) -> list[Download]:
         """Return the downloads of the lost claim, or else the delayed ones outside `paused`. Their leases are running.
