@@ -12,7 +12,14 @@ from postseal.database.access import Access
 from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
-from postseal.registry.credentials import CredentialFilter, CredentialQuery, list_credentials, revoke_credentials
+from postseal.registry.credentials import (
+    CredentialFilter,
+    CredentialName,
+    CredentialQuery,
+    list_credentials,
+    revoke_credential,
+    revoke_credentials,
+)
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
 from postseal.registry.enrolment import Enrolled, enrol, find_tenant, recover_credential
 from postseal.registry.operation import Operator
@@ -215,6 +222,51 @@ async def test_a_device_keeps_only_its_newest_expired_credentials(
         await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
     execute(access, "UPDATE credentials SET expires_at = now() WHERE expires_at > now()")
     await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
+
+
+async def recover_after_expiry(applicant: Applicant) -> VerifiedIdentity | None:
+    """Let all credentials expire, and return the identity of a recovered one."""
+    execute(applicant.access, "UPDATE credentials SET expires_at = now()")
+    token = generate_credential()
+    new = {"new_id": token.credential_id, "secret_hash": token.secret_hash, "lifetime_s": LIFETIME_S}
+    await recover_credential(applicant.operator.database, tenant="acme", device="d1", keyid=applicant.keyid, **new)
+    return await identity_of(applicant.access, token.reveal())
+
+
+def set_clock_back(access: Access) -> None:
+    """Make all earlier changes look as if the database's clock had been a year ahead."""
+    execute(access, "UPDATE credentials SET created_at = created_at + '1 year', revoked_at = revoked_at + '1 year'")
+    execute(access, "UPDATE keys SET registered_at = registered_at + '1 year'")
+
+
+async def test_a_wrong_clock_does_not_return_a_device_to_a_project_that_it_has_left(applicant: Applicant) -> None:
+    await applicant.send(await invited(applicant, "apollo"))
+    set_clock_back(applicant.access)
+    await applicant.send(await invited(applicant, "gemini", adds_key=True))
+    recovered = await recover_after_expiry(applicant)
+    assert recovered
+    assert recovered.projects == {"gemini"}
+
+
+async def test_a_wrong_clock_does_not_change_which_key_can_recover(applicant: Applicant) -> None:
+    await applicant.send(await invited(applicant))
+    await revoke_credentials(applicant.operator, CredentialFilter())
+    set_clock_back(applicant.access)
+    replacement = applicant.with_new_key()
+    await replacement.send(await invited(replacement, adds_key=True))
+    with pytest.raises(Refused):
+        await recover_after_expiry(applicant)
+    assert await recover_after_expiry(replacement)
+
+
+async def test_a_wrong_clock_does_not_let_a_device_recover_after_a_revocation(applicant: Applicant) -> None:
+    await applicant.send(await invited(applicant))
+    [first] = (await list_credentials(applicant.operator, CredentialQuery())).items
+    await recover_after_expiry(applicant)
+    set_clock_back(applicant.access)
+    await revoke_credential(applicant.operator, CredentialName(first.credential_id))
+    with pytest.raises(Refused):
+        await recover_after_expiry(applicant)
 
 
 async def test_bulk_revocation_covers_a_credential_that_is_recovered_meanwhile(

@@ -39,11 +39,12 @@ MAX_EXPIRED: Final = 200
 
 INSERT: LiteralString = """
 INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at, chain,
-                         timeline)
+                         timeline, generation)
 VALUES (%(credential_id)s, %(secret_hash)s, %(tenant)s, %(account)s, %(device)s, %(role)s, %(projects)s,
         clock_timestamp() + make_interval(secs => %(lifetime_s)s),
         coalesce((SELECT chain FROM credentials WHERE credential_id = %(renewed_from)s), gen_random_uuid()),
-        coalesce((SELECT max(timeline) FROM timelines), 1))
+        coalesce((SELECT max(timeline) FROM timelines), 1),
+        coalesce((SELECT max(generation) + 1 FROM credentials WHERE tenant = %(tenant)s AND device = %(device)s), 1))
 ON CONFLICT DO NOTHING
 RETURNING expires_at
 """
@@ -246,7 +247,9 @@ ORDER BY credential_id FOR NO KEY UPDATE
 # valid credential revokes all valid credentials of its chain, whose number `enrolment.MAX_VALID` limits. The expired
 # ones need no change, because any revocation also prevents their recovery.
 REVOKE: LiteralString = """
-UPDATE credentials SET revoked_at = clock_timestamp()
+UPDATE credentials r
+SET revoked_at = clock_timestamp(),
+    revoked_in = (SELECT max(generation) FROM credentials WHERE tenant = r.tenant AND device = r.device)
 WHERE tenant = %(tenant)s AND revoked_at IS NULL AND credential_id = ANY (%(credential)s::uuid || ARRAY(
     SELECT o.credential_id
     FROM credentials c JOIN credentials o USING (tenant, device, chain)

@@ -98,7 +98,7 @@ WHERE tenant = %(tenant)s AND device = %(device)s
 # Finds a credential from a later enrolment with other projects. It outlives every credential that its enrolment ended.
 FIND_SUCCESSOR: LiteralString = """
 SELECT FROM credentials own JOIN credentials later USING (tenant, device)
-WHERE tenant = %s AND own.credential_id = %s AND later.created_at > own.created_at AND later.projects <> own.projects
+WHERE tenant = %s AND own.credential_id = %s AND later.generation > own.generation AND later.projects <> own.projects
   AND later.expires_at > statement_timestamp()
 LIMIT 1
 """
@@ -324,16 +324,16 @@ async def renew_credential(
 # it may have lost the renewals that replaced the credential.
 FIND_RECOVERABLE: LiteralString = """
 WITH own AS (
-    SELECT credential_id, account, projects, created_at, expires_at, revoked_at, timeline FROM credentials
+    SELECT credential_id, account, projects, generation, expires_at, revoked_at, revoked_in, timeline FROM credentials
     WHERE tenant = %(tenant)s AND device = %(device)s
 )
 SELECT c.credential_id, c.account, c.projects
-FROM (SELECT * FROM own ORDER BY created_at DESC LIMIT 1) AS c JOIN tenants t ON t.tenant = %(tenant)s
+FROM (SELECT * FROM own ORDER BY generation DESC LIMIT 1) AS c JOIN tenants t ON t.tenant = %(tenant)s
 WHERE (c.expires_at <= clock_timestamp() OR (SELECT max(timeline) FROM own) < (SELECT max(timeline) FROM timelines))
   AND t.recovery_days > 0 AND clock_timestamp() < c.expires_at + make_interval(days => t.recovery_days)
-  AND c.revoked_at IS NULL AND NOT EXISTS (SELECT FROM own WHERE revoked_at >= c.created_at)
+  AND c.revoked_at IS NULL AND NOT EXISTS (SELECT FROM own WHERE revoked_in >= c.generation)
   AND %(keyid)s = (SELECT keyid FROM keys WHERE tenant = %(tenant)s AND device = %(device)s
-                   ORDER BY registered_at DESC LIMIT 1)
+                   ORDER BY generation DESC LIMIT 1)
 """
 FIND_KEYS: LiteralString = """
 SELECT name, (SELECT device FROM keys WHERE tenant = split_part(name, '/', 1) AND keyid = split_part(name, '/', 2)),

@@ -112,9 +112,9 @@ MAX_KEYS_EVER = 1000
 """Per device, in any state. Keys are never deleted, and a consumer reads all of them at once."""
 IF_FULL = f"If the device has had {MAX_KEYS_EVER} keys, enrol a new device."
 INSERT: LiteralString = """
-INSERT INTO keys (tenant, device, keyid, public_key)
-SELECT %(tenant)s, %(device)s, %(keyid)s, %(public_key)s
-WHERE (SELECT count(*) FROM keys WHERE tenant = %(tenant)s AND device = %(device)s) < %(max_keys)s
+INSERT INTO keys (tenant, device, keyid, public_key, generation)
+SELECT %(tenant)s, %(device)s, %(keyid)s, %(public_key)s, count(*) + 1
+FROM keys WHERE tenant = %(tenant)s AND device = %(device)s HAVING count(*) < %(max_keys)s
 ON CONFLICT DO NOTHING
 """
 # Revoked keys do not count. A thief can use up the limit, and removing those keys takes months.
