@@ -15,6 +15,7 @@ from wire import ANSWER_S, ENVELOPE, Client, get, post, request
 from fleet import as_owner, enrol
 from postseal.http import responses, server
 from postseal.http.server import MAX_HEAD_BYTES, MAX_HEADERS
+from postseal.registry.authentication import TokenVerifier
 from postseal.settings import Settings
 from until import until
 
@@ -466,3 +467,29 @@ def test_invalid_chunks_that_arrive_with_the_headers_are_audited(site: Site) -> 
     credential = enrol(site.access, "one-read").token.reveal()
     answer = site.ask(CHUNKED + f"authorization: Bearer {credential}\r\n\r\nzz\r\n".encode())
     until(lambda: site.audits(answer.document["correlationId"]) == [("refused", "request_invalid", None, None, False)])
+
+
+def test_invalid_chunks_that_arrive_during_authentication_are_audited(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    credential, verify = enrol(site.access, "slow-lookup").token.reveal(), TokenVerifier.verify
+    is_verifying, has_error = threading.Event(), threading.Event()
+
+    async def verify_after_error(verifier: TokenVerifier, credential: str) -> object:
+        is_verifying.set()
+        await asyncio.to_thread(has_error.wait, ANSWER_S)
+        return await verify(verifier, credential)
+
+    def signal_error(error: server.InvalidRequest, detail: str) -> None:
+        create_error(error, detail)
+        has_error.set()
+
+    create_error = server.InvalidRequest.__init__
+    monkeypatch.setattr(TokenVerifier, "verify", verify_after_error)
+    monkeypatch.setattr(server.InvalidRequest, "__init__", signal_error)
+    with site.client() as client:
+        client.send(CHUNKED + f"authorization: Bearer {credential}\r\n\r\n".encode())
+        assert is_verifying.wait(ANSWER_S)
+        correlation_id = client.ask(b"zz\r\n").document["correlationId"]
+        assert client.is_closed()
+    until(lambda: site.audits(correlation_id) == [("refused", "request_invalid", None, None, False)])

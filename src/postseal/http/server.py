@@ -432,7 +432,7 @@ class Connection(asyncio.BufferedProtocol):
         self._output: list[bytes] | None = None  # Set while a response is being sent.
         self.response_bytes = 0  # The whole body stays in memory until its last part is written.
         self._next_round: asyncio.Task[None] | None = None  # Set while input waits for its next round.
-        self._is_discarding = self._is_closed = False
+        self._is_discarding = self._is_closed = self._has_body_reader = False
         self.tenant: str | None = None  # None until a request is authenticated, and after an anonymous request.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -523,6 +523,9 @@ class Connection(asyncio.BufferedProtocol):
             self.transport.pause_reading()
 
     async def _receive(self, receive: Receive) -> Message:
+        if self._framing.error:
+            raise self._framing.error
+        self._has_body_reader = True
         self._update_reading()  # The handler has reserved the previous part.
         return await receive()
 
@@ -536,6 +539,8 @@ class Connection(asyncio.BufferedProtocol):
         size = self._framing.scan(self._buffer)
         if self._framing.error:
             self._is_discarding = True
+            if self._handler and not (self._handler[1].caller or self._has_body_reader):
+                return  # The audit event needs the caller, so `_receive` raises the error after the authentication.
             if self._handler or not self._framing.has_head:
                 self._reject(self._framing.error)
                 return
@@ -576,7 +581,7 @@ class Connection(asyncio.BufferedProtocol):
         finally:
             self._flush()
             self._handler = self._output = None
-            self.response_bytes = 0
+            self.response_bytes, self._has_body_reader = 0, False
         if self._is_discarding:
             self.close()
         elif not self.is_closing():
