@@ -193,7 +193,7 @@ def test_a_session_stays_in_its_projects(site: ConsoleSite, tenant: Tenant):
         reply = visitor.get(page.replace("apollo", "gemini"))
         names_an_object = any(name in page for name in ("pump", "orders", tenant.deliveries[0]))
         assert reply.status == (404 if names_an_object else 200), page
-        assert names_an_object or not reply.find(f"apollo|valve|pump|orders|case-7|{PRIVATE}"), page
+        assert names_an_object or not reply.find(f"apollo|valve|pump|orders|case-7|hold.place|{PRIVATE}"), page
 
 
 def test_a_session_of_one_project_is_offered_no_operation_of_the_tenant(site: ConsoleSite, tenant: Tenant):
