@@ -464,8 +464,10 @@ async def test_a_cancellation_that_times_out_says_to_retry_it(
     assert await cancel(access, outbox, mistake.broadcast) == (3, {"refused": 3})
 
 
-async def test_refused_commands_are_logged(outbox: Outbox, devices: list[Destination], access: Access):
-    await broadcasts.accept(outbox, TENANT, PROJECT, None, delivery_request("", expires_in_s=600), "owner-1")
+async def test_refused_commands_are_logged_once(outbox: Outbox, devices: list[Destination], access: Access):
+    for key in ("first", "second"):
+        request = delivery_request("", idempotency_key=key, expires_in_s=600)
+        await broadcasts.accept(outbox, TENANT, PROJECT, None, request, "owner-1")
     with as_owner(access) as owner:
         owner.execute("UPDATE broadcasts SET created_at = created_at - interval '1 hour'")
     with capture_logs() as logs:
