@@ -296,7 +296,7 @@ class Tally:
     """Running totals for metrics."""
 
     requests: int = 0
-    permits: int = 0
+    permits: float = 0
 
 
 @dataclass(slots=True)
@@ -329,7 +329,7 @@ class RateLimiter:
         per_s, burst = self.rate.per_s, self.rate.burst
         return Quota(granted, burst, max(0, int(bucket.tokens)), missing / per_s, burst / per_s)
 
-    def charge(self, key: str, permits: int) -> None:
+    def charge(self, key: str, permits: float) -> None:
         """Take `permits` unconditionally. The debt is capped at one burst."""
         bucket = self._refill(key)
         bucket.tokens = max(-float(self.rate.burst), bucket.tokens - permits)

@@ -20,6 +20,7 @@ from fleet import as_owner, enrol, signed
 from outgoing import decision
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, Database
+from postseal.errors import Unavailable
 from postseal.limits import Rate
 from postseal.registry import authentication
 from postseal.settings import Settings
@@ -183,6 +184,38 @@ def test_a_broadcast_is_charged_per_device(publisher: Publisher, role: str, pref
     assert publisher.read(f"{path}/{sent}", credential=credentials[1]).status == 200
     assert publisher.order(f"{path}/{sent}/cancel", credential=credentials[2]).document["cancelled"] == 500
     assert [publisher.read(CALLS[role], credential=each).status for each in credentials] == [429] * 3
+
+
+@pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])
+def test_a_bulk_change_is_charged_even_if_its_call_does_not_finish(
+    publisher: Publisher, role: str, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: a caller that disconnected during the commit was not charged for the change."""
+    with as_owner(publisher.site.access) as owner:
+        owner.execute(
+            "INSERT INTO destinations (tenant, project, destination, mode, unordered, max_pending)"
+            " SELECT %s, 'apollo', 'd' || n, 'pull', false, 10 FROM generate_series(1, 500) AS n",
+            [publisher.tenant],
+        )
+    path, credentials = f"{prefix}/projects/apollo/broadcasts", [publisher.credential(role) for _ in range(2)]
+    data, transact = decision(), Database.transact
+    body = {"kind": data["kind"], "data": data} | ({"devices": "all"} if role == "sender" else {"allDevices": True})
+    count = "SELECT count(*) FROM audit_events WHERE tenant = %s AND action LIKE 'broadcast.%%'"
+
+    async def fail_after_change(database: Database, work: Any, **options: Any) -> object:
+        with as_owner(publisher.site.access) as owner:
+            before = owner.execute(count, [publisher.tenant]).fetchone()
+            result = await transact(database, work, **options)
+            if options["tenant"] and owner.execute(count, [publisher.tenant]).fetchone() != before:
+                raise Unavailable("the commit was not confirmed")
+        return result
+
+    monkeypatch.setattr(Database, "transact", fail_after_change)
+    assert publisher.post(path, body, credential=credentials[0], idempotency_key="k").status == 503
+    listed = publisher.read("/v1/admin/projects/apollo/broadcasts", credential=publisher.credential("operator"))
+    [sent] = listed.document["items"]
+    assert publisher.order(f"{path}/{sent['broadcast']}/cancel", credential=credentials[1]).status == 503
+    assert [publisher.read(CALLS[role], credential=each).status for each in credentials] == [429] * 2
 
 
 @pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])

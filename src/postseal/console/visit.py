@@ -21,7 +21,6 @@ from postseal.registry.operation import (
     Operator,
     Out,
     Request,
-    Result,
     Row,
     load_operations,
 )
@@ -83,6 +82,7 @@ class Visit:
         tenant = self.grant.tenant or (None if self.tenant == NONE else self.tenant)
         operator = self.service.operator(self.grant.account, tenant, self.grant.projects)
         operator.on_transaction = partial(self.service.authenticator.charge_time, self.grant.caller)
+        operator.charge = partial(self.service.authenticator.charge_caller, self.grant.caller)
         operator.require_no_debt = partial(self.service.authenticator.require_no_debt, self.grant.caller)
         operator.credential_id = self.grant.credential_id
         return operator
@@ -124,8 +124,6 @@ class Visit:
 
         is_read = operation.method == "GET" and operation.atomic
         result = await (self.operator.transact(read) if is_read else operation(self.operator, request))
-        if isinstance(result, Result):
-            self.service.authenticator.charge_caller(self.grant.caller, result.permits)
         return self.redact(result)
 
     async def fetch(

@@ -26,6 +26,7 @@ from postseal.errors import Reason, Refused, Unavailable
 from postseal.registry.authentication import BYTES_A_PERMIT
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
+    ROWS_PER_PERMIT,
     Document,
     Id,
     Limit,
@@ -53,20 +54,13 @@ REASONS: Final = (Reason.PAYLOAD_INVALID, Reason.IDEMPOTENCY_CONFLICT, Reason.SI
 DeviceList = Annotated[list[Id], Meta(min_length=1, max_length=MAX_LISTED)]
 
 
-class AcceptedBroadcast(Result, dict=True):
+class AcceptedBroadcast(Result):
     """A stored broadcast and its number of devices. `new` is false if an earlier request created it."""
 
     broadcast: str
     idempotency_key: str
     devices: int
     new: bool
-    charged_field = "devices"
-    data_bytes = 0  # Not a field, so the response omits it.
-
-    @property
-    def permits(self) -> int:
-        """Includes the copy of the data that is signed and stored for each device."""
-        return super().permits + self.devices * self.data_bytes // BYTES_A_PERMIT
 
 
 # A concurrent request with the same key waits here until the first request has committed.
@@ -119,10 +113,11 @@ async def accept(
     request: DeliveryRequest,
     account: str,
     on_begin: Callable[[], None] = lambda: None,
+    charge: Callable[[float], None] = lambda _permits: None,
 ) -> AcceptedBroadcast:
     """Store a command for `devices`. None means all current devices of the project. `request` has no destination.
 
-    `on_begin` runs after the wait for a connection, and may refuse the call.
+    `on_begin` runs after the wait for a connection, and may refuse the call. `charge` gets the cost before the commit.
     Raises Refused and Unavailable. Repeating a call returns the original broadcast.
     """
     outbox.require_space()
@@ -155,6 +150,7 @@ async def accept(
             [(original, original_hash, count)] = await (await connection.execute(FIND_BY_KEY, values)).fetchall()
             if original_hash != content_hash:
                 raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for other data or devices")
+            charge(count / ROWS_PER_PERMIT)
             return AcceptedBroadcast(original, key, count, new=False)
         [number] = inserted
         if unfinished >= MAX_UNFINISHED:
@@ -163,13 +159,12 @@ async def accept(
         [(count,)] = await (await connection.execute(INSERT_TARGETS, values | {"number": number})).fetchall()
         if count > MAX_DEVICES:
             raise Refused(Reason.REQUEST_INVALID, f"the project has more than {MAX_DEVICES} devices: send to lists")
+        charge(count / ROWS_PER_PERMIT + count * len(data) / BYTES_A_PERMIT)  # Each device gets a signed copy.
         detail = {"broadcast": broadcast, "devices": count}
         await record_event(
             connection, tenant=tenant, project=project, account=account, action="broadcast.send", detail=detail
         )
-        accepted = AcceptedBroadcast(broadcast, key, count, new=True)
-        accepted.data_bytes = len(data)
-        return accepted
+        return AcceptedBroadcast(broadcast, key, count, new=True)
 
     return await outbox.database.transact(insert, tenant=tenant)
 
@@ -194,7 +189,6 @@ class Broadcast(Result):
     devices: int
     states: dict[str, int]
     refused: list[RefusedDevice]
-    charged_field = "devices"
 
 
 FIND: LiteralString = """
@@ -230,9 +224,12 @@ async def _find(connection: Connection, tenant: str, project: str, broadcast: st
     return row
 
 
-async def describe(connection: Connection, tenant: str, project: str, broadcast: str) -> Broadcast:
+async def describe(
+    connection: Connection, tenant: str, project: str, broadcast: str, charge: Callable[[float], None] = lambda _: None
+) -> Broadcast:
     """Return the progress of a broadcast. Raises Refused (`not_found`)."""
     number, key, created_at, devices, unknown = await _find(connection, tenant, project, broadcast)
+    charge(devices / ROWS_PER_PERMIT)
     values = {"tenant": tenant, "number": number, "limit": MAX_REFUSALS_SHOWN}
     await connection.execute(f"SELECT {SET_PLANS}")
     states = dict.fromkeys(("waiting", "refused", *map(str, State)), 0)
@@ -285,7 +282,14 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
     )
     outbox, tenant = operator_outbox(operator), operator.tenant
     return await accept(
-        outbox, tenant, request.project, request.devices, item, operator.account, operator.require_no_debt
+        outbox,
+        tenant,
+        request.project,
+        request.devices,
+        item,
+        operator.account,
+        operator.require_no_debt,
+        operator.charge,
     )
 
 
@@ -342,7 +346,7 @@ def _view(broadcast: Document) -> View:
 @operation("GET", PATH + "/{broadcast}", command="broadcast show TENANT PROJECT BROADCAST", show=_view)
 async def show_broadcast(operator: Operator, request: OneBroadcast) -> Broadcast:
     """Show the progress of a broadcast."""
-    return await describe(operator.connection, operator.tenant, request.project, request.broadcast)
+    return await describe(operator.connection, operator.tenant, request.project, request.broadcast, operator.charge)
 
 
 # A redrive also locks the destination, so it cannot move a dead letter to the queue between the statements that follow.
@@ -376,6 +380,7 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
 
     async def record(connection: Connection, count: int) -> None:
         if count:
+            operator.charge(count / ROWS_PER_PERMIT)
             result.cancelled += count
             detail = {"broadcast": request.broadcast, "devices": count}
             await record_event(

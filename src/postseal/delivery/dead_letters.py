@@ -38,6 +38,7 @@ from postseal.delivery.sweep import block_sweep
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
     EPOCH,
+    ROWS_PER_PERMIT,
     Operator,
     ProjectFilter,
     Request,
@@ -444,7 +445,6 @@ class Redriven(Result):
     """The number of dead letters that were queued again."""
 
     redriven: int
-    charged_field = "redriven"
 
 
 @operation(
@@ -536,7 +536,6 @@ class Dismissed(Result):
     """The number of dead letters that were cancelled."""
 
     dismissed: int
-    charged_field = "dismissed"
 
 
 @operation(
@@ -570,6 +569,7 @@ async def _change_all(
     async def run_batch(operator: Operator, project: str, scan: Scan, limit: int) -> int:
         changed = await change(operator.connection, operator.tenant, project, filters, limit=limit, scan=scan)
         if changed:
+            operator.charge(changed / ROWS_PER_PERMIT)
             await operator.audit(action, project, **detail, **{count_name: changed})
         return changed
 

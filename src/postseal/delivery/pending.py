@@ -19,7 +19,18 @@ from postseal.database import arrays, clock
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import Document, Id, Operator, ProjectFilter, Request, Result, Table, doc, operation
+from postseal.registry.operation import (
+    ROWS_PER_PERMIT,
+    Document,
+    Id,
+    Operator,
+    ProjectFilter,
+    Request,
+    Result,
+    Table,
+    doc,
+    operation,
+)
 from postseal.rules.delivery import Code
 
 MAX_STEP_ROWS = 1_000
@@ -250,6 +261,7 @@ async def _change_all(
             connection, change, tenant, stream, after=after, through=backlog.highest, code=request.code
         )
         if step.changed:
+            operator.charge(step.changed / ROWS_PER_PERMIT)
             await operator.audit(
                 action, backlog.project, destination=backlog.destination, code=request.code, deliveries=step.changed
             )
@@ -341,7 +353,6 @@ class DueNow(Result):
     """The number of deliveries whose backoff ended. If a pause ended, up to 1,000 further deliveries count too."""
 
     due_now: int
-    charged_field = "due_now"
 
 
 def _format_due(result: Document) -> str:
@@ -410,7 +421,6 @@ class CancelledDeliveries(Result):
 
     cancelled: int
     in_flight: int
-    charged_field = "cancelled"
 
 
 def format_cancelled(result: Document) -> str:

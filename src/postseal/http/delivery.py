@@ -283,16 +283,19 @@ class SenderEndpoints:
         async with self._batches.permit(caller.tenant):
             self._service.authenticator.require_no_debt(caller)
             parsed = self._parse(caller, body, _require_key(request))
+            charge = partial(self._service.authenticator.charge_caller, caller)
             await request.authenticate()  # The credential may have been revoked during the wait.
-            result = await broadcasts.accept(self._outbox, caller.tenant, project, devices, parsed, caller.account)
-        self._service.authenticator.charge_caller(caller, result.permits)
+            result = await broadcasts.accept(
+                self._outbox, caller.tenant, project, devices, parsed, caller.account, charge=charge
+            )
         return json_response(result, 202 if result.new else 200)
 
     async def show_broadcast(self, request: ApiRequest[Nothing, Nothing]) -> Broadcast:
         """Get the progress of a broadcast."""
         tenant, project, broadcast = request.caller.tenant, request.project, request.path["broadcast"]
+        charge = partial(self._service.authenticator.charge_caller, request.caller)
         return await self._service.admin.transact(
-            lambda connection: broadcasts.describe(connection, tenant, project, broadcast), tenant=tenant
+            lambda connection: broadcasts.describe(connection, tenant, project, broadcast, charge), tenant=tenant
         )
 
     async def show(self, request: ApiRequest[Nothing, Nothing]) -> Delivery:

@@ -35,7 +35,6 @@ from postseal.registry.operation import (
     Id,
     Keyid,
     Operation,
-    Result,
     Uuid,
     fields_of,
     load_operations,
@@ -187,8 +186,7 @@ class Router:
             valid = await self._validate(request, roles, query, bodies, path if is_signed else None)
             result = await handler(valid)
             response = result if isinstance(result, Response) else json_response(result, status)
-            permits = result.permits if isinstance(result, Result) else 0
-            self.authenticator.charge_caller(valid.caller, permits + len(response.body) // BYTES_A_PERMIT)
+            self.authenticator.charge_caller(valid.caller, len(response.body) // BYTES_A_PERMIT)
             return response
 
         if is_signed:
@@ -463,6 +461,7 @@ def _route(
             raise Refused(Reason.REQUEST_INVALID, str(error)) from None
         operator = service.operator(caller.account, caller.tenant, caller.projects)
         operator.on_transaction = partial(service.authenticator.charge_time, caller)
+        operator.charge = partial(service.authenticator.charge_caller, caller)
         operator.require_no_debt = partial(service.authenticator.require_no_debt, caller)
         # Checking the credential at the commit locks its row, so a sender's short, concurrent calls skip the check.
         if role is Role.OPERATOR or not operation.atomic:

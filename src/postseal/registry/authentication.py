@@ -184,8 +184,8 @@ class Authenticator:
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
 
-    def charge_caller(self, caller: VerifiedIdentity, permits: int) -> None:
-        """Charge further cost after a call. A negative balance refuses the next calls."""
+    def charge_caller(self, caller: VerifiedIdentity, permits: float) -> None:
+        """Charge cost that was not known in advance. A negative balance refuses the next calls."""
         self.calls.charge(caller_key(caller), permits)
 
     def require_no_debt(self, caller: VerifiedIdentity) -> None:

@@ -22,7 +22,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from importlib import import_module
 from inspect import getdoc
-from typing import Annotated, Any, ClassVar, Concatenate, Final, Generic, Literal, LiteralString, ParamSpec, TypeVar
+from typing import Annotated, Any, Concatenate, Final, Generic, Literal, LiteralString, ParamSpec, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -50,14 +50,6 @@ class Request(Struct, rename="camel", forbid_unknown_fields=True):
 
 class Result(Struct, rename="camel"):
     """The output of an operation, or a part of it."""
-
-    charged_field: ClassVar[str] = ""
-    """The field that counts the devices or deliveries of a bulk call."""
-
-    @property
-    def permits(self) -> int:
-        """The additional cost of the call in the caller's rate limit."""
-        return getattr(self, self.charged_field, 0) // ROWS_PER_PERMIT
 
 
 class SecretResult(Result):
@@ -246,6 +238,8 @@ class Operator:
         """The service's logins for the other database roles. A command has none."""
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None
         """Receives the duration of each transaction's work, even if it failed."""
+        self.charge: Callable[[float], None] = lambda _permits: None
+        """Takes permits from the caller's rate limit. Call it before the commit, during which the caller may leave."""
         self.require_no_debt: Callable[[], None] = lambda: None
         """Raises RateLimited if the caller's other calls have overdrawn its permits while this call waited."""
         self.credential_id = ""
