@@ -269,6 +269,17 @@ async def test_a_wrong_clock_does_not_let_a_device_recover_after_a_revocation(ap
         await recover_after_expiry(applicant)
 
 
+async def test_bulk_revocation_finds_the_newest_credential_after_a_wrong_clock(applicant: Applicant) -> None:
+    await applicant.send(await invited(applicant))
+    set_clock_back(applicant.access)
+    await recover_after_expiry(applicant)
+    execute(applicant.access, "UPDATE credentials SET revoked_at = now() WHERE generation = 1")
+    execute(applicant.access, "UPDATE credentials SET expires_at = now()")
+    await revoke_credentials(applicant.operator, CredentialFilter())
+    with pytest.raises(Refused):
+        await recover_after_expiry(applicant)
+
+
 async def test_bulk_revocation_covers_a_credential_that_is_recovered_meanwhile(
     applicant: Applicant, access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:

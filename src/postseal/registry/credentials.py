@@ -249,7 +249,7 @@ ORDER BY credential_id FOR NO KEY UPDATE
 REVOKE: LiteralString = """
 UPDATE credentials r
 SET revoked_at = clock_timestamp(),
-    revoked_in = (SELECT max(generation) FROM credentials WHERE tenant = r.tenant AND device = r.device)
+    revoked_at_generation = (SELECT max(generation) FROM credentials WHERE tenant = r.tenant AND device = r.device)
 WHERE tenant = %(tenant)s AND revoked_at IS NULL AND credential_id = ANY (%(credential)s::uuid || ARRAY(
     SELECT o.credential_id
     FROM credentials c JOIN credentials o USING (tenant, device, chain)
@@ -310,13 +310,14 @@ class Revoked(Result):
 class _Candidate(Struct):
     credential_id: str
     chain: str
+    generation: int
     matches: bool
     is_valid: bool
 
 
 # An expired credential matches if a device could recover it. The other rows are returned too, to bound each scan.
 SCAN: LiteralString = """
-SELECT credential_id, chain, revoked_at IS NULL AND clock_timestamp() < expires_at AS is_valid,
+SELECT credential_id, chain, generation, revoked_at IS NULL AND clock_timestamp() < expires_at AS is_valid,
        revoked_at IS NULL AND (device IS NOT NULL OR clock_timestamp() < expires_at)
        AND (%(role)s::text IS NULL OR role = %(role)s)
        AND (%(project)s::text IS NULL OR %(project)s = ANY (projects)) AS matches
@@ -339,16 +340,18 @@ async def revoke_credentials(operator: Operator, request: CredentialFilter) -> R
     """Revoke all credentials that match the filters. After a failure, some may already be revoked."""
     if request.device:
         await operator.transact(require_visible, request.device)
-    seen, revoked, last = set[str](), set[str](), None
+    newest, revoked, last = dict[str, int](), set[str](), None
     while page := await operator.transact(Operator.fetch, _Candidate, SCAN, request, last=last, limit=ROWS_PER_STEP):
         for each in page:
+            is_newest = each.generation > newest.get(each.chain, 0)
+            if is_newest:
+                newest[each.chain] = each.generation
             # Of a chain's expired credentials, only the newest can be recovered.
-            if each.matches and each.chain not in (revoked if each.is_valid else seen):
+            if each.matches and (each.chain not in revoked if each.is_valid else is_newest):
                 with suppress(AdminError):  # Revoked in the meantime.
                     # The device may have renewed or recovered the credential since the scan.
                     await operator.transact(_revoke, CredentialName(each.credential_id), always_with_chain=True)
                     revoked.add(each.chain)
-            seen.add(each.chain)
         last = page[-1].credential_id
     return Revoked(len(revoked))
 

@@ -324,14 +324,14 @@ async def renew_credential(
 # it may have lost the renewals that replaced the credential.
 FIND_RECOVERABLE: LiteralString = """
 WITH own AS (
-    SELECT credential_id, account, projects, generation, expires_at, revoked_at, revoked_in, timeline FROM credentials
-    WHERE tenant = %(tenant)s AND device = %(device)s
+    SELECT credential_id, account, projects, generation, expires_at, revoked_at, revoked_at_generation, timeline
+    FROM credentials WHERE tenant = %(tenant)s AND device = %(device)s
 )
 SELECT c.credential_id, c.account, c.projects
 FROM (SELECT * FROM own ORDER BY generation DESC LIMIT 1) AS c JOIN tenants t ON t.tenant = %(tenant)s
 WHERE (c.expires_at <= clock_timestamp() OR (SELECT max(timeline) FROM own) < (SELECT max(timeline) FROM timelines))
   AND t.recovery_days > 0 AND clock_timestamp() < c.expires_at + make_interval(days => t.recovery_days)
-  AND c.revoked_at IS NULL AND NOT EXISTS (SELECT FROM own WHERE revoked_in >= c.generation)
+  AND c.revoked_at IS NULL AND NOT EXISTS (SELECT FROM own WHERE revoked_at_generation >= c.generation)
   AND %(keyid)s = (SELECT keyid FROM keys WHERE tenant = %(tenant)s AND device = %(device)s
                    ORDER BY generation DESC LIMIT 1)
 """

@@ -140,7 +140,7 @@ CREATE TABLE credentials (
     -- Orders the credentials of a device. `created_at` cannot, because the clock may have been wrong.
     generation    bigint NOT NULL DEFAULT 1,
     -- The device's newest generation at the time of the revocation.
-    revoked_in    bigint,
+    revoked_at_generation bigint,
     -- If this is not the newest of `timelines`, the database may have lost the renewals of the credential.
     timeline      bigint NOT NULL DEFAULT 1,
     CHECK ((role = 'device') = (device IS NOT NULL))
@@ -148,8 +148,8 @@ CREATE TABLE credentials (
 CREATE INDEX credentials_by_tenant ON credentials (tenant, created_at);
 CREATE INDEX credentials_by_device ON credentials (tenant, device, expires_at) WHERE device IS NOT NULL;
 GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at, chain,
-    timeline, generation, revoked_in), INSERT, UPDATE (expires_at, revoked_at, revoked_in), DELETE
-    ON credentials TO {prefix}_admin;
+    timeline, generation, revoked_at_generation),
+    INSERT, UPDATE (expires_at, revoked_at, revoked_at_generation), DELETE ON credentials TO {prefix}_admin;
 GRANT SELECT ON credentials TO {prefix}_ingest;
 
 -- The activity of a device in each of its projects. No index contains a column that changes.
