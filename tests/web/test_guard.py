@@ -469,10 +469,11 @@ def test_invalid_chunks_that_arrive_with_the_headers_are_audited(site: Site) -> 
     until(lambda: site.audits(answer.document["correlationId"]) == [("refused", "request_invalid", None, None, False)])
 
 
+@pytest.mark.parametrize("head", [CHUNKED, CHUNKED.replace(b"POST /v1/envelopes", b"GET /v1/keys")], ids=len)
 def test_invalid_chunks_that_arrive_during_authentication_are_audited(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: Site, monkeypatch: pytest.MonkeyPatch, head: bytes
 ) -> None:
-    credential, verify = enrol(site.access, "slow-lookup").token.reveal(), TokenVerifier.verify
+    credential, verify = enrol(site.access, f"slow-{len(head)}").token.reveal(), TokenVerifier.verify
     is_verifying, has_error = threading.Event(), threading.Event()
 
     async def verify_after_error(verifier: TokenVerifier, credential: str) -> object:
@@ -488,7 +489,7 @@ def test_invalid_chunks_that_arrive_during_authentication_are_audited(
     monkeypatch.setattr(TokenVerifier, "verify", verify_after_error)
     monkeypatch.setattr(server.InvalidRequest, "__init__", signal_error)
     with site.client() as client:
-        client.send(CHUNKED + f"authorization: Bearer {credential}\r\n\r\n".encode())
+        client.send(head + f"authorization: Bearer {credential}\r\n\r\n".encode())
         assert is_verifying.wait(ANSWER_S)
         correlation_id = client.ask(b"zz\r\n").document["correlationId"]
         assert client.is_closed()

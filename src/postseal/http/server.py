@@ -522,9 +522,12 @@ class Connection(asyncio.BufferedProtocol):
         else:
             self.transport.pause_reading()
 
-    async def _receive(self, receive: Receive) -> Message:
+    def _require_valid_framing(self) -> None:
         if self._framing.error:
             raise self._framing.error
+
+    async def _receive(self, receive: Receive) -> Message:
+        self._require_valid_framing()
         self._has_body_reader = True
         self._update_reading()  # The handler has reserved the previous part.
         return await receive()
@@ -540,7 +543,9 @@ class Connection(asyncio.BufferedProtocol):
         if self._framing.error:
             self._is_discarding = True
             if self._handler and not (self._handler[1].caller or self._has_body_reader):
-                return  # The audit event needs the caller, so `_receive` raises the error after the authentication.
+                # The audit event needs the caller. The handler gets the error once it has one, or reads the body.
+                self._handler[1].on_authenticated.append(lambda _caller: self._require_valid_framing())
+                return
             if self._handler or not self._framing.has_head:
                 self._reject(self._framing.error)
                 return
