@@ -48,10 +48,8 @@ def _of_tenant(query: EventQuery, limit: int) -> EventQuery:
 async def log_page(visit: Visit, query: EventQuery) -> Page:
     """List audit events, newest first."""
     page = await visit.run(list_events, _of_tenant(query, PAGE_ROWS))
-    if visit.grant.has_all_projects:
-        actions = [row.action for row in await visit.fetch(_Action, ACTIONS)]
-    else:  # The tenant's list would reveal what happens in other projects.
-        actions = sorted({each.action for each in (*page.items, query) if each.action})
+    # The tenant's list of actions would reveal what happens in other projects.
+    actions = [row.action for row in await visit.fetch(_Action, ACTIONS)] if visit.grant.has_all_projects else None
     export_url = visit.url("audit/export", **visit.query)
     return Page("audit.html", rows=page.items[::-1], next=page.next, actions=actions, export_url=export_url)
 
