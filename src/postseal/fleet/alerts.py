@@ -594,7 +594,8 @@ SELECT nullif(evaluated_at, '-infinity') AS evaluated_at, project, destination,
 FROM alert_feeds WHERE tenant = %(tenant)s
 """
 FIND_OVERDUE: LiteralString = """
-SELECT FROM alert_feeds f JOIN alert_entries e ON (e.tenant, e.position) = (f.tenant, f.pushed + 1)
+SELECT FROM alert_feeds f,
+     LATERAL (SELECT * FROM alert_entries WHERE tenant = f.tenant AND position > f.pushed ORDER BY position LIMIT 1) e
 WHERE f.tenant = %(tenant)s AND f.destination IS NOT NULL
   AND coalesce(e.resolved_at, e.fired_at) < now() - interval '5 minutes'
 """
@@ -609,7 +610,7 @@ async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
     elif await operator.execute(FIND_OVERDUE):
         status.problem = (
             "alerts have waited for over 5 minutes: check that a worker runs, that it has the file of the tenant's "
-            "signing key, and that the destination is not full. The log event `alerts_not_pushed` names the cause"
+            "signing key, and that the destination is not full. A running worker logs `alerts_not_pushed`"
         )
     return status
 
