@@ -191,7 +191,13 @@ class Outbox:
     logged_failures: Cache[tuple[str, str], bool] = dataclasses.field(
         default_factory=lambda: Cache(entries=10_000, ttl_s=60.0, clock=time.monotonic), init=False
     )
-    """A tenant's failures that were logged in the last minute. Senders and retries would otherwise fill the log."""
+
+    def claim_log_line(self, tenant: str, failure: str) -> bool:
+        """Return True at most once a minute for each failure. Senders and retries would otherwise fill the log."""
+        if self.logged_failures.peek((tenant, failure)):
+            return False
+        self.logged_failures.put((tenant, failure), value=True)
+        return True
 
     async def find_kinds(self, connection: Connection, tenant: str, names: Iterable[object]) -> Kinds:
         """Return the deployment's kinds, and the tenant's kinds among `names`."""
@@ -486,18 +492,12 @@ class _Batch:
             await broadcast_queue.record_results(connection, self.tenant, done)
             if codes := Counter(str(target.code) for target in done if target.code):
                 project = items[0][0]
-                if self._is_first_in_a_minute(f"{project} {sorted(codes)}"):
+                if self.outbox.claim_log_line(self.tenant, f"{project} {sorted(codes)}"):
                     _log.warning("broadcast_commands_refused", tenant=self.tenant, project=project, codes=dict(codes))
             if len(done) < len(targets) or (number != waiting[-1].number and time.monotonic() >= self.deadline_s):
                 self.is_behind = True
                 return
         self.is_behind = len(waiting) == broadcast_queue.MAX_TARGETS
-
-    def _is_first_in_a_minute(self, failure: str) -> bool:
-        if self.outbox.logged_failures.peek((self.tenant, failure)):
-            return False
-        self.outbox.logged_failures.put((self.tenant, failure), value=True)
-        return True
 
     async def add(self, project: str, account: str, request: DeliveryRequest) -> Enqueued | NotEnqueued:
         delivery, key = request.delivery, request.idempotency_key
@@ -607,7 +607,7 @@ class _Batch:
                     self.signed_bytes += len(payload)
                     return Envelope(payload, key.keyid, signature, message, hashlib.sha256(message).digest())
             self.signing_failure = code
-            if self._is_first_in_a_minute(why):
+            if self.outbox.claim_log_line(self.tenant, why):
                 _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
         return NotEnqueued(delivery, self.signing_failure, _NO_KEY)
 

@@ -239,7 +239,7 @@ class Operator:
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None
         """Receives the duration of each transaction's work, even if it failed."""
         self.charge: Callable[[float], None] = lambda _permits: None
-        """Takes permits from the caller's rate limit. Call it before the commit, during which the caller may leave."""
+        """Takes permits from the caller. Call it before the commit, because the caller may disconnect at any time."""
         self.require_no_debt: Callable[[], None] = lambda: None
         """Raises RateLimited if the caller's other calls have overdrawn its permits while this call waited."""
         self.credential_id = ""
