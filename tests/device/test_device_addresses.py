@@ -664,3 +664,28 @@ def test_a_feed_saves_its_cursor_at_the_working_address(plane: Plane, device: De
     ):
         feed.ack(next(feed))
     assert len(broken) == 1
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("response", [b"", answer("403 No", b"<html>")], ids=["reset", "403"])
+def test_a_single_receive_passes_an_address_that_blocks_settlements(plane: Plane, device: Device, response: bytes):
+    """Regression: each new process settled at the first address, so the following commands never arrived."""
+    set_url(device, f"http://two.example:{port_of(plane)}")
+    plane.deliver("sensor", 2)
+    gateway = between(plane.url, lambda request: response if b"/settle " in request else None)
+    with listening(gateway, at=("127.0.0.2", port_of(plane))):
+        assert device.receive(lambda _: None).handled == 2
+    assert (plane.states("sensor"), device.status().conditions) == (["delivered"] * 2, [])
+
+
+@pytest.mark.usefixtures("two_addresses")
+def test_commands_that_one_address_damages_are_downloaded_from_the_next(plane: Plane, device: Device):
+    def damage(request: bytes) -> bytes:
+        return re.sub(rb'"sig":"....', b'"sig":"AAAA', forward(plane.url, request.replace(b"gzip", b"none")))
+
+    set_url(device, f"http://two.example:{port_of(plane)}")
+    plane.deliver("sensor")
+    gateway = between(plane.url, lambda request: damage(request) if b"/claim " in request else None)
+    with listening(gateway, at=("127.0.0.2", port_of(plane))):
+        assert device.receive(lambda _: None).handled == 1
+    assert (plane.states("sensor"), device.status().conditions) == (["delivered"], [])

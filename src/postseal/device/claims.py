@@ -114,6 +114,7 @@ class Claims:
         self.lost: _LostClaim | None = None
         self.downloads: dict[str, Download] = {}  # The unfinished ones, by project.
         self._to_repeat: dict[str, Any] | None = None  # The request of rule 5.
+        self._latest: _LostClaim | None = None  # The latest claim that worked.
         self._succeeded_s = -math.inf  # When a claim last worked.
         self._number = 0  # The highest number sent. It may not have arrived.
         self._was_throttled = False
@@ -146,14 +147,19 @@ class Claims:
             self.lost = None if self._to_repeat else _LostClaim(request, started_s)
             self.size, self.max_wait_s = max(1, self.size // 2), max(1, wait_s // 2)
             raise
-        self._was_throttled, self._succeeded_s = False, started_s
+        self._was_throttled, self._succeeded_s, self._latest = False, started_s, _LostClaim(request, started_s)
         if claim.omitted:  # A repeat has left out a project that the first request included.
-            self.lost = _LostClaim(request, started_s)
+            self.lost = self._latest
             return None
         self.max_wait_s, self.lease_s = min(self.max_wait_s + bool(wait_s), MAX_WAIT_S), claim.lease_s
         if wait_s and self._http.session.throttled_s > started_s:  # In an outage, the claim would have failed too.
             self.short_polls_until_s = uptime_s() + SHORT_POLLS_S
         return claim
+
+    def download_elsewhere(self) -> None:
+        """Treat the latest claim as lost, and leave the address, whose gateway may have damaged the commands."""
+        self.lost = self._latest
+        self._http.leave_address(RequestLost("a command was damaged in transit"))
 
     def _describe_claim(self) -> dict[str, Any]:
         """Describe a new claim. The numbers follow the service's clock, because a proxy may hide `claim_repeated`."""

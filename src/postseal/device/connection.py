@@ -119,6 +119,11 @@ class Connection:
         """The address in use, or the one that the next connection tries first."""
         return self.addresses[0] if self.addresses else None
 
+    @property
+    def has_other_address(self) -> bool:
+        """Whether the name has more than one address."""
+        return len(self.addresses) > 1
+
     def prefer(self, address: str | None) -> None:
         """Make the next connection try this address first, if the host has it."""
         if address in self.addresses:

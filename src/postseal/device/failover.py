@@ -76,7 +76,7 @@ class Failover:
         self._connection, self._last, self._blames = connection, last, blames
         self._failed: list[str | None] = []  # The addresses at which the current request has failed.
         self._left_s: dict[str | None, float] = {}  # The recent departures of rule 3, by address.
-        self._has_stayed = False  # Whether the previous failure kept the address.
+        self.has_stayed = False  # Whether the previous failure kept the address.
 
     def start_request(self) -> None:
         """Forget the previous request's failures, and leave an address at which another client has failed."""
@@ -90,8 +90,8 @@ class Failover:
         """Disconnect, and choose the next address."""
         address, working = self._connection.address, self._last.working_address
         is_trusted = address == working and time.monotonic() - self._last.at_s < TRUST_ADDRESS_S
-        self._has_stayed = _is_refusal(error) and is_trusted and not self._has_stayed
-        if self._has_stayed:
+        self.has_stayed = _is_refusal(error) and is_trusted and not self.has_stayed
+        if self.has_stayed:
             self._connection.disconnect()
             return
         self._leave(is_outage=isinstance(error, ForeignResponse) and not _is_refusal(error))

@@ -172,6 +172,7 @@ class Receiver:
                         self._call.postponed = set()
                     wait_s = 0 if report.claimed or is_short_poll else min(wait_s, self._claims.max_wait_s)
                     self._claim_and_handle(wait_s)
+                    self._settle_at_next_address()
                 finally:
                     self._follow_threads()
                 if error := next(iter(self._call.errors.values()), None):
@@ -248,6 +249,8 @@ class Receiver:
                 if not self._recover_from(error, address, count, wait_s):
                     raise
                 continue
+            if claim and self._http.connection.has_other_address and any(map(self._is_damaged, claim.items)):
+                self._claims.download_elsewhere()
             if self._claims.lost:
                 continue
             if not (claim and claim.items):
@@ -258,6 +261,16 @@ class Receiver:
             is_stuck = self._call.report.deferred == all_deferred or self._call.errors.keys() >= self._list_projects()
             if is_stuck or self._call.handler is None or self._call.has_threads or not may_have_more:
                 return
+
+    def _settle_at_next_address(self) -> None:
+        """Repeat failed settlements before the call ends. The next process would start at the same address again."""
+        for _ in range(1 + self._http.failover.has_stayed):
+            failed = self._call.errors.keys() & self._settlements.unconfirmed.keys()
+            if not failed or not self._http.connection.has_other_address or self._claims.stop.is_set():
+                return
+            for project in failed:
+                del self._call.errors[project]
+            self._claim_and_handle(0)
 
     def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
         """Return whether to claim again. `count` claims preceded the failed one, and `address` had worked last."""
@@ -644,6 +657,13 @@ class Receiver:
 
     def _retry_rejected(self, command: Command) -> dict[str, int]:
         return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}
+
+    def _is_damaged(self, delivery: Delivery) -> bool:
+        try:
+            self._keys.verify(unwrap(bytes(delivery.envelope)), may_refresh=False)
+        except Refused as refused:
+            return refused.reason is not Reason.KEY_UNKNOWN
+        return False
 
     def _verify(self, delivery: Delivery) -> Command:
         envelope = unwrap(bytes(delivery.envelope))

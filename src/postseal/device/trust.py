@@ -82,9 +82,9 @@ class TrustedKeys:
         if version > (identity := self._read_identity()).keyset_version:
             self._refresh(KEYSET_MAX_AGE_S if self._is_replaced else KEYSET_RETRY_S, is_optional=not identity.trusted)
 
-    def verify(self, envelope: Envelope) -> Identity:
+    def verify(self, envelope: Envelope, *, may_refresh: bool = True) -> Identity:
         """Return the identity that trusts the envelope's signature. Raises Refused and Unreachable."""
-        if self._is_replaced or envelope.keyid not in self._read_identity().trusted:
+        if may_refresh and (self._is_replaced or envelope.keyid not in self._read_identity().trusted):
             self._refresh(KEYSET_RETRY_S)
         own = self._read_identity()
         if self._is_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
