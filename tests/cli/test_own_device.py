@@ -33,6 +33,7 @@ from postseal.device import Status, Unreachable, client
 from postseal.device.home import condition_log
 from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
+from postseal.device.repair import NO_CHECKSUM
 from postseal.device.sender import SyncReport
 from postseal.errors import RETRIES
 from until import until
@@ -168,7 +169,7 @@ def test_every_command_prints_json_without_secrets(device: Machine, decide: Deci
 def test_receive_and_status_report_an_older_key_set(device: Machine, decide: Decide):
     assert device("receive").text == ""
     with closing(sqlite3.connect(device.home / "device.db")) as database, database:
-        database.execute("UPDATE device SET checksum = 0, keyset_version = 1 << 52")
+        database.execute("UPDATE device SET checksum = ?, keyset_version = 1 << 52", [NO_CHECKSUM])
     for output in (device("receive").err, device("status").text):
         assert re.search("key set is older.*postseal device init", output)
 
@@ -389,7 +390,7 @@ def test_delivery_is_not_acknowledged_if_printing_fails(device: Machine, operato
 
 def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
     with closing(sqlite3.connect(device.home / "device.db")) as database, database:
-        database.execute("UPDATE device SET checksum = 0, url = 'http://127.0.0.1:1'")
+        database.execute("UPDATE device SET checksum = ?, url = 'http://127.0.0.1:1'", [NO_CHECKSUM])
     device("send", "heartbeat", HEARTBEAT)
     assert device("sync", "--retry-for", 0).why == (
         "postseal: 127.0.0.1 cannot be reached: Connection refused; pending here: 1."

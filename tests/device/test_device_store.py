@@ -245,3 +245,12 @@ with Device(home) as device:
     device.outbox.drop(1)"""
     run_program(home, code, env=os.environ | {"SQLITE_TMPDIR": str(temporary)})
     assert temporary.stat().st_mtime == 0
+
+
+def test_a_damaged_identity_whose_checksum_reads_as_zero_is_repaired(home: Path, opened: Opened):
+    """Regression: a flipped bit shifted the columns, and 0 meant that the checksum was not computed yet."""
+    with Device(home) as device:
+        send(device, 1)
+    with closing(sqlite3.connect(home / "device.db")) as database, database:
+        database.execute("UPDATE device SET trusted = x'00', checksum = 0")
+    assert opened(home).sync().acknowledged == 1

@@ -154,6 +154,21 @@ def test_an_unwritable_disk_hides_no_other_problem(
             assert not is_full or code in [each.code for each in device.status().conditions]
 
 
+def test_damage_on_a_read_only_disk_is_named(plane: Plane, tmp_path: Path):
+    if in_own_namespace(f"{__file__}::test_damage_on_a_read_only_disk_is_named"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            send(device, 40)
+        content = bytearray((file := disk / "home" / "device.db").read_bytes())
+        start = content.rindex(b"heartbeat") // 4096 * 4096
+        content[start : start + 4096] = bytes(4096)
+        file.write_bytes(content)
+        with read_only(disk), Device(disk / "home") as device, pytest.raises(HomeUnusable, match="is damaged"):
+            device.sync(retry_for_s=0)
+
+
 def test_a_fleet_code_does_nothing_on_a_read_only_disk(plane: Plane, tmp_path: Path):
     if in_own_namespace(f"{__file__}::test_a_fleet_code_does_nothing_on_a_read_only_disk"):
         return

@@ -54,7 +54,7 @@ CREATE TABLE device (
     keyset_version integer NOT NULL,
     contact_ms integer,
     skew_ms integer,
-    checksum integer NOT NULL DEFAULT 0  -- See `_read_checksums`. It is 0 until the first write after a repair.
+    checksum integer NOT NULL DEFAULT 0  -- See `Checksum`.
 );
 
 CREATE TABLE streams (
@@ -175,6 +175,10 @@ def contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool
     )
 
 
+class Unrepairable(HomeUnusable):
+    """The database is damaged, and its disk is read-only."""
+
+
 class Checksum:
     """The checksum of the identity and the projects. SQLite cannot detect a damaged value.
 
@@ -195,8 +199,7 @@ class Checksum:
             self._read_projects(database)
         device = repair.select_all(database, "device")
         stored, actual = self._read_checksums(device)
-        # SQLite completes a truncated record with defaults, so its checksum is also 0.
-        if stored not in (0, actual) or any(row["keyset_version"] is None for row in device):
+        if stored not in (repair.NO_CHECKSUM, actual):
             raise Damaged
         self._source = source
 
@@ -222,7 +225,7 @@ class Checksum:
 
     def _read_checksums(self, device: list[repair.Row]) -> tuple[int, int]:
         """Return the stored and the actual checksum."""
-        *identity, stored = next((row.values() for row in device), [0])
+        *identity, stored = next((row.values() for row in device), [repair.NO_CHECKSUM])
         return stored, zlib.crc32(msgspec.msgpack.encode([identity, *self._projects]))
 
 

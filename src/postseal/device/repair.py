@@ -43,6 +43,7 @@ from postseal.private_files import make_private_folder, open_private, replace_pr
 from postseal.wire.envelope import KEYID
 
 SIDECARS: Final = ("-wal", "-shm", "-journal")  # Leftovers would corrupt a new database of the same name.
+NO_CHECKSUM: Final = -0x5EA1_5EA1  # Valid until the first write after a repair. Damage would produce 0 too easily.
 PAGE: Final = 4096
 WRITE_VERSION: Final = 18  # An offset in the header.
 WAL_HEADER: Final = 32
@@ -379,7 +380,7 @@ def _copy_rows(database: sqlite3.Connection, pages: _Pages, snapshot: Snapshot, 
     if snapshot:  # An unknown name is damaged. `_reconcile` adds the project again if it has events.
         unknown = next_sequences.keys() - {row["project"] for row in snapshot["streams"]}
         database.executemany("DELETE FROM streams WHERE project = ?", [[project] for project in unknown])
-    database.execute("UPDATE device SET checksum = 0")
+    database.execute("UPDATE device SET checksum = ?", [NO_CHECKSUM])
 
 
 def _drop_older_identity(database: sqlite3.Connection, snapshot: Snapshot) -> Snapshot:

@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from postseal.device.batches import Batcher, Pause, Verdict, post_batch
-from postseal.device.database import Inode
+from postseal.device.database import Inode, Unrepairable
 from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, condition_log
 from postseal.device.http import NEW_CODE, Backoff, HttpClient
@@ -323,9 +323,9 @@ class Sender:
             self.batcher.suspects, self.batcher.failure, self.unrecorded_error = {}, None, None
             try:
                 return self._attempt_unrecorded(job)
-            except (OutboxFull, HomeUnusable):
-                return None  # The caller reports the disk.
             except DeviceError as error:
+                if isinstance(error, OutboxFull | HomeUnusable) and not isinstance(error, Unrepairable):
+                    return None  # The caller reports the disk.
                 self.unrecorded_error = Unreachable(error.problem, advice=error.advice, code=error.code)
                 pause_s = backoff.pause_s(error.retry_after_s) if isinstance(error, Unreachable) else math.inf
             if job.idle_s + pause_s >= retry_for_s or job.wait(pause_s):

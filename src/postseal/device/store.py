@@ -35,6 +35,7 @@ from postseal.device.database import (
     Checksum,
     Damaged,
     Inode,
+    Unrepairable,
     are_files_intact,
     connect,
     contradicts,
@@ -628,6 +629,9 @@ class Store:
                 self._thread.is_inside = True
                 yield
             except Damaged as damaged:
+                if system.is_read_only(self._folder):
+                    problem = f"{self._file} is damaged, and cannot be repaired on a read-only disk"
+                    raise Unrepairable(problem, DISK_ADVICE[errno.EROFS]) from None
                 with self._write_lock(), self._lock, translate_disk_errors(self._file), translate_errors(self._file):
                     try:
                         if _inode(self._file) == damaged.inode:  # Otherwise another thread or process has repaired it.

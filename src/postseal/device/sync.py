@@ -13,13 +13,13 @@ import re
 import threading
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from queue import Empty, SimpleQueue
 from typing import Final
 
 from postseal.device.batches import Pause
+from postseal.device.database import Unrepairable
 from postseal.device.home import Home, stamp
 from postseal.device.http import Backoff, HttpClient, upkeep_pause_s
 from postseal.device.identity import KeyStore, Kinds, Renewer
@@ -157,8 +157,10 @@ class Syncer:
         conditions, report, problem, advice = self._home.conditions, SyncReport(), error.problem, error.advice
         for sender in self._senders.values():
             sender.unrecorded_error = None
-        with suppress(DeviceError):  # The database may be unreadable too.
+        try:
             self._run_jobs(partial(Sender.send_unrecorded, retry_for_s=retry_for_s), report, stop)
+        except DeviceError as unreadable:
+            problem = unreadable.problem if isinstance(unreadable, Unrepairable) else problem
         if report.acknowledged:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
         if gaps := [f"{each.project}: {each.gap_cause}" for each in self._senders.values() if each.gap_cause]:
