@@ -668,20 +668,42 @@ def test_a_feed_saves_its_cursor_at_the_working_address(plane: Plane, device: De
 
 @pytest.mark.usefixtures("two_addresses")
 @pytest.mark.parametrize("response", [b"", answer("403 No", b"<html>")], ids=["reset", "403"])
-def test_a_single_receive_passes_an_address_that_blocks_settlements(plane: Plane, device: Device, response: bytes):
+def test_a_single_receive_passes_addresses_that_block_settlements(plane: Plane, device: Device, response: bytes):
     """Regression: each new process settled at the first address, so the following commands never arrived."""
-    set_url(device, f"http://two.example:{port_of(plane)}")
+    set_url(device, f"http://three.example:{port_of(plane)}")
     plane.deliver("sensor", 2)
     gateway = between(plane.url, lambda request: response if b"/settle " in request else None)
-    with listening(gateway, at=("127.0.0.2", port_of(plane))):
+    with listening(gateway, at=("127.0.0.2", port_of(plane))), listening(gateway, at=("127.0.0.3", port_of(plane))):
         assert device.receive(lambda _: None).handled == 2
     assert (plane.states("sensor"), device.status().conditions) == (["delivered"] * 2, [])
 
 
 @pytest.mark.usefixtures("two_addresses")
-def test_commands_that_one_address_damages_are_downloaded_from_the_next(plane: Plane, device: Device):
+def test_a_broken_next_address_does_not_hide_a_blocked_settlement(service: Plane, tmp_path: Path, opened: Opened):
+    plane = service.with_tenant("a", "b")
+    plane.enrol(tmp_path / "home", "sensor", "a", "b")
+    device, is_blocked = opened(tmp_path / "home"), threading.Event()
+    plane.deliver("sensor", project="a")
+
+    def intercept(request: bytes) -> bytes | None:
+        if b"/settle " in request:
+            is_blocked.set()
+            return answer("403 No", b"<html>")
+        claims.extend([request] if is_blocked.is_set() and b"/claim " in request else [])
+        return BROKEN["502"] if len(claims) > 1 and b"/claim " in request else None
+
+    claims, gateway = list[bytes](), between(plane.url, intercept)
+    with listening(gateway) as port, listening(gateway, at=("127.0.0.2", port)):
+        set_url(device, f"http://two.example:{port}")
+        with pytest.raises(Unreachable, match="cannot be settled"):
+            device.receive(lambda _: None)
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("member", [b"sig", b"keyid"])
+def test_commands_that_one_address_damages_are_downloaded_from_the_next(plane: Plane, device: Device, member: bytes):
     def damage(request: bytes) -> bytes:
-        return re.sub(rb'"sig":"....', b'"sig":"AAAA', forward(plane.url, request.replace(b"gzip", b"none")))
+        return re.sub(rb'("%b":")....' % member, rb"\1AAAA", forward(plane.url, request.replace(b"gzip", b"none")))
 
     set_url(device, f"http://two.example:{port_of(plane)}")
     plane.deliver("sensor")

@@ -86,7 +86,7 @@ def _is_blocked(error: Unreachable) -> bool:
 
 
 @dataclass(slots=True)
-class _LostClaim:
+class _SentClaim:
     request: dict[str, Any]  # Its number, token and limit.
     sent_s: float
     give_up_s: float = math.inf  # One lease after the first renewal that failed outside an outage.
@@ -96,7 +96,7 @@ class _LostClaim:
 class Download:
     """The commands of one project that a lost claim has leased."""
 
-    claim: _LostClaim
+    claim: _SentClaim
     first: Attempt
     ends_s: float  # The end of the lease that the recovery found.
 
@@ -111,10 +111,10 @@ class Claims:
         self.max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self.short_polls_until_s = 0.0  # A gateway may allow only one connection, which uploads need too.
         self.lease_s = 60.0  # The service's lease duration.
-        self.lost: _LostClaim | None = None
+        self.lost: _SentClaim | None = None
         self.downloads: dict[str, Download] = {}  # The unfinished ones, by project.
         self._to_repeat: dict[str, Any] | None = None  # The request of rule 5.
-        self._latest: _LostClaim | None = None  # The latest claim that worked.
+        self._latest: _SentClaim | None = None  # The latest claim that worked.
         self._succeeded_s = -math.inf  # When a claim last worked.
         self._number = 0  # The highest number sent. It may not have arrived.
         self._was_throttled = False
@@ -127,7 +127,7 @@ class Claims:
                 response = self.post(CLAIM_PATH, request | projects | {"wait": wait_s}, wait_s)
                 self._to_repeat = None
                 if response.reason == Reason.CLAIM_REPEATED:
-                    self.lost = _LostClaim(request, started_s)
+                    self.lost = _SentClaim(request, started_s)
                     return None
             else:
                 response = self._post_claim(request, projects, wait_s)
@@ -136,18 +136,18 @@ class Claims:
                 if is_early := uptime_s() - started_s < wait_s:
                     self.max_wait_s = max(1, wait_s // 2)
                 if is_early or uptime_s() - started_s > self.lease_s:  # A suspension may have outlasted the leases.
-                    self.lost = _LostClaim(request, started_s)
+                    self.lost = _SentClaim(request, started_s)
                 return None
             if response.reason == Reason.UNAVAILABLE:  # The claim may have committed.
-                self.lost = _LostClaim(request, started_s)
+                self.lost = _SentClaim(request, started_s)
             claim = _read_claim(response, str(request["token"]))
         except RequestLost as error:
             was_throttled, self._was_throttled = self._was_throttled, isinstance(error, Throttled)
             self._to_repeat = request if was_throttled and self._was_throttled else None
-            self.lost = None if self._to_repeat else _LostClaim(request, started_s)
+            self.lost = None if self._to_repeat else _SentClaim(request, started_s)
             self.size, self.max_wait_s = max(1, self.size // 2), max(1, wait_s // 2)
             raise
-        self._was_throttled, self._succeeded_s, self._latest = False, started_s, _LostClaim(request, started_s)
+        self._was_throttled, self._succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
         if claim.omitted:  # A repeat has left out a project that the first request included.
             self.lost = self._latest
             return None
@@ -226,7 +226,7 @@ class Claims:
         """Whether to give up a lease after this error. Only a claim that works rules out an outage."""
         return self._succeeded_s > lease_ends_s + (0 if _is_blocked(error) else PATIENCE_S)
 
-    def _renew(self, lost: _LostClaim) -> Claim:
+    def _renew(self, lost: _SentClaim) -> Claim:
         for _ in range(2):  # An outage may end between the renewal and the check.
             try:
                 return self.list_leases(lost.request["token"], renew=True)

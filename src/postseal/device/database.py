@@ -54,7 +54,7 @@ CREATE TABLE device (
     keyset_version integer NOT NULL,
     contact_ms integer,
     skew_ms integer,
-    checksum integer NOT NULL DEFAULT 0  -- See `Checksum`.
+    checksum integer NOT NULL DEFAULT 0  -- It is `repair.NO_CHECKSUM` until the first write after a repair.
 );
 
 CREATE TABLE streams (

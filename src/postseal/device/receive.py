@@ -264,13 +264,19 @@ class Receiver:
 
     def _settle_at_next_address(self) -> None:
         """Repeat failed settlements before the call ends. The next process would start at the same address again."""
-        for _ in range(1 + self._http.failover.has_stayed):
-            failed = self._call.errors.keys() & self._settlements.unconfirmed.keys()
-            if not failed or not self._http.connection.has_other_address or self._claims.stop.is_set():
+        errors, connection, departures = self._call.errors, self._http.connection, 0
+        for _ in range(2 * MAX_ADDRESSES if connection.has_other_address else 0):  # Each address can fail twice.
+            failed = {project: errors[project] for project in errors.keys() & self._settlements.unconfirmed.keys()}
+            departures += not self._http.failover.has_stayed
+            if not failed or departures >= min(len(connection.addresses), MAX_ADDRESSES) or self._claims.stop.is_set():
                 return
             for project in failed:
-                del self._call.errors[project]
-            self._claim_and_handle(0)
+                del errors[project]
+            try:
+                self._claim_and_handle(0)
+            except Unreachable as error:  # The caller must still upload the results, and report the first fault.
+                errors |= {name: failed[name] if name in self._settlements.unconfirmed else error for name in failed}
+                return
 
     def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
         """Return whether to claim again. `count` claims preceded the failed one, and `address` had worked last."""
@@ -660,14 +666,14 @@ class Receiver:
 
     def _is_damaged(self, delivery: Delivery) -> bool:
         try:
-            self._keys.verify(unwrap(bytes(delivery.envelope)), may_refresh=False)
-        except Refused as refused:
-            return refused.reason is not Reason.KEY_UNKNOWN
+            self._verify(delivery, may_refresh=False)
+        except Refused:
+            return True
         return False
 
-    def _verify(self, delivery: Delivery) -> Command:
+    def _verify(self, delivery: Delivery, *, may_refresh: bool = True) -> Command:
         envelope = unwrap(bytes(delivery.envelope))
-        own = self._keys.verify(envelope)
+        own = self._keys.verify(envelope, may_refresh=may_refresh)
         open_delivery(envelope.payload, ANY_KIND)
         payload = decode_payload(envelope.payload)
         route = {"tenant": own.tenant, "project": delivery.project, "producer": "controlplane", "audience": own.device}

@@ -43,7 +43,7 @@ from postseal.private_files import make_private_folder, open_private, replace_pr
 from postseal.wire.envelope import KEYID
 
 SIDECARS: Final = ("-wal", "-shm", "-journal")  # Leftovers would corrupt a new database of the same name.
-NO_CHECKSUM: Final = -0x5EA1_5EA1  # Valid until the first write after a repair. Damage would produce 0 too easily.
+NO_CHECKSUM: Final = -0x5EA1_5EA1  # Stored by a repair. It is not 0, because a damaged record often reads as 0.
 PAGE: Final = 4096
 WRITE_VERSION: Final = 18  # An offset in the header.
 WAL_HEADER: Final = 32
