@@ -78,6 +78,8 @@ def test_a_listed_delivery_has_its_state_and_due_time(access: Access):
     assert (one.delivery, one.destination, one.sequence) == (str(delivery), "orders", 1)
     assert (one.state, one.code, one.attempt, one.attempt_limit) == (State.PENDING, "status_5xx", 1, 3)
     assert one.next_attempt_at_ms == milliseconds(orders.rows("due_at", "queue")[0][0])
+    orders.as_owner("UPDATE destination_health SET paused_until = to_timestamp(4000000000)")
+    assert found(access).items[0].next_attempt_at_ms == 4_000_000_000_000
     orders.disable()
     assert found(access).items[0].next_attempt_at_ms is None
 

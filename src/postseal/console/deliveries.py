@@ -72,8 +72,9 @@ FROM (
     SELECT v.delivery, d.destination, w.sequence, v.idempotency_key, {state} AS state, coalesce(s.code, q.code) AS code,
            coalesce(s.attempt, q.attempt) AS attempt, coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit,
            v.signed_at AS created_at,
-           CASE WHEN d.disabled_at IS NULL AND q.stage = 'retry' AND isfinite(q.due_at) THEN q.due_at END
-               AS next_attempt_at,
+           CASE WHEN d.disabled_at IS NULL AND q.stage = 'retry' AND isfinite(q.due_at) THEN greatest(q.due_at, (
+               SELECT paused_until FROM destination_health h WHERE h.tenant = d.tenant AND h.stream = d.stream
+           )) END AS next_attempt_at,
            concat_ws(':', (extract(epoch FROM w.at) * 1000000)::bigint, w.stream, w.sequence) AS cursor,
            d.project = %(project)s
            AND (%(state)s::text IS NULL OR replace({state}, 'delivering', 'pending') = %(state)s)

@@ -90,7 +90,9 @@ SELECT v.delivery, l.destination, l.scan_position AS sequence, v.idempotency_key
        encode(v.event_identity, 'hex') AS event_identity, v.signed_at AS created_at, v.expires_at, {state} AS state,
        coalesce(s.code, q.code) AS code, coalesce(s.attempt, q.attempt) AS attempt,
        coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit,
-       CASE WHEN {state} = 'pending' AND l.disabled_at IS NULL THEN {next_attempt} END AS next_attempt_at, s.settled_at
+       CASE WHEN {state} = 'pending' AND l.disabled_at IS NULL THEN greatest({next_attempt}, (
+           SELECT paused_until FROM destination_health h WHERE h.tenant = l.tenant AND h.stream = l.stream
+       )) END AS next_attempt_at, s.settled_at
 FROM scanned l
 LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
                      BETWEEN (l.tenant, l.stream, l.sequence) AND (l.tenant, l.stream, l.sequence)
