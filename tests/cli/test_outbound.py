@@ -64,7 +64,7 @@ def test_signing_key_is_created_once_in_a_private_file(outbound: Cli, access: Ac
     assert (found[1][0], found[1][2]) == (made["nextKeyid"], "next")
     signature = asyncio.run(PemFolder(tmp_path / "signing").sign("acme", made["keyid"], b"message"))
     assert ed25519.verify(ed25519.public_key(seed), b"message", signature)
-    assert outbound("key", "create", "acme").why == "postseal: tenant 'acme' has an active signing key already\n"
+    assert outbound("key", "create", "acme").why.endswith("key already: replace it with `postseal key rotate`\n")
     assert {each.stem for each in file.parent.iterdir()} == {made["keyid"], made["nextKeyid"]}
     assert "no tenant 'nobody'" in outbound("key", "create", "nobody").why
     assert not (tmp_path / "signing" / "nobody").exists()

@@ -111,6 +111,8 @@ class CommandTimeout(CommandError, TimeoutError):
     """The device has not answered yet, and may still run the command. Pass `command` to `result` or `cancel`."""
 
     def __str__(self) -> str:
+        if self.state == "delivered":
+            return f"{super().__str__()}: the device has handled it, but its result has not arrived. Wait again."
         return f"{super().__str__()}: the device has not answered, and may still run it. Wait again, or cancel it."
 
 

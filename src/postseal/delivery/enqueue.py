@@ -89,7 +89,10 @@ _NOT_A_DEVICE = (
     "has the same name, run `postseal destination delete`, then `postseal destination create` with `--mode pull`"
 )
 _RETIRED = "the destination's device is retired"
-_NO_KEY = "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file"
+_NO_KEY = (
+    "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file. "
+    "If the file is lost, run `postseal key rotate`"
+)
 _BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"
 _EXPIRED = "the expiry has passed"
 _REASONS = {

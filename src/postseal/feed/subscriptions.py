@@ -344,7 +344,7 @@ DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = (TABLE de
     "POST",
     ADMIN_PATH + "/{subscription}/delete",
     command="subscription delete TENANT PROJECT SUBSCRIPTION...",
-    confirm="Delete subscription {subscription} with its cursors?",
+    confirm="Delete subscription {subscription} with its cursors, and its webhook if it has one?",
     show="subscription {subscription} deleted",
 )
 async def delete_subscription(operator: Operator, request: SubscriptionName) -> None:

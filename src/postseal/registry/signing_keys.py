@@ -224,7 +224,10 @@ async def create_signing_keys(operator: Operator, _: Request) -> KeyFiles:
     """Generate a tenant's active and next signing key."""
     active, next_keyid = await operator.transact(_find_current)
     if active:
-        raise AdminError(Reason.CONFLICT, f"tenant {operator.tenant!r} has an active signing key already")
+        raise AdminError(
+            Reason.CONFLICT,
+            f"tenant {operator.tenant!r} has an active signing key already: replace it with `postseal key rotate`",
+        )
     if next_keyid:
         raise AdminError(
             Reason.CONFLICT, f"tenant {operator.tenant!r} has a next signing key: run `postseal key rotate`"
