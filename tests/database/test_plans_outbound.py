@@ -152,7 +152,7 @@ REDRIVEN = [PAYLOAD, DESTINATION, SETTLEMENT, PAYLOAD, DELIVERY, REPLACED, HEALT
 DEAD = ("settlements_dead", {"tenant", "project", "settled_at", "stream", "sequence"})
 DEAD_OF_ONE = ("settlements_dead_by_stream", {"tenant", "stream", "settled_at", "sequence"})
 NEXT_STREAM = {"tenant", "stream"}
-FOUND_IN = [NAME, DELIVERY, QUEUE, SETTLEMENT]
+FOUND_IN = [HEALTH, NAME, DELIVERY, QUEUE, SETTLEMENT]
 BEHIND = {"tenant", "stream", "sequence", "destination"}
 """From a sequence on, which is another one for the destination at which the page before ended."""
 KEY = ("deliveries_tenant_stream_idempotency_key_key", {"tenant", "stream", "idempotency_key"})

@@ -216,7 +216,7 @@ def test_handler_does_not_start_after_the_commands_expiry(
     if is_lost:
         request = {"number": 1, "token": str(uuid4())}
         receiver._claims.post(CLAIM_PATH, request)
-        receiver._claims.lost = claims._LostClaim(request, uptime_s())
+        receiver._claims.lost = claims._SentClaim(request, uptime_s())
     assert device.receive(take_long).deferred == 1
     assert seen == [1, 3]
 
