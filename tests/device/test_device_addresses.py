@@ -711,3 +711,22 @@ def test_commands_that_one_address_damages_are_downloaded_from_the_next(plane: P
     with listening(gateway, at=("127.0.0.2", port_of(plane))):
         assert device.receive(lambda _: None).handled == 1
     assert (plane.states("sensor"), device.status().conditions) == (["delivered"], [])
+
+
+def test_a_proxy_address_whose_tunnels_break_is_skipped(two_addresses: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch):
+    def break_tunnel(connection: socket.socket) -> None:
+        read_request(connection)
+        connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+        connection.shutdown(socket.SHUT_RDWR)
+
+    def serve_in_tunnel(connection: socket.socket) -> None:
+        read_request(connection)
+        connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+        with two_addresses.wrap_socket(connection.dup(), server_side=True) as secured:
+            responding(answer("404 No", problem("not_found")))(secured)
+
+    with listening(serve_in_tunnel) as port, listening(break_tunnel, at=("127.0.0.2", port)):
+        monkeypatch.delenv("no_proxy")
+        monkeypatch.setenv("https_proxy", f"http://two.example:{port}")
+        with closing(HttpClient(Session("https://two.example"))) as client:
+            assert client.get("/v1/keys").reason == "not_found"

@@ -36,6 +36,7 @@ HANDSHAKE_POLL_S: Final = 0.02
 WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_INTERIM_RESPONSES: Final = 100
+TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other subclasses report a broken connection.
 NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 
 
@@ -240,7 +241,7 @@ class Connection:
             with self._queue_handshake(url):
                 if proxy:
                     address = address.replace(host, host.encode("idna").decode(), 1)
-                    sock = self._start_tls(self._open_tunnel(proxy, address), host, context)
+                    sock = self._start_tls_in_tunnel(proxy, address, host, context)
                 else:
                     sock = self._open_socket(host, port, context)
             self._connection = http.client.HTTPSConnection(host, port, context=context)
@@ -316,7 +317,7 @@ class Connection:
                 return self._start_tls(sock, host, context, is_last=is_last) if context else sock
             except OSError as error:
                 # The error of another address must not hide a TLS error, which has better advice.
-                if type(error) in (ssl.SSLError, ssl.SSLCertVerificationError):
+                if type(error) in TLS_ERRORS:
                     tls_error = tls_error or error
                 if self.addresses[0] == last_tried or self.aborted.is_set():
                     raise tls_error or error from None
@@ -387,6 +388,18 @@ class Connection:
             sock.settimeout(timeout_s)
             sock.do_handshake()
         return sock
+
+    def _start_tls_in_tunnel(
+        self, proxy: SplitResult, target: str, host: str, context: ssl.SSLContext
+    ) -> socket.socket:
+        sock = self._open_tunnel(proxy, target)
+        try:
+            return self._start_tls(sock, host, context)
+        except OSError as error:
+            if type(error) in TLS_ERRORS or error.errno == errno.EMFILE:
+                raise
+            problem = f"{host} cannot be reached through the proxy {proxy.hostname}: {_describe(error)}"
+            raise _proxy_error(problem) from None
 
     def _open_tunnel(self, proxy: SplitResult, target: str) -> socket.socket:
         request = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
