@@ -17,12 +17,13 @@ from outgoing import new_destination
 from postseal.cli import own_device
 from postseal.database.access import Access
 from postseal.delivery.retirement import retire_device
-from postseal.device import Device
+from postseal.device import Device, identity
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Session
 from postseal.device.identity import SigningKey, read_identity
 from postseal.device.responses import Response
+from postseal.device.store import Store
 from postseal.errors import AdminError, DeviceError, NotEnrolled, OutboxFull, Refused, Unreachable
 from postseal.registry import authentication
 from postseal.registry.credentials import (
@@ -380,6 +381,24 @@ def test_a_device_past_the_recovery_limit_is_told_that_its_credential_expired(pl
     with pytest.raises(NotEnrolled, match=r"credential has expired.* Ask an operator for a code"):
         device.sync()
     assert [each.code for each in device.status().conditions if each.subject == "sending"] == ["credential_refused"]
+
+
+def test_a_recovery_that_another_process_wins_is_no_refusal(
+    plane: Plane, device: Device, home: Path, monkeypatch: pytest.MonkeyPatch
+):
+    expire(plane)
+    device._store.write("UPDATE device SET credential_expires_ms = 1")
+    send(device, 1)
+
+    def after_other_process(store: Store) -> object:
+        monkeypatch.setattr(identity, "_next_credential", next_credential)
+        with Device(home) as other:
+            other.receive(lambda _: None)
+        return next_credential(store)
+
+    next_credential = identity._next_credential
+    monkeypatch.setattr(identity, "_next_credential", after_other_process)
+    assert device.sync(retry_for_s=0).acknowledged == 1
 
 
 def test_a_backup_whose_credential_was_renewed_and_has_expired_needs_a_code(plane: Plane, home: Path, tmp_path: Path):

@@ -382,6 +382,7 @@ class StoredSession(Session):
             advice = f"{error.advice} If the service then still refuses it: {NEW_CODE}"
             raise NotEnrolled(f"{NO_NEW_CREDENTIAL}: {error.problem}", advice, code="credential_refused") from None
         self._keys.find(identity.keyid)  # If the key cannot be read, that error has the better advice.
+        identity = self._read_own()  # Another thread or process may have recovered the credential meanwhile.
         if (identity.contact_ms or 0) >= identity.credential_expires_ms:
             problem = "this device's credential has expired, and it cannot get a new one with its key"
             advice = f"This is expected if the home comes from an old backup. {NEW_CODE}"
