@@ -340,22 +340,6 @@ async def test_a_retry_undoes_no_expiry_or_revocation(
     await (applicant.assert_refused if blocks_other_codes else applicant.send)(unused)
 
 
-async def test_a_retry_replaces_an_expired_credential_only_if_the_device_could_recover_it(
-    applicant: Applicant, access: Access
-) -> None:
-    """Regression: a device that lost the response and then lay on a shelf could never enrol."""
-    await applicant.send(code := await invited(applicant))
-    execute(access, "UPDATE credentials SET expires_at = now()")
-    assert await identity_of(access, (await applicant.send(code)).credential)
-    execute(access, "UPDATE credentials SET expires_at = now()")
-    execute(access, "UPDATE tenants SET recovery_days = 0")
-    await applicant.assert_refused(code)
-    execute(access, "UPDATE tenants SET recovery_days = 1")
-    await recover_after_expiry(applicant)
-    execute(access, "UPDATE credentials SET expires_at = now()")
-    await applicant.assert_refused(code)
-
-
 async def test_a_device_at_its_key_limit_can_add_a_project_but_no_key(applicant: Applicant, access: Access) -> None:
     await applicant.send(await invited(applicant))
     fill = """INSERT INTO keys (tenant, keyid, device, public_key)

@@ -219,22 +219,14 @@ async def _register(
 
 
 async def _check_repeat(connection: Connection, invitation: Invitation, keyid: str, proof_hash: bytes) -> None:
-    """Allow a spent code only for the same request, while its device, key and projects are valid.
-
-    The earlier credential must be valid or recoverable.
-    """
+    """Allow a spent code only for the same request, while its device, key, credential and projects are valid."""
     tenant, device, earlier = invitation.tenant, invitation.device, invitation.credential_id
     is_same = (invitation.keyid, invitation.proof_hash) == (keyid, proof_hash)
     if not is_same or not await _lock_if_active(connection, tenant, device):
         _refuse()
     await _require_active_key(connection, tenant, device, keyid)
-    if earlier is None:
+    if earlier is None or await credentials.find_expiry(connection, tenant, device, earlier) is None:
         _refuse()
-    if await credentials.find_expiry(connection, tenant, device, earlier) is None:
-        # The device cannot use recovery itself: without the response, it has no identity.
-        cursor = await connection.execute(FIND_RECOVERABLE, {"tenant": tenant, "device": device, "keyid": keyid})
-        if [row[0] for row in await cursor.fetchall()] != [earlier]:
-            _refuse()
     if await _is_superseded(connection, tenant, earlier):
         _refuse()
     if await credentials.count_chain(connection, tenant, device, earlier, only_valid=False) > MAX_REPEATS:
