@@ -254,3 +254,11 @@ def test_a_damaged_identity_whose_checksum_reads_as_zero_is_repaired(home: Path,
     with closing(sqlite3.connect(home / "device.db")) as database, database:
         database.execute("UPDATE device SET trusted = x'00', checksum = 0")
     assert opened(home).sync().acknowledged == 1
+
+
+def test_a_changed_comment_in_the_schema_is_no_damage(home: Path, opened: Opened):
+    """SQLite stores the comments, so an upgrade that rewords one would start a repair on every device."""
+    with closing(sqlite3.connect(home / "device.db")) as database, database:
+        database.execute("PRAGMA writable_schema = ON")
+        database.execute("UPDATE sqlite_master SET sql = replace(sql, '-- ', '-- Earlier wording: ')")
+    assert opened(home).status().conditions == []

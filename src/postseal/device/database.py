@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import sqlite3
 import time
 import zlib
@@ -261,9 +262,10 @@ def database_error(file: Path, code: int) -> HomeUnusable:
 
 
 def has_our_schema(database: sqlite3.Connection) -> bool:
-    """Whether the database has exactly the tables, indexes and triggers of SCHEMA."""
+    """Whether the database has exactly the tables, indexes and triggers of SCHEMA. Comments may differ."""
     rows = database.execute("SELECT sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*'").fetchall()
-    return len(rows) == SCHEMA.count("CREATE ") and all(f"{statement};" in SCHEMA for [statement] in rows)
+    schema, *statements = (re.sub(r" *--.*", "", text) for text in (SCHEMA, *(f"{sql};" for [sql] in rows)))
+    return len(statements) == schema.count("CREATE ") and all(each in schema for each in statements)
 
 
 def is_intact(database: sqlite3.Connection) -> bool:
