@@ -108,7 +108,10 @@ class CommandFailed(CommandError):
 
 
 class CommandTimeout(CommandError, TimeoutError):
-    """The device has not answered yet, and may still run the command. Pass `command` to `result` or `cancel`."""
+    """The result has not arrived yet. Pass `command` to `result` or `cancel`.
+
+    The device may still run the command, unless `state` is `delivered`: then it has already handled it.
+    """
 
     def __str__(self) -> str:
         if self.state == "delivered":

@@ -264,11 +264,11 @@ class Receiver:
 
     def _settle_at_next_address(self) -> None:
         """Repeat failed settlements before the call ends. The next process would start at the same address again."""
-        errors, connection, departures = self._call.errors, self._http.connection, 0
-        for _ in range(2 * MAX_ADDRESSES if connection.has_other_address else 0):  # Each address can fail twice.
+        errors, connection, abandoned = self._call.errors, self._http.connection, 0
+        for _ in range(2 * MAX_ADDRESSES if connection.has_other_address else 0):  # See rule 2 of `failover`.
             failed = {project: errors[project] for project in errors.keys() & self._settlements.unconfirmed.keys()}
-            departures += not self._http.failover.has_stayed
-            if not failed or departures >= min(len(connection.addresses), MAX_ADDRESSES) or self._claims.stop.is_set():
+            abandoned += not self._http.failover.has_stayed
+            if not failed or abandoned >= min(len(connection.addresses), MAX_ADDRESSES) or self._claims.stop.is_set():
                 return
             for project in failed:
                 del errors[project]
