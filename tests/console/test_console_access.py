@@ -1,6 +1,7 @@
 """Who gets into the console, and what a session can see and change."""
 
 import asyncio
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
@@ -327,6 +328,18 @@ def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant)
     assert visitor.get(tenant.base + "operations/health.show_device?device=!").status == 400
     query = "SELECT reason FROM audit_events WHERE tenant = %s AND outcome = 'refused' AND account = 'os:ada'"
     until(lambda: set(tenant.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
+
+
+@pytest.mark.parametrize("has_tenant", [True, False])
+def test_invalid_chunks_are_audited(site: ConsoleSite, tenant: Tenant, has_tenant: bool):
+    cookie = site.sign_in(site.link(tenant.name if has_tenant else None)).cookie
+    head = f"POST {tenant.base}{RETIRE} HTTP/1.1\r\nHost: localhost\r\nOrigin: http://localhost\r\nCookie: {cookie}\r\n"
+    head += "Content-Type: application/x-www-form-urlencoded\r\nTransfer-Encoding: chunked\r\n\r\n"
+    with socket.create_connection(("127.0.0.1", int(site.url.rpartition(":")[2])), WAIT_LIMIT_S) as client:
+        client.sendall(f"{head}zz\r\n".encode())
+        assert client.makefile("rb").read().startswith(b"HTTP/1.1 400 ")
+    query = "SELECT (project, reason)::text FROM audit_events WHERE tenant = %s AND outcome = 'refused'"
+    until(lambda: "(apollo,request_invalid)" in tenant.sql(query))
 
 
 def test_refusals_of_a_session_for_all_tenants_are_audited(site: ConsoleSite, tenant: Tenant):

@@ -69,7 +69,7 @@ class App:
         self.refusals = refusals = Refusals(service.metrics, service.inbox.refusals)
         self.proxies = TrustedProxies(service.settings.trusted_proxies)
         self.budget = BodyBudget(service.settings.max_pending_body_bytes)
-        self._authenticator = service.authenticator
+        self._authenticator, self._is_console = service.authenticator, bool(routes)
         paths: dict[str, dict[str, Handler]] = {}
         for route in routes or _api_routes(service, refusals):
             for method in ("GET", "HEAD") if route.method == "GET" else (route.method,):
@@ -137,6 +137,8 @@ class App:
 
     async def respond_invalid(self, request: Request, error: InvalidRequest) -> Response:
         """Refuse a request with valid headers and invalid chunks. The audit event needs its caller and project."""
+        if self._is_console:  # Its handlers find the caller by a cookie, and get the error when they read the body.
+            return await self.respond(request)
         if request.credential:
             with suppress(Exception):  # The response is the same if either is unknown.
                 request.caller = await self._authenticator.identify(request.peer, request.credential)
