@@ -160,13 +160,16 @@ def test_damage_on_a_read_only_disk_is_named(plane: Plane, tmp_path: Path):
     with mounted(tmp_path / "disk", 2) as disk:
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
-            send(device, 40)
+            send(device, *range(100))
         content = bytearray((file := disk / "home" / "device.db").read_bytes())
-        start = content.rindex(b"heartbeat") // 4096 * 4096
+        start = content.index(b'"uptimeMs":50') // 4096 * 4096  # Only an upload reads this page.
         content[start : start + 4096] = bytes(4096)
         file.write_bytes(content)
-        with read_only(disk), Device(disk / "home") as device, pytest.raises(HomeUnusable, match="is damaged"):
-            device.sync(retry_for_s=0)
+        with read_only(disk), Device(disk / "home") as device:
+            with pytest.raises(HomeUnusable, match="is damaged"):
+                device.sync(retry_for_s=0)
+            [condition] = device.status().conditions
+            assert "is damaged" in condition.text
 
 
 def test_a_fleet_code_does_nothing_on_a_read_only_disk(plane: Plane, tmp_path: Path):

@@ -352,6 +352,8 @@ class Device:
         try:
             identity, streams = read_identity(self._store), self.outbox.streams()
             age_s = max((self.outbox.pending_age_s(stream.project) for stream in streams), default=0)
+            if self._home.is_read_only():  # A sync cannot record that damage has stopped it.
+                self._store.require_intact()
         except (HomeUnusable, OutboxFull) as error:
             return _status_from_snapshot(self._home, error)
         try:

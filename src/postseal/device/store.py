@@ -284,6 +284,12 @@ class Store:
         with suppress(Repaired):
             self.write(f"PRAGMA user_version = {VERSION}", durable=False)  # A no-op UPDATE would write nothing.
 
+    def require_intact(self) -> None:
+        """Read the whole database, and treat damage as any other read does."""
+        with self.reading() as database:
+            if not is_intact(database):
+                raise Damaged
+
     def finish_enrolment(self) -> None:
         """Move the WAL into the database, so that neither of them keeps a page of the previous identity."""
         with self._repair_on_damage(), self._write_lock(), self._connected() as connection:
