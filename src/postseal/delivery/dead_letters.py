@@ -475,7 +475,10 @@ async def redrive(operator: Operator, request: RedriveOne) -> Redriven:
     show="{redriven} redriven",
 )
 async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
-    """Send all matching dead letters again, up to 100,000 per project."""
+    """Send all matching dead letters again, up to 100,000 per project.
+
+    A dead letter stays dead if its payload was deleted or its device is retired.
+    """
     budget = request.budget or operator.settings.attempt_limit
     change = partial(redrive_some, budget=budget)
     return Redriven(await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget))
