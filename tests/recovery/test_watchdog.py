@@ -2,6 +2,7 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from threading import Event
 
@@ -46,6 +47,25 @@ def test_commands_give_up_on_a_frozen_server(archive: Path, monkeypatch: pytest.
                 with pytest.raises(watchdog.ServerSilent, match="did not answer"):
                     command.result(WAIT_LIMIT_S)
     assert list(archive.parent.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    "statement", [b"COPY (SELECT repeat('x', 50000000)) TO STDOUT", b"CREATE TEMP TABLE t (); COPY t FROM STDIN"]
+)
+def test_the_server_ends_a_command_that_froze_in_a_copy(
+    access: Access, monkeypatch: pytest.MonkeyPatch, statement: bytes
+):
+    """No timeout applies on a Unix socket, and the service may not end the owner's sessions."""
+    monkeypatch.setattr(watchdog, "FROZEN_AFTER_S", 0.1)
+    monkeypatch.setattr(watchdog, "GUARD_EVERY_S", 0.02)
+    sessions = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'frozen'"
+    conninfo = f"{access.owner} application_name=frozen"
+    with as_owner(access) as owner, closing(psycopg.connect(conninfo)) as client, watchdog.watching(client, conninfo):
+        until(lambda: owner.execute(sessions).rowcount == 2)
+        client.execute("SELECT pg_sleep(0.3)")  # Only a wait for the client counts.
+        client.pgconn.send_query(statement)
+        client.pgconn.flush()
+        until(lambda: owner.execute(sessions).rowcount == 0)
 
 
 @pytest.mark.anyio

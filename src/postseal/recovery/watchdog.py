@@ -1,4 +1,4 @@
-"""Keep a long command from waiting in silence for a frozen server or for a standby.
+"""Keep a long command from waiting in silence for a frozen server or a standby, and from holding locks when it freezes.
 
 The command's statements have no deadline, and the kernel of a frozen server still answers TCP keepalives. A thread
 therefore logs in to the same server at intervals. A refusal counts as an answer, so a full server ends no command.
@@ -10,13 +10,15 @@ import socket
 import threading
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any
+from typing import Any, LiteralString
 
 import psycopg
 import structlog
+from psycopg import sql
 from psycopg.conninfo import make_conninfo
 from structlog.typing import FilteringBoundLogger
 
+from postseal.database.access import FROZEN_AFTER_S
 from postseal.database.transaction import Connection
 from postseal.errors import PostsealError
 from postseal.process import exit_if_signalled
@@ -26,11 +28,39 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.recovery")
 PROBE_EVERY_S = 10.0
 SILENT_S = 60.0
 CHECK_EVERY_S = 0.1
+GUARD_EVERY_S = 1.0
 SLOW_COMMIT_S = 10.0
 SLOW_COMMIT_ADVICE = (
     "The commit is still waiting, probably for a synchronous standby. Start the standby, and the command continues. "
     "If you interrupt the command, the commit may still take effect."
 )
+
+# Terminates the command's session if a statement waits too long for its client. No timeout of PostgreSQL covers COPY,
+# and the service may not terminate the owner's sessions. The loop runs in the server, so it continues while the command
+# is frozen, and it ends with the command's session. Each COMMIT releases the snapshot and refreshes the statistics.
+GUARD: LiteralString = """
+DO $$
+DECLARE
+    progress text; before text; is_waiting boolean; since timestamptz := clock_timestamp();
+BEGIN
+    LOOP
+        SELECT concat_ws(' ', a.state_change, c.bytes_processed),
+               a.state = 'active' AND a.wait_event IN ('ClientRead', 'ClientWrite')
+        INTO progress, is_waiting
+        FROM pg_stat_activity a LEFT JOIN pg_stat_progress_copy c USING (pid)
+        WHERE a.pid = {pid} AND a.usename = session_user AND a.pid <> pg_backend_pid();
+        EXIT WHEN NOT FOUND;
+        IF is_waiting IS NOT TRUE OR progress IS DISTINCT FROM before THEN
+            since := clock_timestamp();
+        ELSIF since < clock_timestamp() - make_interval(secs => {after_s}) THEN
+            PERFORM pg_terminate_backend({pid});
+        END IF;
+        before := progress;
+        PERFORM pg_sleep({every_s});
+        COMMIT;
+    END LOOP;
+END $$
+"""
 
 
 class ServerSilent(PostsealError):
@@ -39,14 +69,17 @@ class ServerSilent(PostsealError):
 
 @contextmanager
 def watching(connection: psycopg.BaseConnection[Any], conninfo: str) -> Generator[None]:
-    """Shut the connection down if its server falls silent or a deferred signal arrives. Raises ServerSilent."""
-    host, port = connection.info.host, connection.info.port
+    """Shut the connection down if its server falls silent, a deferred signal arrives, or this process freezes.
+
+    Raises ServerSilent.
+    """
+    host, port, pid = connection.info.host, connection.info.port, connection.info.backend_pid
     server = make_conninfo(conninfo, host=host, port=port, hostaddr=connection.info.hostaddr, connect_timeout=0)
     duplicate = socket.socket(fileno=os.dup(connection.fileno()))  # The original may be closed and reused at any time.
     stop, silent = threading.Event(), threading.Event()
 
     async def watch() -> None:
-        probing = asyncio.create_task(_wait_for_silence(server))
+        probing, _guarding = asyncio.create_task(_wait_for_silence(server)), asyncio.create_task(_guard(server, pid))
         with duplicate, suppress(OSError):
             with suppress(SystemExit):  # The command's own thread exits.
                 while not probing.done():
@@ -78,6 +111,15 @@ async def watched(connection: Connection, conninfo: str) -> AsyncGenerator[Conne
     with watching(connection, conninfo):
         async with connection:
             yield connection
+
+
+async def _guard(conninfo: str, pid: int) -> None:
+    """Run GUARD on a second connection until cancelled. The command also works without that connection."""
+    with suppress(psycopg.Error, OSError):
+        connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True)
+        async with connection:
+            await connection.execute("SET statement_timeout = 0")
+            await connection.execute(sql.SQL(GUARD).format(pid=pid, after_s=FROZEN_AFTER_S, every_s=GUARD_EVERY_S))
 
 
 async def _wait_for_silence(conninfo: str) -> None:
