@@ -135,6 +135,40 @@ def test_a_crashed_loop_ends_the_process(access: Access, loop: str) -> None:
     assert ended.stderr.splitlines()[-1].startswith("postseal: The background task ")
 
 
+@contextmanager
+def supervising(access: Access, change: str) -> Iterator[subprocess.Popen[str]]:
+    """Two children that are ready, under a supervisor with a changed constant."""
+    code = f"from postseal.cli import main, supervisor; supervisor.{change}; main()"
+    command, pipe = [sys.executable, "-c", code, "serve", "--port", "0", "--processes", "2"], subprocess.PIPE
+    with subprocess.Popen(command, env=os.environ | on(access), stdout=pipe, stderr=pipe, text=True) as service:
+        try:
+            assert service.stdout
+            assert "listens" in service.stdout.readline()
+            yield service
+        finally:
+            for child in children_of(service) if service.poll() is None else ():
+                os.kill(child, signal.SIGKILL)
+            service.kill()
+
+
+def test_frozen_child_is_replaced(access: Access) -> None:
+    with supervising(access, "MAX_MISSED_HEARTBEATS = 4") as service:
+        frozen, healthy = children_of(service)
+        os.kill(frozen, signal.SIGSTOP)
+        until(lambda: len({*children_of(service)} - {frozen}) == 2)
+        assert not lives(frozen)
+        assert lives(healthy)
+
+
+def test_frozen_child_does_not_block_shutdown(access: Access) -> None:
+    with supervising(access, "MAX_MISSED_HEARTBEATS = 1e9; supervisor.shutdown_timeout_s = lambda _: 0") as service:
+        children = children_of(service)
+        os.kill(children[0], signal.SIGSTOP)
+        service.send_signal(signal.SIGTERM)
+        assert service.wait(DEADLINE_S) == 143
+        assert not any(lives(child) for child in children)
+
+
 def test_signal_cancels_a_pending_restart(access: Access) -> None:
     with serving(access, 2) as (service, _, _, err):
         children = children_of(service)

@@ -1,7 +1,8 @@
 """The processes of `postseal serve`: the parts that each process runs, and the supervisor of several processes.
 
 Child processes accept connections from one shared socket. A child reads its settings from standard input and shuts
-down when that pipe closes, so it also stops if the supervisor is killed.
+down when that pipe closes, so it also stops if the supervisor is killed. Once it is ready, a child writes heartbeats to
+standard output, and the supervisor replaces a child whose heartbeats stop.
 """
 
 import asyncio
@@ -43,6 +44,9 @@ from postseal.tasks import wait_until_set
 
 SHUTDOWN_S = 30.0  # Longer than the server's GRACE_S plus one database timeout.
 RESTART_DELAY_S = 1.0
+HEARTBEAT_S = 1.0
+MAX_MISSED_HEARTBEATS = 60
+KILL_DELAY_S = 2.0  # A child that is not frozen ends its shutdown by itself, and logs the timeout.
 METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
 
@@ -133,7 +137,7 @@ class Supervisor:
     def run(self, ready: Callable[[], None]) -> None:
         """Run until SIGTERM or SIGINT. Calls `ready` once every child accepts requests.
 
-        Raises StartupError if a child fails its first start, and SystemExit if a second signal killed the children.
+        Raises StartupError if a child fails its first start, and SystemExit if the shutdown had to kill a child.
         """
         # Metrics files on a disk could block a child, or crash it when the disk is full.
         parent = MEMORY_FOLDER if os.access(MEMORY_FOLDER, os.W_OK) else tempfile.gettempdir()
@@ -177,7 +181,7 @@ class Supervisor:
     async def _restart_on_exit(self, number: int) -> None:
         while True:
             child = self._children[number]
-            status = await child.wait()
+            status = await _wait_for_exit(child)
             if self._stopping.is_set():
                 return
             _log.error("server process exited, restarting", status=status)
@@ -191,18 +195,45 @@ class Supervisor:
 
     def _on_signal(self, _number: int) -> None:
         if self._stopping.is_set():
-            self._was_forced = True
-            for child in self._children.values():
-                with suppress(ProcessLookupError):
-                    child.kill()
+            self._kill_children()
         self._stop()
 
+    def _kill_children(self) -> None:
+        self._was_forced = True
+        for child in self._children.values():
+            with suppress(ProcessLookupError):
+                child.kill()
+
+    def _on_timeout(self) -> None:
+        _log.error("shutdown timed out")
+        self._kill_children()
+
     def _stop(self) -> None:
+        if not self._stopping.is_set():
+            asyncio.get_running_loop().call_later(shutdown_timeout_s(self._settings) + KILL_DELAY_S, self._on_timeout)
         self._stopping.set()
         self._listener.close()
         for child in self._children.values():
             if child.stdin is not None:
                 child.stdin.close()
+
+
+async def _wait_for_exit(child: Process) -> int:
+    """Return the child's exit status, and kill the child first if its heartbeats stop.
+
+    This counts timeouts instead of seconds, so a pause of the whole machine kills no child.
+    """
+    heartbeats, missed = cast("asyncio.StreamReader", child.stdout), 0
+    while not heartbeats.at_eof() and missed < MAX_MISSED_HEARTBEATS:
+        missed += 1
+        with suppress(TimeoutError):
+            await asyncio.wait_for(heartbeats.readline(), HEARTBEAT_S)
+            missed = 0
+    if missed:
+        _log.error("server process hangs, killing it", pid=child.pid)
+        with suppress(ProcessLookupError):
+            child.kill()
+    return await child.wait()
 
 
 def _remove_stale_metrics(parent: Path) -> None:
@@ -223,15 +254,17 @@ def _run_child() -> None:
     settings = msgspec.json.decode(line, type=Settings)
     logs.configure(settings.log_level)
 
-    def report_ready() -> None:
-        with suppress(BrokenPipeError):
-            os.write(sys.stdout.fileno(), b"ready\n")
+    def send_heartbeats() -> None:
+        with suppress(BrokenPipeError, BlockingIOError):  # The supervisor may be gone or frozen.
+            os.write(sys.stdout.fileno(), b"\n")
+        asyncio.get_running_loop().call_later(HEARTBEAT_S, send_heartbeats)
 
+    os.set_blocking(sys.stdout.fileno(), False)
     try:
         with defer_signals(), socket.socket(fileno=descriptor) as listener, open_access(settings, log=_log) as access:
             listener.set_inheritable(False)
             console = socket.socket(fileno=others[0]) if others else None
-            uvloop.run(run(settings, access, listener, report_ready, console=console, is_child=True))
+            uvloop.run(run(settings, access, listener, send_heartbeats, console=console, is_child=True))
     except StartupError as error:
         sys.exit(f"postseal: {error}")
 
