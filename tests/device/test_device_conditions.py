@@ -422,6 +422,22 @@ def test_a_suspended_writer_is_named_and_delays_neither_status_nor_shutdown(
         assert sending.result()  # The application's own call keeps waiting.
 
 
+def test_a_suspended_reader_is_named(home: Path, device: Device):
+    """Its snapshot makes the WAL grow without limit. A suspended process outside a transaction does no harm."""
+    stop = "os.kill(os.getpid(), signal.SIGSTOP)"
+    code = f"device = Device(home); {stop}\nwith device._store.reading(): {stop}"
+    with subprocess.Popen(program(home, code)) as other:
+        try:
+            os.waitpid(other.pid, os.WUNTRACED)
+            assert problems(device) == {}
+            other.send_signal(signal.SIGCONT)
+            os.waitpid(other.pid, os.WUNTRACED)
+            [condition] = device.status().conditions
+            assert f"kill -CONT {other.pid}" in condition.advice
+        finally:
+            other.kill()
+
+
 def test_condition_is_logged_once_per_process_and_keeps_its_start_time(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ):

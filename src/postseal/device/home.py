@@ -293,6 +293,7 @@ class Home:
         is_idle, reported = self._is_sync_idle(), self.conditions.get("receiving")
         # Busy handlers can keep the `receiving` lock forever. That matters only if events or another receiver wait.
         is_awaited = (is_idle and pending_age_s > STUCK_S) or bool(reported and reported.code == "stuck")
+        named = {0}
         for activity, subject, may_hang in (
             ("syncing", "sending", is_idle),
             ("receiving", "receiving", is_awaited),
@@ -302,6 +303,10 @@ class Home:
             lock = FileLock(self.root / activity)
             if lock.is_held() and (error := self._explain_holder(lock, activity, may_hang=may_hang)):
                 yield Condition(subject, error.code, f"{subject}: {error.problem}", error.advice)
+                named.add(lock.holder_pid)
+        if (pid := system.find_suspended_in_transaction(self.database)) not in named:
+            text = f"database: process {pid} was suspended while it used {self.database}"
+            yield Condition("database", "stuck", text, f"Resume it with `kill -CONT {pid}`, or end it.")
 
     def _is_sync_idle(self) -> bool:
         with suppress(OSError):

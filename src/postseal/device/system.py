@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import shutil
 import signal
 import struct
@@ -33,6 +34,8 @@ else:
 
 LOCKED_BYTE = 1024  # Windows refuses to read a locked range, so the lock lies beyond the file's content.
 LINUX_FLOCK = "hhqqi0q"  # The C structure: type, whence, start, length and process id.
+POSIX_LOCK = re.compile(r"\d: POSIX +ADVISORY +(\w+) +(\d+) \w+:\w+:(\d+) (\d+)")  # A line of /proc/locks.
+WAL_READ_LOCKS = range(123, 128)
 FIRST_FREE_DESCRIPTOR = 100  # Shell scripts use low numbers for their own redirections.
 FIRST_NON_POSIX_DESCRIPTOR = 10  # A portable script cannot name this descriptor or a higher one.
 FORK_WAIT_S = 10.0  # A call of `delay_forks` that takes longer probably hangs.
@@ -229,6 +232,23 @@ def is_suspended(pid: int) -> bool:
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith((b"T", b"t"))
     return False
+
+
+def find_suspended_in_transaction(database: Path) -> int:
+    """Return a suspended process that blocks an SQLite database or its checkpoints, or 0. This needs Linux's /proc.
+
+    Opening the files for F_GETLK would release this process's own locks. Lock bytes: https://www.sqlite.org/walformat.html
+    """
+    inodes = set[int]()
+    for suffix in ("", "-shm"):
+        with suppress(OSError):
+            inodes.add(Path(f"{database}{suffix}").stat().st_ino)
+    with suppress(OSError):
+        for mode, pid, inode, start in POSIX_LOCK.findall(Path("/proc/locks").read_text("ascii")):
+            is_blocking = mode == "WRITE" or int(start) in WAL_READ_LOCKS
+            if is_blocking and int(inode) in inodes and is_suspended(int(pid)):
+                return int(pid)
+    return 0
 
 
 def disk_bytes(folder: Path) -> tuple[int, int]:
