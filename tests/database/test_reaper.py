@@ -1,6 +1,8 @@
 """Sessions that no timeout of PostgreSQL ends are terminated, and working sessions are not."""
 
 import asyncio
+import os
+import signal
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
@@ -98,6 +100,20 @@ def test_a_copy_is_terminated_only_when_it_stops(access: Access):
         assert logs == []
         check(reaper, access, 180 + module.FROZEN_AFTER_S)
         assert [event["backend"] for event in logs] == [client.info.backend_pid]
+
+
+def test_a_backend_that_survives_its_termination_is_reported_once(access: Access):
+    reaper = Reaper(access, LOG)
+    with closing(psycopg.connect(access.owner)) as client, capture_logs() as logs:
+        client.execute("SELECT 1")
+        until(lambda: wait_event(access, client) == "idle in transaction/ClientRead")
+        os.kill(client.info.backend_pid, signal.SIGSTOP)
+        try:
+            for minute in range(5):
+                check(reaper, access, 60 * minute)
+        finally:
+            os.kill(client.info.backend_pid, signal.SIGCONT)
+    assert [event["event"] for event in logs] == ["database_session_terminated", "database_session_stuck"]
 
 
 def test_the_server_ends_idle_snapshots_by_itself(access: Access):

@@ -1,6 +1,7 @@
 """Opening the embedded or an external database, the logins of its roles, and the supervision of their sessions."""
 
 import asyncio
+import math
 import os
 import stat
 import threading
@@ -206,6 +207,7 @@ class Reaper:
         self._log = log
         self._transactions: set[tuple[str, str]] | None = None
         self._waiting_since_s: dict[str, float] = {}
+        self._terminated_s: dict[str, float] = {}  # Infinite once the session is reported as stuck.
 
     @contextmanager
     def running(self, *, as_owner: bool) -> Generator[None]:
@@ -253,6 +255,7 @@ class Reaper:
                     async with await connect(self._access.of(self._roles[role]), prepare=False) as other:
                         waiting += await self._terminate_frozen(other, now_s)
         self._waiting_since_s = {position: self._waiting_since_s.get(position, now_s) for position in waiting}
+        self._terminated_s = {position: at_s for position, at_s in self._terminated_s.items() if position in waiting}
 
     async def _terminate_frozen(self, connection: Connection, now_s: float) -> list[str]:
         """Terminate the frozen sessions of one role. Returns the positions of all that wait for their client."""
@@ -260,9 +263,14 @@ class Reaper:
         frozen = [position for position, since_s in self._waiting_since_s.items() if now_s - since_s >= FROZEN_AFTER_S]
         parameters = {"frozen": frozen, "is_service": role in self._roles, "after_s": FROZEN_AFTER_S}
         rows = await _fetch(connection, TERMINATE_FROZEN, parameters)
-        for pid, _, is_terminated in rows:
-            if is_terminated:
+        for pid, position, is_terminated in rows:
+            if is_terminated and position not in self._terminated_s:
+                self._terminated_s[position] = now_s
                 self._log.warning("database_session_terminated", role=role, backend=pid, why="frozen")
+            elif now_s - self._terminated_s.get(position, now_s) >= FROZEN_AFTER_S:
+                self._terminated_s[position] = math.inf
+                advice = f"On the database's machine, resume process {pid} with `kill -CONT`, or restart PostgreSQL."
+                self._log.error("database_session_stuck", role=role, backend=pid, advice=advice)
         return [position for _, position, _ in rows]
 
 
