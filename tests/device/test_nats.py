@@ -513,6 +513,19 @@ async def test_tenant_reaches_only_its_own_stream(broker: Broker, client: Client
     ]
 
 
+async def test_sender_reports_failures_that_a_smaller_batch_may_avoid(broker: Broker, client: Client):
+    """Regression: a webhook repeated the same batch forever on a slow link, or for a small stream."""
+    await client.subscribe("postseal.deliveries.silent.>")
+    subjects = ["postseal.deliveries.a.>"]
+    await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=subjects, max_bytes=9_999, discard="new")
+    async with configured_sender(Settings(nats_url=broker.url), 2) as sender:
+        assert (await sender.send(push("a", body=bytes(10_000)))).status == 507
+        assert (await sender.send(push("silent", body=bytes(client.max_payload)))).status == 413  # It connects.
+        sender._timeout_s = 0.1
+        failed = await sender.send(push("silent"))
+        assert (failed.code, failed.ours) == (Code.SEND_TIMEOUT, True)
+
+
 async def test_sender_ignores_a_large_reply(broker: Broker, client: Client):
     """A receiver that may reply to a push would choose how much JSON the worker parses."""
 

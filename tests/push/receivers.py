@@ -75,7 +75,7 @@ def delayed(first: bytes, event: asyncio.Event, rest: bytes) -> Script:
 
 @asynccontextmanager
 async def receiving(
-    *scripts: Script, tls: ssl.SSLContext | None = None, parse: bool = True
+    *scripts: Script, tls: ssl.SSLContext | None = None, parse: bool = True, at: tuple[str, int] = ("127.0.0.1", 0)
 ) -> AsyncGenerator[Receiver]:
     """Run one script per request, repeating the last. Without `parse`, a script runs on the first bytes."""
     receiver, tasks = Receiver(), set()
@@ -97,9 +97,9 @@ async def receiving(
         receiver.closed += 1
         writer.transport.abort()
 
-    async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls) as server:
+    async with await asyncio.start_server(serve, *at, ssl=tls) as server:
         receiver.port = server.sockets[0].getsockname()[1]
-        receiver.origin = f"http://127.0.0.1:{receiver.port}"
+        receiver.origin = f"http://{at[0]}:{receiver.port}"
         receiver.url = f"{receiver.origin}/hook"
         try:
             yield receiver

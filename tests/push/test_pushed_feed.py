@@ -359,7 +359,7 @@ def test_each_state_has_its_own_limits(state: Any, counts: list[int]):
     assert choose([other], choose(busy, [])) == [other]
 
 
-@pytest.mark.parametrize("failure", [response(504), close_after()])
+@pytest.mark.parametrize("failure", [response(504), response(507), close_after()])
 async def test_repeated_timeouts_and_lost_connections_shrink_the_batch(project: Project, failure: Script):
     """A receiver that could not take a full batch got that batch for ever."""
     await project.send(4)

@@ -538,6 +538,25 @@ async def test_squid_without_a_destination_for_a_name_costs_no_attempt(resolves:
     assert (result.code, result.ours) == (code, resolves)
 
 
+@pytest.mark.parametrize("failure", [None, response(503), response(404, "Connection: close"), close_after()])
+@pytest.mark.parametrize("refusing", [[], ["::1"]], ids=["direct", "behind_a_refusing_address"])
+async def test_first_attempts_avoid_an_address_that_failed(
+    authority: Authority, dns: dict[str, Any], tmp_path: Path, failure: Script | None, refusing: list[str]
+):
+    """Regression: every new delivery went to an untrusted certificate, and each failure paused the destination."""
+    dns["a.example"] = [*refusing, "127.0.0.2", "127.0.0.1"]
+    trusted, untrusted = (each.serving("DNS:a.example") for each in (authority, make_authority(tmp_path)))
+    success = response(204, "Connection: close")
+    async with (
+        receiving(success, success, success, response(503), tls=trusted) as second,
+        receiving(failure or b"", success, tls=trusted if failure else untrusted, at=("127.0.0.2", second.port)),
+        local_sender(ca_file=authority.file) as sender,
+    ):
+        results = [await sender.send(to(f"https://a.example:{second.port}/")) for _ in range(6)]
+    # When the second address fails too, the first one gets another chance.
+    assert [result.delivered for result in results] == [False, True, True, True, False, failure is not None]
+
+
 @pytest.mark.parametrize("dns_rotates", [False, True])
 async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any], dns_rotates: bool):
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]

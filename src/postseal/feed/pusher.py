@@ -49,8 +49,9 @@ RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
-TIMEOUT_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT)
-UNANSWERED_CODES: Final = (Code.SEND_TIMEOUT, Code.ANSWER_INVALID, Code.SENDER_FAILED)
+SHRINKING_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT, HTTPStatus.INSUFFICIENT_STORAGE)
+SHRINKING_CODES: Final = (Code.SEND_TIMEOUT, Code.ANSWER_INVALID, Code.SENDER_FAILED)
+"""The failures that the size of a batch may have caused."""
 
 T = TypeVar("T")
 
@@ -441,10 +442,9 @@ async def settle(
         return None
     delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
     delay_s = max(delay_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
-    # A full batch may always take too long to sign or to send, or lose its connection. The first retry keeps its size,
-    # and so its `webhook-id`.
-    is_unanswered = result.code in UNANSWERED_CODES or result.status in TIMEOUT_STATUSES
-    is_too_large = is_unanswered and lease.failures > 0 and items > 0
+    # The first retry keeps the batch's size, and so its `webhook-id`.
+    may_be_size = result.code in SHRINKING_CODES or result.status in SHRINKING_STATUSES
+    is_too_large = may_be_size and lease.failures > 0 and items > 0
     values |= {"delay_s": delay_s, "is_too_large": is_too_large, "is_throttled": result.throttled}
     row = await (await connection.execute(BACK_OFF, values)).fetchone()
     return row[0] if row else None

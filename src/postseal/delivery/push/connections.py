@@ -14,7 +14,7 @@ import ssl
 import struct
 import time
 from collections import deque
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
@@ -148,6 +148,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, pool: "Pool", origin: Origin) -> None:
         self.origin = origin
+        self.address = origin.address  # The receiver's address, unless only a proxy knows it.
         self.opened_s = time.monotonic()
         self.tenant = origin.tenant  # Reading a response counts against its share of the event loop.
         self._pool = pool
@@ -353,11 +354,17 @@ class Pool:
         self._unlist(connection)
         return connection
 
-    async def connect(self, origin: Origin, addresses: Sequence[str], caller: Caller) -> Connection:
-        """Connect to the first of the vetted IP addresses that accepts. Raises OSError."""
+    async def connect(
+        self, origin: Origin, addresses: Sequence[str], caller: Caller, on_address: Callable[[str], None]
+    ) -> Connection:
+        """Connect to the first of the vetted IP addresses that accepts. Raises OSError.
+
+        `on_address` gets that address before the TLS handshake, which may fail.
+        """
         with self._opening(origin) as connection:
             async with asyncio.timeout(self._timeout_s) as limit:
-                sock = await self._open_socket(addresses, origin.port)
+                sock, connection.address = await self._open_socket(addresses, origin.port)
+                on_address(connection.address)
                 await self._attach(connection, origin, caller.within(limit), sock)
         return connection
 
@@ -374,7 +381,7 @@ class Pool:
         with self._opening(origin) as connection:
             try:
                 async with asyncio.timeout(self._timeout_s) as limit:
-                    sock = await self._open_socket(addresses, proxy.port)
+                    sock, _ = await self._open_socket(alternate_families(addresses), proxy.port)
                     await self._attach(connection, proxy, caller.within(limit), sock)
             except HandshakesBusy:
                 raise
@@ -447,12 +454,12 @@ class Pool:
             connection.close()
             raise
 
-    async def _open_socket(self, addresses: Sequence[str], port: int) -> socket.socket:
+    async def _open_socket(self, addresses: Sequence[str], port: int) -> tuple[socket.socket, str]:
         """Try the addresses in turn, with recently silent ones last, until one accepts or all have refused.
 
         Parallel attempts (RFC 8305) would let a name with many silent addresses use up the file descriptors.
         """
-        peers = [(address, port) for address in alternate_families(addresses)]
+        peers = [(address, port) for address in addresses]
         queue = deque(sorted(peers, key=lambda peer: self._timeouts.peek(peer) or 0))
         timeout_s, errors = ADDRESS_TIMEOUT_S, set[int | None]()
         while queue:
@@ -469,7 +476,7 @@ class Pool:
                 await asyncio.sleep(0)  # Connecting can fail without yielding to the event loop.
             else:
                 self._timeouts.discard(peer)
-                return sock
+                return sock, peer[0]
         # A local fault, such as a missing route, explains the failure only if it affects every address.
         cause = errors - NO_ROUTE or {errno.ENETUNREACH}
         raise OSError(cause.pop() if len(cause) == 1 else None, "No address accepts the connection.")

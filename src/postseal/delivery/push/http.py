@@ -41,6 +41,7 @@ from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 MAX_RETRY_AFTER_S = 604_800.0
 MAX_CLOCK_SKEW_S = 60.0
 MAX_SIGNATURE_AGE_S = 60.0
+FAILED_FOR_S = 600.0  # An address comes last for this long after a failure.
 MAX_TEST_ATTEMPTS = 4
 MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
@@ -114,6 +115,10 @@ class _Attempt(Struct):
     is_connected: bool = False
     is_sent: bool = False
     address_count: int = 0
+    address: str | None = None  # The receiver's address, once it is known.
+
+    def on_address(self, address: str | None) -> None:
+        self.address = address
 
 
 class HttpSender:
@@ -141,7 +146,7 @@ class HttpSender:
         self._timeout_s, self._now = timeout_s, now
         self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
         self._has_warned = Cache[str, bool](entries=1_000, ttl_s=3600, clock=time.monotonic)
-        self._failures = Cache[Origin, int](entries=10_000, ttl_s=600, clock=time.monotonic)
+        self._failed_s = Cache[Origin, float](entries=10_000, ttl_s=FAILED_FOR_S, clock=time.monotonic)
         self._address_orders = Cache[frozenset[str], list[str]](entries=10_000, ttl_s=86_400, clock=time.monotonic)
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
@@ -192,7 +197,7 @@ class HttpSender:
                     try:
                         return await self._exchange(attempt, limit)
                     except (connections.ReceiverUnreachable, TimeoutError):
-                        self._count_failure(attempt.origin)
+                        self._note_address(attempt, has_failed=True)
                 attempt.origin = last
                 return await self._exchange(attempt, limit)
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
@@ -201,7 +206,7 @@ class HttpSender:
             if isinstance(error, socket.gaierror) and self._pool.proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
                 return _blocked(Code.DNS_FAILED, advice)
-            self._count_failure(attempt.origin)
+            self._note_address(attempt, has_failed=True)
             # In TLS 1.3, a receiver that requires a client certificate says so only after the handshake.
             classify = partial(classify_error, connected=attempt.is_connected, sent=attempt.is_sent)
             result = classify((isinstance(error, NoResponse) and error.alert) or error, request.tenant)
@@ -209,19 +214,23 @@ class HttpSender:
             return result
 
     async def _list_origins(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[Origin]:
-        """List the origins to try, sorted by their failure count. A proxy gets one address at a time."""
+        """List the origins to try. A proxy gets one address at a time."""
         origin = attempt.origin
         if not self._pool.proxy or (self._proxy_resolves and not addresses.is_address(origin.host)):
             return [origin]
-        origins = [origin._replace(address=address) for address in await self._resolve(attempt, limit)]
-        return sorted(origins, key=lambda each: self._failures.peek(each) or 0)
+        return [origin._replace(address=address) for address in await self._resolve(attempt, limit)]
 
-    def _count_failure(self, origin: Origin) -> None:
-        if origin.address:
-            self._failures.put(origin, (self._failures.peek(origin) or 0) + 1)
+    def _note_address(self, attempt: _Attempt, *, has_failed: bool) -> None:
+        if attempt.address and has_failed:
+            self._failed_s.put(attempt.origin._replace(address=attempt.address), time.monotonic())
+        elif attempt.address:
+            self._failed_s.discard(attempt.origin._replace(address=attempt.address))
 
     async def _resolve(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[str]:
-        """Return the vetted addresses, rotated so that each attempt starts with a different one."""
+        """Return the vetted addresses, with the most recent failures last.
+
+        The attempt's number rotates the others, because a retry may come after this process has forgotten the failure.
+        """
         with paused(limit):
             vetted = await self._resolver.resolve(attempt.request.tenant, attempt.origin.host)
         # A name server that rotates its answers would cancel out this rotation, so the first order is kept.
@@ -231,7 +240,8 @@ class HttpSender:
         vetted = self._address_orders.peek(key) or vetted
         attempt.address_count = len(vetted)
         first = (attempt.request.attempt - 1) % len(vetted)
-        return vetted[first:] + vetted[:first]
+        rotated = vetted[first:] + vetted[:first]
+        return sorted(rotated, key=lambda each: self._failed_s.peek(attempt.origin._replace(address=each)) or 0.0)
 
     async def _exchange(self, attempt: _Attempt, limit: asyncio.Timeout) -> AttemptResult:
         origin, proxy = attempt.origin, self._pool.proxy
@@ -240,17 +250,20 @@ class HttpSender:
         if not needs_new and (connection := self._pool.take_idle(origin)):
             with suppress(NoResponse):  # Closing an idle connection is not a failure. Retry once on a new one.
                 return await self._post(connection, attempt)
-        attempt.is_connected = False
+        attempt.is_connected, attempt.address = False, origin.address
         caller = tls.Caller(attempt.request.tenant, (limit,))
         if proxy:
             connection = await self._pool.connect_by_proxy(origin, proxy, caller)
         else:
-            connection = await self._pool.connect(origin, await self._resolve(attempt, limit), caller)
+            connection = await self._pool.connect(
+                origin, await self._resolve(attempt, limit), caller, attempt.on_address
+            )
         return await self._post(connection, attempt)
 
     async def _post(self, connection: connections.Connection, attempt: _Attempt) -> AttemptResult:
         request, host, path = attempt.request, attempt.host, attempt.path
         attempt.is_connected = attempt.is_sent = True
+        attempt.address = connection.address
         fields = {"Content-Type": request.media_type, **request.signature}
         if traceparent := tracing.current_traceparent():
             fields["traceparent"] = traceparent
@@ -264,10 +277,7 @@ class HttpSender:
         if is_relayed:
             connections.check_proxy_response(response, connection.origin, host)
         result = classify_response(response.status, response.headers, self._now())
-        if result.code is Code.STATUS_5XX:  # Many proxies do not mark their own responses.
-            self._count_failure(attempt.origin)
-        else:
-            self._failures.discard(attempt.origin)
+        self._note_address(attempt, has_failed=result.code not in (None, Code.RATE_LIMITED))
         if result.advice and not self._has_warned.peek(request.tenant):  # Receivers must not flood the log.
             self._has_warned.put(request.tenant, value=True)
             receiver = f"{request.tenant}/{request.project}/{request.destination}"

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 NATS_URL = re.compile("nats:([a-z0-9_-]{1,63})")
 HEADER_BYTES = 4096  # Headers count towards the broker's limit, and exceeding it would close the connection.
 MAX_ACK_BYTES = 4096  # A subscriber can reply in place of the stream, and the reply is parsed as JSON.
-MESSAGE_TOO_LARGE = 10054  # JetStream's error code
+MESSAGE_TOO_LARGE, STORE_FAILED = 10054, 10077  # JetStream's error codes. A full stream gives the second.
 
 _log = structlog.get_logger("postseal.nats")
 
@@ -98,12 +98,14 @@ class NatsSender:
         if not request.secrets:
             return AttemptResult(Code.SECRET_UNUSABLE, ours=True)
         request = await request.sign(time.time())
+        client = None
         try:
             async with asyncio.timeout(self._timeout_s), self._using(request.tenant) as client:
                 return await self._publish(client, request, target[1])
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             advice = f"NATS cannot be used, because {broker.describe(error)}."
-            return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=advice)
+            code = Code.SEND_TIMEOUT if client and isinstance(error, TimeoutError) else Code.CONNECT_FAILED
+            return AttemptResult(code, ours=True, advice=advice)
 
     @asynccontextmanager
     async def _using(self, tenant: str) -> AsyncGenerator["Client"]:
@@ -151,10 +153,12 @@ class NatsSender:
                 f"{prefix}.{project}.{name}", request.body, timeout=self._timeout_s, stream=stream, headers=headers
             )
         except (APIError, NoStreamResponseError) as error:
-            if isinstance(error, APIError) and error.err_code == MESSAGE_TOO_LARGE:
+            error_code = error.err_code if isinstance(error, APIError) else None
+            if error_code == MESSAGE_TOO_LARGE:
                 return _TOO_LARGE
             advice = f"Create the stream {stream} with the subjects {prefix}.>, or make room in it."
-            return AttemptResult(Code.STATUS_5XX, advice=advice)
+            status = HTTPStatus.INSUFFICIENT_STORAGE if error_code == STORE_FAILED else None
+            return AttemptResult(Code.STATUS_5XX, status=status, advice=advice)
         return AttemptResult()
 
 
