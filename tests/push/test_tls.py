@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from receivers import (
@@ -609,6 +610,28 @@ async def test_proxy_gets_the_second_address_while_the_first_hangs(
     ):
         assert [await sender.send(to("https://a.example/")) for _ in range(3)] == [DELIVERED] * 3
     assert ["127.0.0.2" in each.line for each in proxy.requests].count(True) == 1
+
+
+@pytest.mark.parametrize(
+    ("failure", "is_left"),
+    [(response(503, "Retry-After: 1"), True), (close_after(), True), (hang, True), (response(403), False)],
+)
+async def test_a_broken_address_of_the_proxy_is_left(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, failure: Script, is_left: bool
+):
+    """A 403 is about one receiver, so it must not move every tenant to another address."""
+    monkeypatch.setattr(connections, "PROXY_CHECK_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("postseal.names.resolve", AsyncMock(return_value=["127.0.0.2", "127.0.0.1"]))
+    async with (
+        receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
+        receiving(tunnel(receiver.port)) as working,
+        receiving(failure, at=("127.0.0.2", working.port)),
+        local_sender(proxy=f"http://proxy.example:{working.port}", ca_file=authority.file) as sender,
+    ):
+        with monkeypatch.context() as patch:
+            patch.setattr(sender, "_timeout_s", 1 if failure is hang else 60)
+            assert (await sender.send(to("https://a.example/"))).ours
+        assert (await sender.send(to("https://a.example/"))).delivered == is_left
 
 
 async def test_an_attempt_gives_the_proxy_a_limited_number_of_addresses(dns: dict[str, Any]):

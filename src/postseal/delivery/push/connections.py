@@ -46,6 +46,8 @@ ADDRESS_TIMEOUT_GROWTH = 1.25
 """Each timeout gives the next address more time, so that a distant receiver is reached too."""
 SILENT_FOR_S = 30.0
 """A silent address comes last for this long. Later retries try it again, because the others may fail in other ways."""
+FAILED_FOR_S = 600.0
+"""An address that accepts connections and then fails comes last for this long."""
 PROXY_CHECK_TIMEOUT_S = 2.0
 PROXY_MAX_STALE_S = 600.0
 """How long the proxy's last addresses replace a slow or failed lookup."""
@@ -80,6 +82,10 @@ class NoResponse(OSError):
 
 class ProxyFailed(OSError):
     """The egress proxy is unreachable, fails or refuses the request. The message says what to do."""
+
+
+class ProxyRefused(ProxyFailed):
+    """The proxy works, but its rules refuse the request."""
 
 
 class ProxyLookupFailed(ProxyFailed):
@@ -149,6 +155,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, pool: "Pool", origin: Origin) -> None:
         self.origin = origin
         self.address = origin.address  # The receiver's address, unless only a proxy knows it.
+        self.proxy_address = ""
         self.opened_s = time.monotonic()
         self.tenant = origin.tenant  # Reading a response counts against its share of the event loop.
         self._pool = pool
@@ -336,6 +343,7 @@ class Pool:
         self._idle: dict[Origin, dict[Pooled, asyncio.TimerHandle]] = {}
         self._draining: dict[Pooled, asyncio.TimerHandle] = {}
         self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=SILENT_FOR_S, clock=time.monotonic)
+        self._proxy_failed_s = Cache[str, float](entries=100, ttl_s=FAILED_FOR_S, clock=time.monotonic)
 
     def close(self) -> None:
         """Close all connections and end the threads."""
@@ -378,10 +386,11 @@ class Pool:
                 "This machine cannot resolve the proxy's name. Check its name servers and the setting egress_proxy."
             )
             raise ProxyLookupFailed(advice) from None
-        with self._opening(origin) as connection:
+        addresses = sorted(alternate_families(addresses), key=lambda each: self._proxy_failed_s.peek(each) or 0.0)
+        with self._opening(origin) as connection, self._noting_proxy_failure(connection, ProxyFailed):
             try:
                 async with asyncio.timeout(self._timeout_s) as limit:
-                    sock, _ = await self._open_socket(alternate_families(addresses), proxy.port)
+                    sock, connection.proxy_address = await self._open_socket(addresses, proxy.port)
                     await self._attach(connection, proxy, caller.within(limit), sock)
             except HandshakesBusy:
                 raise
@@ -401,7 +410,8 @@ class Pool:
         try:
             async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
                 connection = await self.connect_by_proxy(Origin(tls=False, host="", port=0), self.proxy, Caller(""))
-                await connection.request(request.encode())
+                with self._noting_proxy_failure(connection, asyncio.CancelledError, type(failure)):
+                    await connection.request(request.encode())
                 connection.close()
         except OSError as error:
             # A working proxy may close on this request, which does not explain a timeout.
@@ -443,6 +453,16 @@ class Pool:
             timer.cancel()
         if not idle:
             self._idle.pop(connection.origin, None)
+
+    @contextmanager
+    def _noting_proxy_failure(self, connection: Connection, *errors: type[BaseException]) -> Generator[None]:
+        """After one of these errors, prefer the proxy's other addresses, unless the error is about one receiver."""
+        try:
+            yield
+        except errors as error:
+            if not isinstance(error, ProxyRefused | ProxyLookupFailed):
+                self._proxy_failed_s.put(connection.proxy_address, time.monotonic())
+            raise
 
     @contextmanager
     def _opening(self, origin: Origin) -> Generator[Connection]:
@@ -545,7 +565,7 @@ def check_proxy_response(response: Response, origin: Origin, target: str) -> Non
     if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
         return  # The receiver's own proxy may have sent this. Waiting is right in both cases.
     if fix := _FIX_BY_REFUSAL.get(status):
-        raise ProxyFailed(f"The proxy refuses to connect to {target} (status {status}). {fix}")
+        raise ProxyRefused(f"The proxy refuses to connect to {target} (status {status}). {fix}")
     if not is_connect and status < HTTPStatus.INTERNAL_SERVER_ERROR:
         return
     # Some versions of Squid report a failed lookup as having no destination to forward to.

@@ -29,7 +29,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.delivery.push import addresses, connections, tls
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
-from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, ResponseTooLarge
+from postseal.delivery.push.connections import FAILED_FOR_S, NoResponse, Origin, Pool, ProxyFailed, ResponseTooLarge
 from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
 from postseal.limits import Cache, paused
 from postseal.logs import cause_of
@@ -41,7 +41,6 @@ from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 MAX_RETRY_AFTER_S = 604_800.0
 MAX_CLOCK_SKEW_S = 60.0
 MAX_SIGNATURE_AGE_S = 60.0
-FAILED_FOR_S = 600.0  # An address comes last for this long after a failure.
 MAX_TEST_ATTEMPTS = 4
 MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
