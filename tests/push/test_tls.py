@@ -539,7 +539,7 @@ async def test_squid_without_a_destination_for_a_name_costs_no_attempt(resolves:
     assert (result.code, result.ours) == (code, resolves)
 
 
-@pytest.mark.parametrize("failure", [None, response(503), response(404, "Connection: close"), close_after()])
+@pytest.mark.parametrize("failure", [None, response(503), response(404), close_after()])
 @pytest.mark.parametrize("refusing", [[], ["::1"]], ids=["direct", "behind_a_refusing_address"])
 async def test_first_attempts_avoid_an_address_that_failed(
     authority: Authority, dns: dict[str, Any], tmp_path: Path, failure: Script | None, refusing: list[str]
@@ -553,9 +553,22 @@ async def test_first_attempts_avoid_an_address_that_failed(
         receiving(failure or b"", success, tls=trusted if failure else untrusted, at=("127.0.0.2", second.port)),
         local_sender(ca_file=authority.file) as sender,
     ):
-        results = [await sender.send(to(f"https://a.example:{second.port}/")) for _ in range(6)]
-    # When the second address fails too, the first one gets another chance.
-    assert [result.delivered for result in results] == [False, True, True, True, False, failure is not None]
+        results = [await sender.send(to(f"https://a.example:{second.port}/")) for _ in range(8)]
+    assert [result.delivered for result in results[:5]] == [False, True, True, True, False]
+    # The second address keeps failing, so the first one gets another chance.
+    assert {result.code for result in results[5:]} - {Code.STATUS_5XX} == {None if failure else Code.TLS_FAILED}
+
+
+async def test_a_refused_delivery_does_not_send_others_to_a_broken_address(dns: dict[str, Any]):
+    dns["a.example"] = ["127.0.0.2", "127.0.0.1"]
+    async with (
+        receiving(*[response(400), NO_CONTENT, response(500), NO_CONTENT] * 2) as second,
+        receiving(close_after(), at=("127.0.0.2", second.port)) as broken,
+        local_sender() as sender,
+    ):
+        for _ in range(9):
+            await sender.send(to(f"http://a.example:{second.port}/"))
+    assert (len(broken.requests), len(second.requests)) == (1, 8)
 
 
 @pytest.mark.parametrize("dns_rotates", [False, True])
@@ -613,25 +626,51 @@ async def test_proxy_gets_the_second_address_while_the_first_hangs(
 
 
 @pytest.mark.parametrize(
-    ("failure", "is_left"),
-    [(response(503, "Retry-After: 1"), True), (close_after(), True), (hang, True), (response(403), False)],
+    ("scheme", "failure", "is_left"),
+    [
+        ("https", response(503, "Retry-After: 1"), True),
+        ("https", close_after(), True),
+        ("https", response(403), False),
+        ("http", response(503, "Proxy-Status: egress; error=proxy_internal_error"), True),
+    ],
 )
 async def test_a_broken_address_of_the_proxy_is_left(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, failure: Script, is_left: bool
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, scheme: str, failure: Script, is_left: bool
 ):
     """A 403 is about one receiver, so it must not move every tenant to another address."""
-    monkeypatch.setattr(connections, "PROXY_CHECK_TIMEOUT_S", 0.05)
     monkeypatch.setattr("postseal.names.resolve", AsyncMock(return_value=["127.0.0.2", "127.0.0.1"]))
     async with (
         receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
-        receiving(tunnel(receiver.port)) as working,
+        receiving(tunnel(receiver.port) if scheme == "https" else NO_CONTENT) as working,
         receiving(failure, at=("127.0.0.2", working.port)),
         local_sender(proxy=f"http://proxy.example:{working.port}", ca_file=authority.file) as sender,
     ):
-        with monkeypatch.context() as patch:
-            patch.setattr(sender, "_timeout_s", 1 if failure is hang else 60)
-            assert (await sender.send(to("https://a.example/"))).ours
-        assert (await sender.send(to("https://a.example/"))).delivered == is_left
+        assert (await sender.send(to(f"{scheme}://a.example/"))).ours
+        assert (await sender.send(to(f"{scheme}://a.example/"))).delivered == is_left
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_all_pushes_at_a_hanging_address_of_the_proxy_are_refunded(monkeypatch: pytest.MonkeyPatch):
+    """The second push must check the address that it has used, although new pushes have left that address."""
+    clock = LoopClock(monkeypatch)
+    monkeypatch.setattr("postseal.names.resolve", AsyncMock(return_value=["127.0.0.2", "127.0.0.1"]))
+    monkeypatch.setattr(connections, "PROXY_CHECK_TIMEOUT_S", 10)
+    async with (
+        receiving(NO_CONTENT) as working,
+        receiving(hang, at=("127.0.0.2", working.port)) as hanging,
+        local_sender(proxy=f"http://proxy.example:{working.port}", timeout_s=600) as sender,
+    ):
+        pushes: list[asyncio.Task[AttemptResult]] = []
+        for count in (1, 2):
+            clock.advance(300)
+            pushes.append(asyncio.create_task(sender.send(to("http://a.example/"))))
+            await until_async(lambda count=count: len(hanging.requests) == count)
+        for count, each in enumerate(pushes, 3):
+            clock.advance(300)
+            await until_async(lambda count=count, each=each: len(hanging.requests) == count or each.done())
+            clock.advance(10)
+            assert (await each).ours
+        assert await sender.send(to("http://a.example/")) == DELIVERED
 
 
 async def test_an_attempt_gives_the_proxy_a_limited_number_of_addresses(dns: dict[str, Any]):

@@ -14,8 +14,9 @@ import ssl
 import struct
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple, Protocol, cast
@@ -47,7 +48,7 @@ ADDRESS_TIMEOUT_GROWTH = 1.25
 SILENT_FOR_S = 30.0
 """A silent address comes last for this long. Later retries try it again, because the others may fail in other ways."""
 FAILED_FOR_S = 600.0
-"""An address that accepts connections and then fails comes last for this long."""
+MAX_FAILURES = 3
 PROXY_CHECK_TIMEOUT_S = 2.0
 PROXY_MAX_STALE_S = 600.0
 """How long the proxy's last addresses replace a slow or failed lookup."""
@@ -135,6 +136,42 @@ class Origin(NamedTuple):
         return text if default_port else text.removesuffix(":443" if self.tls else ":80")
 
 
+class AddressFailures:
+    """Remembers for FAILED_FOR_S which addresses of a host have accepted a connection and then failed.
+
+    An error response counts once, because it may be about one delivery. A missing response counts MAX_FAILURES times.
+    The count stops there, so that an address that has recovered soon gets its turn when the others fail too.
+    """
+
+    def __init__(self) -> None:
+        self._ranks = Cache[Origin, tuple[int, float]](entries=10_000, ttl_s=FAILED_FOR_S, clock=time.monotonic)
+
+    def add(self, origin: Origin, address: str, *, has_response: bool = False) -> None:
+        """Record a failure."""
+        count = min(self._rank(origin, address)[0] + 1, MAX_FAILURES) if has_response else MAX_FAILURES
+        self._ranks.put(origin._replace(address=address), (count, time.monotonic()))
+
+    def clear(self, origin: Origin, address: str) -> None:
+        """Record a success."""
+        self._ranks.discard(origin._replace(address=address))
+
+    def sort(self, origin: Origin, addresses: Sequence[str]) -> list[str]:
+        """Order addresses by their failures in a row, then by the time of their last failure. Ties keep their order."""
+        return sorted(addresses, key=partial(self._rank, origin))
+
+    def _rank(self, origin: Origin, address: str) -> tuple[int, float]:
+        return self._ranks.peek(origin._replace(address=address)) or (0, 0.0)
+
+
+@dataclass(slots=True)
+class Peers:
+    """The addresses that a connection uses, as far as they are known. They stay available if connecting fails."""
+
+    receiver: str | None = None
+    proxy: str | None = None
+    has_alternative: bool = False  # Whether a direct connection could have used another address.
+
+
 class Pooled(Protocol):
     """A connection that counts towards the pool's limits."""
 
@@ -152,10 +189,8 @@ class Connection(asyncio.Protocol):
     transport: asyncio.Transport
     socket: socket.socket
 
-    def __init__(self, pool: "Pool", origin: Origin) -> None:
-        self.origin = origin
-        self.address = origin.address  # The receiver's address, unless only a proxy knows it.
-        self.proxy_address = ""
+    def __init__(self, pool: "Pool", origin: Origin, peers: Peers) -> None:
+        self.origin, self.peers = origin, peers
         self.opened_s = time.monotonic()
         self.tenant = origin.tenant  # Reading a response counts against its share of the event loop.
         self._pool = pool
@@ -168,7 +203,7 @@ class Connection(asyncio.Protocol):
         """Send a serialized request and return the response head. Raises OSError."""
         if self.transport.is_closing() and not self._refusal:
             raise NoResponse
-        reader = self._reader = _ResponseReader()
+        reader = self._reader = _ResponseReader(has_alternative=self.peers.has_alternative)
         self._is_new, self._is_connect = False, request.startswith(b"CONNECT ")
         if self._refusal:
             with suppress(OSError):
@@ -240,10 +275,16 @@ class Connection(asyncio.Protocol):
             self.close()
 
 
+def blames_address(status: int) -> bool:
+    """Whether another address of the host may give a better response."""
+    return status >= HTTPStatus.MULTIPLE_CHOICES and status != HTTPStatus.TOO_MANY_REQUESTS
+
+
 class _ResponseReader:
     """Parses exactly one final response. httptools calls the `on_` methods."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_alternative: bool = False) -> None:
+        self._has_alternative = has_alternative
         self.head: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self.size = self._header_size = self._parts = 0
         self.is_complete = self.keep_alive = self.is_lenient = False
@@ -322,8 +363,9 @@ class _ResponseReader:
         self._headers = {}  # Keeps interim headers and trailers out of the final head.
 
     def on_message_complete(self) -> None:
-        # After a 5xx, the retry needs a new connection to reach another address of the host.
-        is_healthy = self._parser.get_status_code() < HTTPStatus.INTERNAL_SERVER_ERROR
+        # The next request needs a new connection to reach another address, or another server behind this address.
+        status = self._parser.get_status_code()
+        is_healthy = not blames_address(status) if self._has_alternative else status < HTTPStatus.INTERNAL_SERVER_ERROR
         self.is_complete, self.keep_alive = self.head.done(), is_healthy and self._parser.should_keep_alive()
 
 
@@ -343,7 +385,7 @@ class Pool:
         self._idle: dict[Origin, dict[Pooled, asyncio.TimerHandle]] = {}
         self._draining: dict[Pooled, asyncio.TimerHandle] = {}
         self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=SILENT_FOR_S, clock=time.monotonic)
-        self._proxy_failed_s = Cache[str, float](entries=100, ttl_s=FAILED_FOR_S, clock=time.monotonic)
+        self.failures = AddressFailures()
 
     def close(self) -> None:
         """Close all connections and end the threads."""
@@ -362,35 +404,35 @@ class Pool:
         self._unlist(connection)
         return connection
 
-    async def connect(
-        self, origin: Origin, addresses: Sequence[str], caller: Caller, on_address: Callable[[str], None]
-    ) -> Connection:
-        """Connect to the first of the vetted IP addresses that accepts. Raises OSError.
-
-        `on_address` gets that address before the TLS handshake, which may fail.
-        """
-        with self._opening(origin) as connection:
+    async def connect(self, origin: Origin, addresses: Sequence[str], caller: Caller, peers: Peers) -> Connection:
+        """Connect to the first of the vetted IP addresses that accepts, and record it in `peers`. Raises OSError."""
+        peers.has_alternative = len(addresses) > 1
+        with self._opening(origin, peers) as connection:
             async with asyncio.timeout(self._timeout_s) as limit:
-                sock, connection.address = await self._open_socket(addresses, origin.port)
-                on_address(connection.address)
+                sock, peers.receiver = await self._open_socket(addresses, origin.port)
                 await self._attach(connection, origin, caller.within(limit), sock)
         return connection
 
-    async def connect_by_proxy(self, origin: Origin, proxy: Origin, caller: Caller) -> Connection:
-        """Connect to the proxy, whose own address is not vetted, and open a tunnel for TLS. Raises OSError."""
+    async def connect_by_proxy(self, origin: Origin, proxy: Origin, caller: Caller, peers: Peers) -> Connection:
+        """Connect to the proxy, whose own address is not vetted, and open a tunnel for TLS. Raises OSError.
+
+        The connection uses the proxy's address in `peers`, or else records the address there.
+        """
         try:
             with paused(*caller.timeouts):
-                addresses = await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S)
+                addresses = (
+                    [peers.proxy] if peers.proxy else await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S)
+                )
         except OSError:
             advice = (
                 "This machine cannot resolve the proxy's name. Check its name servers and the setting egress_proxy."
             )
             raise ProxyLookupFailed(advice) from None
-        addresses = sorted(alternate_families(addresses), key=lambda each: self._proxy_failed_s.peek(each) or 0.0)
-        with self._opening(origin) as connection, self._noting_proxy_failure(connection, ProxyFailed):
+        addresses = self.failures.sort(proxy, alternate_families(addresses))
+        with self._opening(origin, peers) as connection:
             try:
                 async with asyncio.timeout(self._timeout_s) as limit:
-                    sock, connection.proxy_address = await self._open_socket(addresses, proxy.port)
+                    sock, peers.proxy = await self._open_socket(addresses, proxy.port)
                     await self._attach(connection, proxy, caller.within(limit), sock)
             except HandshakesBusy:
                 raise
@@ -402,16 +444,16 @@ class Pool:
                     await self._open_tunnel(connection, caller.within(limit))
         return connection
 
-    async def is_proxy_silent(self, failure: Exception) -> bool:
-        """Whether the proxy also times out or closes the connection for a request that involves no receiver."""
+    async def is_proxy_silent(self, failure: Exception, address: str | None) -> bool:
+        """Whether the proxy's address also times out or closes for a request that involves no receiver."""
         if self.proxy is None or not isinstance(failure, TimeoutError | NoResponse | ConnectionResetError):
             return False
         request = f"OPTIONS * HTTP/1.1\r\nHost: {self.proxy.authority()}\r\nMax-Forwards: 0\r\n\r\n"
         try:
             async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
-                connection = await self.connect_by_proxy(Origin(tls=False, host="", port=0), self.proxy, Caller(""))
-                with self._noting_proxy_failure(connection, asyncio.CancelledError, type(failure)):
-                    await connection.request(request.encode())
+                nowhere, peers = Origin(tls=False, host="", port=0), Peers(proxy=address)
+                connection = await self.connect_by_proxy(nowhere, self.proxy, Caller(""), peers)
+                await connection.request(request.encode())
                 connection.close()
         except OSError as error:
             # A working proxy may close on this request, which does not explain a timeout.
@@ -455,18 +497,8 @@ class Pool:
             self._idle.pop(connection.origin, None)
 
     @contextmanager
-    def _noting_proxy_failure(self, connection: Connection, *errors: type[BaseException]) -> Generator[None]:
-        """After one of these errors, prefer the proxy's other addresses, unless the error is about one receiver."""
-        try:
-            yield
-        except errors as error:
-            if not isinstance(error, ProxyRefused | ProxyLookupFailed):
-                self._proxy_failed_s.put(connection.proxy_address, time.monotonic())
-            raise
-
-    @contextmanager
-    def _opening(self, origin: Origin) -> Generator[Connection]:
-        connection = Connection(self, origin)
+    def _opening(self, origin: Origin, peers: Peers) -> Generator[Connection]:
+        connection = Connection(self, origin, peers)
         self.use(connection)
         try:
             yield connection
@@ -479,8 +511,9 @@ class Pool:
 
         Parallel attempts (RFC 8305) would let a name with many silent addresses use up the file descriptors.
         """
-        peers = [(address, port) for address in addresses]
-        queue = deque(sorted(peers, key=lambda peer: self._timeouts.peek(peer) or 0))
+        queue = deque(
+            sorted([(address, port) for address in addresses], key=lambda peer: self._timeouts.peek(peer) or 0)
+        )
         timeout_s, errors = ADDRESS_TIMEOUT_S, set[int | None]()
         while queue:
             peer = queue.popleft()

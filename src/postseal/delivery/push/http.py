@@ -22,14 +22,23 @@ from urllib.parse import urlsplit
 from uuid import UUID
 
 import structlog
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
 from postseal.delivery.push import addresses, connections, tls
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
-from postseal.delivery.push.connections import FAILED_FOR_S, NoResponse, Origin, Pool, ProxyFailed, ResponseTooLarge
+from postseal.delivery.push.connections import (
+    NoResponse,
+    Origin,
+    Peers,
+    Pool,
+    ProxyFailed,
+    ProxyLookupFailed,
+    ProxyRefused,
+    ResponseTooLarge,
+)
 from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
 from postseal.limits import Cache, paused
 from postseal.logs import cause_of
@@ -114,10 +123,7 @@ class _Attempt(Struct):
     is_connected: bool = False
     is_sent: bool = False
     address_count: int = 0
-    address: str | None = None  # The receiver's address, once it is known.
-
-    def on_address(self, address: str | None) -> None:
-        self.address = address
+    peers: Peers = field(default_factory=Peers)
 
 
 class HttpSender:
@@ -145,7 +151,6 @@ class HttpSender:
         self._timeout_s, self._now = timeout_s, now
         self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
         self._has_warned = Cache[str, bool](entries=1_000, ttl_s=3600, clock=time.monotonic)
-        self._failed_s = Cache[Origin, float](entries=10_000, ttl_s=FAILED_FOR_S, clock=time.monotonic)
         self._address_orders = Cache[frozenset[str], list[str]](entries=10_000, ttl_s=86_400, clock=time.monotonic)
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
@@ -195,17 +200,18 @@ class HttpSender:
                 for attempt.origin in others:
                     try:
                         return await self._exchange(attempt, limit)
-                    except (connections.ReceiverUnreachable, TimeoutError):
-                        self._note_address(attempt, has_failed=True)
+                    except (connections.ReceiverUnreachable, TimeoutError) as error:
+                        self._note_failure(attempt, error)
                 attempt.origin = last
                 return await self._exchange(attempt, limit)
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
-            if await self._pool.is_proxy_silent(error):
+            if await self._pool.is_proxy_silent(error, attempt.peers.proxy):
+                self._note_failure(attempt, ProxyFailed())
                 return _blocked(Code.CONNECT_FAILED, connections.PROXY_SILENT)
             if isinstance(error, socket.gaierror) and self._pool.proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
                 return _blocked(Code.DNS_FAILED, advice)
-            self._note_address(attempt, has_failed=True)
+            self._note_failure(attempt, error)
             # In TLS 1.3, a receiver that requires a client certificate says so only after the handshake.
             classify = partial(classify_error, connected=attempt.is_connected, sent=attempt.is_sent)
             result = classify((isinstance(error, NoResponse) and error.alert) or error, request.tenant)
@@ -219,14 +225,17 @@ class HttpSender:
             return [origin]
         return [origin._replace(address=address) for address in await self._resolve(attempt, limit)]
 
-    def _note_address(self, attempt: _Attempt, *, has_failed: bool) -> None:
-        if attempt.address and has_failed:
-            self._failed_s.put(attempt.origin._replace(address=attempt.address), time.monotonic())
-        elif attempt.address:
-            self._failed_s.discard(attempt.origin._replace(address=attempt.address))
+    def _note_failure(self, attempt: _Attempt, error: Exception) -> None:
+        """Record the error against the receiver's address or the proxy's."""
+        peers, pool = attempt.peers, self._pool
+        if not isinstance(error, ProxyFailed):
+            if peers.receiver:
+                pool.failures.add(attempt.origin, peers.receiver)
+        elif pool.proxy and peers.proxy and not isinstance(error, ProxyRefused | ProxyLookupFailed):
+            pool.failures.add(pool.proxy, peers.proxy)
 
     async def _resolve(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[str]:
-        """Return the vetted addresses, with the most recent failures last.
+        """Return the vetted addresses, with the failing ones last.
 
         The attempt's number rotates the others, because a retry may come after this process has forgotten the failure.
         """
@@ -239,8 +248,7 @@ class HttpSender:
         vetted = self._address_orders.peek(key) or vetted
         attempt.address_count = len(vetted)
         first = (attempt.request.attempt - 1) % len(vetted)
-        rotated = vetted[first:] + vetted[:first]
-        return sorted(rotated, key=lambda each: self._failed_s.peek(attempt.origin._replace(address=each)) or 0.0)
+        return self._pool.failures.sort(attempt.origin, vetted[first:] + vetted[:first])
 
     async def _exchange(self, attempt: _Attempt, limit: asyncio.Timeout) -> AttemptResult:
         origin, proxy = attempt.origin, self._pool.proxy
@@ -249,20 +257,18 @@ class HttpSender:
         if not needs_new and (connection := self._pool.take_idle(origin)):
             with suppress(NoResponse):  # Closing an idle connection is not a failure. Retry once on a new one.
                 return await self._post(connection, attempt)
-        attempt.is_connected, attempt.address = False, origin.address
+        attempt.is_connected, attempt.peers = False, Peers(origin.address)
         caller = tls.Caller(attempt.request.tenant, (limit,))
         if proxy:
-            connection = await self._pool.connect_by_proxy(origin, proxy, caller)
+            connection = await self._pool.connect_by_proxy(origin, proxy, caller, attempt.peers)
         else:
-            connection = await self._pool.connect(
-                origin, await self._resolve(attempt, limit), caller, attempt.on_address
-            )
+            connection = await self._pool.connect(origin, await self._resolve(attempt, limit), caller, attempt.peers)
         return await self._post(connection, attempt)
 
     async def _post(self, connection: connections.Connection, attempt: _Attempt) -> AttemptResult:
         request, host, path = attempt.request, attempt.host, attempt.path
         attempt.is_connected = attempt.is_sent = True
-        attempt.address = connection.address
+        attempt.peers = connection.peers
         fields = {"Content-Type": request.media_type, **request.signature}
         if traceparent := tracing.current_traceparent():
             fields["traceparent"] = traceparent
@@ -276,7 +282,10 @@ class HttpSender:
         if is_relayed:
             connections.check_proxy_response(response, connection.origin, host)
         result = classify_response(response.status, response.headers, self._now())
-        self._note_address(attempt, has_failed=result.code not in (None, Code.RATE_LIMITED))
+        if (address := connection.peers.receiver) and connections.blames_address(response.status):
+            self._pool.failures.add(attempt.origin, address, has_response=True)
+        elif address:
+            self._pool.failures.clear(attempt.origin, address)
         if result.advice and not self._has_warned.peek(request.tenant):  # Receivers must not flood the log.
             self._has_warned.put(request.tenant, value=True)
             receiver = f"{request.tenant}/{request.project}/{request.destination}"
@@ -351,7 +360,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case AddressRefused():
             return _blocked(Code.ADDRESS_REFUSED, str(error), ours=not sent)
         case ProxyFailed():
-            is_dns = isinstance(error, connections.ProxyLookupFailed)
+            is_dns = isinstance(error, ProxyLookupFailed)
             return _blocked(Code.DNS_FAILED if is_dns else Code.CONNECT_FAILED, str(error))
         case connections.ReceiverSilent():
             return AttemptResult(Code.CONNECT_FAILED, advice=str(error))
