@@ -330,10 +330,11 @@ def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant)
     until(lambda: set(tenant.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
 
 
-@pytest.mark.parametrize("has_tenant", [True, False])
-def test_invalid_chunks_are_audited(site: ConsoleSite, tenant: Tenant, has_tenant: bool):
+@pytest.mark.parametrize(("method", "has_tenant"), [("POST", True), ("POST", False), ("GET", True)])
+def test_invalid_chunks_are_audited(site: ConsoleSite, tenant: Tenant, method: str, has_tenant: bool):
     cookie = site.sign_in(site.link(tenant.name if has_tenant else None)).cookie
-    head = f"POST {tenant.base}{RETIRE} HTTP/1.1\r\nHost: localhost\r\nOrigin: http://localhost\r\nCookie: {cookie}\r\n"
+    head = f"{method} {tenant.base}{RETIRE} HTTP/1.1\r\nHost: localhost\r\nOrigin: http://localhost\r\n"
+    head += f"Cookie: {cookie}\r\n"
     head += "Content-Type: application/x-www-form-urlencoded\r\nTransfer-Encoding: chunked\r\n\r\n"
     with socket.create_connection(("127.0.0.1", int(site.url.rpartition(":")[2])), WAIT_LIMIT_S) as client:
         client.sendall(f"{head}zz\r\n".encode())

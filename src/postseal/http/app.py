@@ -63,7 +63,7 @@ def _api_routes(service: Service, refusals: Refusals) -> list[Route]:
 
 
 class App:
-    """Serves `routes`, by default the HTTP API. Raises StartupError for an invalid setting."""
+    """Serves the HTTP API, or else the console's `routes`. Raises StartupError for an invalid setting."""
 
     def __init__(self, service: Service, routes: Sequence[Route] = ()) -> None:
         self.refusals = refusals = Refusals(service.metrics, service.inbox.refusals)
@@ -137,9 +137,10 @@ class App:
 
     async def respond_invalid(self, request: Request, error: InvalidRequest) -> Response:
         """Refuse a request with valid headers and invalid chunks. The audit event needs its caller and project."""
-        if self._is_console:  # Its handlers find the caller by a cookie, and get the error when they read the body.
-            return await self.respond(request)
-        if request.credential:
+        if self._is_console:  # Only its handlers can find the session. They change nothing without a complete body.
+            if (response := await self.respond(request)).status >= HTTPStatus.BAD_REQUEST:
+                return response
+        elif request.credential:
             with suppress(Exception):  # The response is the same if either is unknown.
                 request.caller = await self._authenticator.identify(request.peer, request.credential)
                 self._match(request)
