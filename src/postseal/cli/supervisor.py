@@ -229,7 +229,7 @@ async def _wait_for_exit(child: Process) -> int:
         with suppress(TimeoutError):
             await asyncio.wait_for(heartbeats.readline(), HEARTBEAT_S)
             missed = 0
-    if missed:
+    if not heartbeats.at_eof():
         _log.error("server process hangs, killing it", pid=child.pid)
         with suppress(ProcessLookupError):
             child.kill()
