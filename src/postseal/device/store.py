@@ -112,7 +112,7 @@ class Store:
         self._connection: sqlite3.Connection | None = None
         self._checksum = Checksum()
         self._thread = threading.local()
-        self._is_closed = False
+        self._is_closed = self._was_intact = False
         self._pid = os.getpid()  # The only process that may use or close the connection.
         with _stores_lock:
             _stores.add(self)
@@ -285,9 +285,10 @@ class Store:
             self.write(f"PRAGMA user_version = {VERSION}", durable=False)  # A no-op UPDATE would write nothing.
 
     def require_intact(self) -> None:
-        """Read the whole database, and treat damage as any other read does."""
+        """Read the whole database, and treat damage as any other read does. After one success, this does nothing."""
         with self.reading() as database:
-            if not is_intact(database):
+            self._was_intact = self._was_intact or is_intact(database)
+            if not self._was_intact:
                 raise Damaged
 
     def finish_enrolment(self) -> None:

@@ -34,7 +34,7 @@ else:
 
 LOCKED_BYTE = 1024  # Windows refuses to read a locked range, so the lock lies beyond the file's content.
 LINUX_FLOCK = "hhqqi0q"  # The C structure: type, whence, start, length and process id.
-POSIX_LOCK = re.compile(r"\d: POSIX +ADVISORY +(\w+) +(\d+) \w+:\w+:(\d+) (\d+)")  # A line of /proc/locks.
+POSIX_LOCK = re.compile(r"\d: POSIX +ADVISORY +(\w+) +(\d+) (\w+:\w+:\d+) (\d+)")  # A line of /proc/locks.
 WAL_READ_LOCKS = range(123, 128)
 FIRST_FREE_DESCRIPTOR = 100  # Shell scripts use low numbers for their own redirections.
 FIRST_NON_POSIX_DESCRIPTOR = 10  # A portable script cannot name this descriptor or a higher one.
@@ -239,14 +239,17 @@ def find_suspended_in_transaction(database: Path) -> int:
 
     Opening the files for F_GETLK would release this process's own locks. Lock bytes: https://www.sqlite.org/walformat.html
     """
-    inodes = set[int]()
+    if sys.platform != "linux":
+        return 0
+    files = set[str]()
     for suffix in ("", "-shm"):
         with suppress(OSError):
-            inodes.add(Path(f"{database}{suffix}").stat().st_ino)
+            status = Path(f"{database}{suffix}").stat()
+            files.add(f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}")
     with suppress(OSError):
-        for mode, pid, inode, start in POSIX_LOCK.findall(Path("/proc/locks").read_text("ascii")):
+        for mode, pid, file, start in POSIX_LOCK.findall(Path("/proc/locks").read_text("ascii")):
             is_blocking = mode == "WRITE" or int(start) in WAL_READ_LOCKS
-            if is_blocking and int(inode) in inodes and is_suspended(int(pid)):
+            if is_blocking and file in files and is_suspended(int(pid)):
                 return int(pid)
     return 0
 
