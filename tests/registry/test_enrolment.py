@@ -328,6 +328,7 @@ async def test_a_code_a_device_id_and_a_key_are_each_used_once(applicant: Applic
         ("UPDATE devices SET retired_at = now()", True),
         ("UPDATE keys SET state = 'revoked'", True),
         ("UPDATE credentials SET revoked_at = now()", False),
+        ("UPDATE credentials SET expires_at = now()", False),
     ],
 )
 async def test_a_retry_undoes_no_expiry_or_revocation(
