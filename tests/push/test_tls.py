@@ -539,7 +539,7 @@ async def test_squid_without_a_destination_for_a_name_costs_no_attempt(resolves:
     assert (result.code, result.ours) == (code, resolves)
 
 
-@pytest.mark.parametrize("failure", [None, response(503), response(404), close_after()])
+@pytest.mark.parametrize("failure", [None, response(503), response(404), response(429), close_after()])
 @pytest.mark.parametrize("refusing", [[], ["::1"]], ids=["direct", "behind_a_refusing_address"])
 async def test_first_attempts_avoid_an_address_that_failed(
     authority: Authority, dns: dict[str, Any], tmp_path: Path, failure: Script | None, refusing: list[str]
@@ -626,18 +626,20 @@ async def test_proxy_gets_the_second_address_while_the_first_hangs(
 
 
 @pytest.mark.parametrize(
-    ("scheme", "failure", "is_left"),
+    ("scheme", "failure"),
     [
-        ("https", response(503, "Retry-After: 1"), True),
-        ("https", close_after(), True),
-        ("https", response(403), False),
-        ("http", response(503, "Proxy-Status: egress; error=proxy_internal_error"), True),
+        ("https", response(503, "X-Squid-Error: ERR_CONNECT_FAIL 111")),
+        ("https", response(503, "X-Squid-Error: ERR_DNS_FAIL 0")),
+        ("https", close_after()),
+        ("http", response(407)),
+        ("http", response(404)),
+        ("http", response(503, "Proxy-Status: egress; error=proxy_internal_error")),
     ],
 )
 async def test_a_broken_address_of_the_proxy_is_left(
-    authority: Authority, monkeypatch: pytest.MonkeyPatch, scheme: str, failure: Script, is_left: bool
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, scheme: str, failure: Script
 ):
-    """A 403 is about one receiver, so it must not move every tenant to another address."""
+    """A receiver may have caused the failure, so it must not move another tenant to another address."""
     monkeypatch.setattr("postseal.names.resolve", AsyncMock(return_value=["127.0.0.2", "127.0.0.1"]))
     async with (
         receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
@@ -645,8 +647,9 @@ async def test_a_broken_address_of_the_proxy_is_left(
         receiving(failure, at=("127.0.0.2", working.port)),
         local_sender(proxy=f"http://proxy.example:{working.port}", ca_file=authority.file) as sender,
     ):
-        assert (await sender.send(to(f"{scheme}://a.example/"))).ours
-        assert (await sender.send(to(f"{scheme}://a.example/"))).delivered == is_left
+        url = f"{scheme}://a.example/"
+        requests = [to(url), to(url), to(url, tenant="other"), to(url, tenant="retrying", attempt=2)]
+        assert [(await sender.send(each)).delivered for each in requests] == [False, True, False, True]
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])

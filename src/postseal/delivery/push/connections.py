@@ -28,7 +28,7 @@ from postseal import names
 from postseal.delivery.push.addresses import alternate_families
 from postseal.delivery.push.tls import Caller, HandshakesBusy, HandshakeThreads, Layer
 from postseal.errors import StartupError
-from postseal.limits import Cache, paused, read_in_slice
+from postseal.limits import Cache, read_in_slice
 from postseal.urls import split_server_url
 
 NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
@@ -85,10 +85,6 @@ class ProxyFailed(OSError):
     """The egress proxy is unreachable, fails or refuses the request. The message says what to do."""
 
 
-class ProxyRefused(ProxyFailed):
-    """The proxy works, but its rules refuse the request."""
-
-
 class ProxyLookupFailed(ProxyFailed):
     """The proxy cannot resolve the receiver's name, or this machine cannot resolve the proxy's."""
 
@@ -136,40 +132,51 @@ class Origin(NamedTuple):
         return text if default_port else text.removesuffix(":443" if self.tls else ":80")
 
 
-class AddressFailures:
-    """Remembers for FAILED_FOR_S which addresses of a host have accepted a connection and then failed.
-
-    An error response counts once, because it may be about one delivery. A missing response counts MAX_FAILURES times.
-    The count stops there, so that an address that has recovered soon gets its turn when the others fail too.
-    """
-
-    def __init__(self) -> None:
-        self._ranks = Cache[Origin, tuple[int, float]](entries=10_000, ttl_s=FAILED_FOR_S, clock=time.monotonic)
-
-    def add(self, origin: Origin, address: str, *, has_response: bool = False) -> None:
-        """Record a failure."""
-        count = min(self._rank(origin, address)[0] + 1, MAX_FAILURES) if has_response else MAX_FAILURES
-        self._ranks.put(origin._replace(address=address), (count, time.monotonic()))
-
-    def clear(self, origin: Origin, address: str) -> None:
-        """Record a success."""
-        self._ranks.discard(origin._replace(address=address))
-
-    def sort(self, origin: Origin, addresses: Sequence[str]) -> list[str]:
-        """Order addresses by their failures in a row, then by the time of their last failure. Ties keep their order."""
-        return sorted(addresses, key=partial(self._rank, origin))
-
-    def _rank(self, origin: Origin, address: str) -> tuple[int, float]:
-        return self._ranks.peek(origin._replace(address=address)) or (0, 0.0)
-
-
 @dataclass(slots=True)
 class Peers:
     """The addresses that a connection uses, as far as they are known. They stay available if connecting fails."""
 
     receiver: str | None = None
     proxy: str | None = None
-    has_alternative: bool = False  # Whether a direct connection could have used another address.
+    has_alternative: bool = False  # Whether the connection could have gone to another address.
+
+
+class AddressOrder:
+    """Orders the addresses of a receiver, and of the proxy on the way to it, so that failing ones come last.
+
+    A failure counts against both addresses, because its cause is often unknown. It affects only its own origin.
+    An error response counts once, because it may be about one delivery. A missing response counts MAX_FAILURES times.
+    The count stops there, so that an address that has recovered soon gets its turn when the others fail too.
+    """
+
+    def __init__(self) -> None:
+        self._ranks = Cache[Origin, tuple[int, float]](entries=10_000, ttl_s=FAILED_FOR_S, clock=time.monotonic)
+        self._orders = Cache[frozenset[str], Sequence[str]](entries=10_000, ttl_s=86_400, clock=time.monotonic)
+
+    def record(self, origin: Origin, peers: Peers, status: int | None) -> None:
+        """Record the status of a response, or None if there was none."""
+        for address in filter(None, {peers.receiver, peers.proxy}):
+            key = origin._replace(address=address)
+            if status is not None and status < HTTPStatus.MULTIPLE_CHOICES:
+                self._ranks.discard(key)
+            else:
+                count = MAX_FAILURES if status is None else min(self._rank(origin, address)[0] + 1, MAX_FAILURES)
+                self._ranks.put(key, (count, time.monotonic()))
+
+    def sort(self, origin: Origin, addresses: Sequence[str], attempt: int) -> list[str]:
+        """Order addresses by their failures in a row, then by the time of their last failure.
+
+        The attempt's number rotates equal addresses, because a retry may come after the failure is forgotten.
+        """
+        # A name server that rotates its answers would cancel out this rotation, so the first order is kept.
+        key = frozenset(addresses)
+        if len(addresses) > 1 and not self._orders.peek(key):
+            self._orders.put(key, addresses)
+        addresses, first = self._orders.peek(key) or addresses, (attempt - 1) % len(addresses)
+        return sorted([*addresses[first:], *addresses[:first]], key=partial(self._rank, origin))
+
+    def _rank(self, origin: Origin, address: str) -> tuple[int, float]:
+        return self._ranks.peek(origin._replace(address=address)) or (0, 0.0)
 
 
 class Pooled(Protocol):
@@ -275,11 +282,6 @@ class Connection(asyncio.Protocol):
             self.close()
 
 
-def blames_address(status: int) -> bool:
-    """Whether another address of the host may give a better response."""
-    return status >= HTTPStatus.MULTIPLE_CHOICES and status != HTTPStatus.TOO_MANY_REQUESTS
-
-
 class _ResponseReader:
     """Parses exactly one final response. httptools calls the `on_` methods."""
 
@@ -364,8 +366,8 @@ class _ResponseReader:
 
     def on_message_complete(self) -> None:
         # The next request needs a new connection to reach another address, or another server behind this address.
-        status = self._parser.get_status_code()
-        is_healthy = not blames_address(status) if self._has_alternative else status < HTTPStatus.INTERNAL_SERVER_ERROR
+        first_failure = HTTPStatus.MULTIPLE_CHOICES if self._has_alternative else HTTPStatus.INTERNAL_SERVER_ERROR
+        is_healthy = self._parser.get_status_code() < first_failure
         self.is_complete, self.keep_alive = self.head.done(), is_healthy and self._parser.should_keep_alive()
 
 
@@ -385,7 +387,6 @@ class Pool:
         self._idle: dict[Origin, dict[Pooled, asyncio.TimerHandle]] = {}
         self._draining: dict[Pooled, asyncio.TimerHandle] = {}
         self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=SILENT_FOR_S, clock=time.monotonic)
-        self.failures = AddressFailures()
 
     def close(self) -> None:
         """Close all connections and end the threads."""
@@ -413,22 +414,11 @@ class Pool:
                 await self._attach(connection, origin, caller.within(limit), sock)
         return connection
 
-    async def connect_by_proxy(self, origin: Origin, proxy: Origin, caller: Caller, peers: Peers) -> Connection:
-        """Connect to the proxy, whose own address is not vetted, and open a tunnel for TLS. Raises OSError.
-
-        The connection uses the proxy's address in `peers`, or else records the address there.
-        """
-        try:
-            with paused(*caller.timeouts):
-                addresses = (
-                    [peers.proxy] if peers.proxy else await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S)
-                )
-        except OSError:
-            advice = (
-                "This machine cannot resolve the proxy's name. Check its name servers and the setting egress_proxy."
-            )
-            raise ProxyLookupFailed(advice) from None
-        addresses = self.failures.sort(proxy, alternate_families(addresses))
+    async def connect_by_proxy(
+        self, origin: Origin, addresses: Sequence[str], caller: Caller, peers: Peers
+    ) -> Connection:
+        """Like `connect`, for the proxy's addresses. For TLS, this also opens a tunnel."""
+        proxy, peers.has_alternative = cast("Origin", self.proxy), len(addresses) > 1
         with self._opening(origin, peers) as connection:
             try:
                 async with asyncio.timeout(self._timeout_s) as limit:
@@ -448,11 +438,13 @@ class Pool:
         """Whether the proxy's address also times out or closes for a request that involves no receiver."""
         if self.proxy is None or not isinstance(failure, TimeoutError | NoResponse | ConnectionResetError):
             return False
+        if address is None:  # No address of the proxy has accepted the connection in time.
+            return True
         request = f"OPTIONS * HTTP/1.1\r\nHost: {self.proxy.authority()}\r\nMax-Forwards: 0\r\n\r\n"
         try:
             async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
-                nowhere, peers = Origin(tls=False, host="", port=0), Peers(proxy=address)
-                connection = await self.connect_by_proxy(nowhere, self.proxy, Caller(""), peers)
+                nowhere = Origin(tls=False, host="", port=0)
+                connection = await self.connect_by_proxy(nowhere, [address], Caller(""), Peers())
                 await connection.request(request.encode())
                 connection.close()
         except OSError as error:
@@ -558,6 +550,15 @@ class Pool:
         await layer.shake_hands(self._threads, caller)
 
 
+async def resolve_proxy(proxy: Origin) -> list[str]:
+    """Return the proxy's addresses, which are not vetted. Raises ProxyLookupFailed."""
+    try:
+        return alternate_families(await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S))
+    except OSError:
+        advice = "This machine cannot resolve the proxy's name. Check its name servers and the setting egress_proxy."
+        raise ProxyLookupFailed(advice) from None
+
+
 async def _connect_socket(peer: tuple[str, int]) -> socket.socket:
     sock = socket.socket(socket.AF_INET6 if ":" in peer[0] else socket.AF_INET)
     try:
@@ -598,7 +599,7 @@ def check_proxy_response(response: Response, origin: Origin, target: str) -> Non
     if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
         return  # The receiver's own proxy may have sent this. Waiting is right in both cases.
     if fix := _FIX_BY_REFUSAL.get(status):
-        raise ProxyRefused(f"The proxy refuses to connect to {target} (status {status}). {fix}")
+        raise ProxyFailed(f"The proxy refuses to connect to {target} (status {status}). {fix}")
     if not is_connect and status < HTTPStatus.INTERNAL_SERVER_ERROR:
         return
     # Some versions of Squid report a failed lookup as having no destination to forward to.

@@ -30,13 +30,13 @@ from postseal import tracing
 from postseal.delivery.push import addresses, connections, tls
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
 from postseal.delivery.push.connections import (
+    AddressOrder,
     NoResponse,
     Origin,
     Peers,
     Pool,
     ProxyFailed,
     ProxyLookupFailed,
-    ProxyRefused,
     ResponseTooLarge,
 )
 from postseal.delivery.push.secrets import TIMESTAMP, TOLERANCE_S, Secret, sign
@@ -151,7 +151,7 @@ class HttpSender:
         self._timeout_s, self._now = timeout_s, now
         self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
         self._has_warned = Cache[str, bool](entries=1_000, ttl_s=3600, clock=time.monotonic)
-        self._address_orders = Cache[frozenset[str], list[str]](entries=10_000, ttl_s=86_400, clock=time.monotonic)
+        self._order = AddressOrder()
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
 
@@ -200,18 +200,17 @@ class HttpSender:
                 for attempt.origin in others:
                     try:
                         return await self._exchange(attempt, limit)
-                    except (connections.ReceiverUnreachable, TimeoutError) as error:
-                        self._note_failure(attempt, error)
+                    except (connections.ReceiverUnreachable, TimeoutError):
+                        self._order.record(attempt.origin, attempt.peers, None)
                 attempt.origin = last
                 return await self._exchange(attempt, limit)
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
+            self._order.record(attempt.origin, attempt.peers, None)
             if await self._pool.is_proxy_silent(error, attempt.peers.proxy):
-                self._note_failure(attempt, ProxyFailed())
                 return _blocked(Code.CONNECT_FAILED, connections.PROXY_SILENT)
             if isinstance(error, socket.gaierror) and self._pool.proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
                 return _blocked(Code.DNS_FAILED, advice)
-            self._note_failure(attempt, error)
             # In TLS 1.3, a receiver that requires a client certificate says so only after the handshake.
             classify = partial(classify_error, connected=attempt.is_connected, sent=attempt.is_sent)
             result = classify((isinstance(error, NoResponse) and error.alert) or error, request.tenant)
@@ -225,30 +224,12 @@ class HttpSender:
             return [origin]
         return [origin._replace(address=address) for address in await self._resolve(attempt, limit)]
 
-    def _note_failure(self, attempt: _Attempt, error: Exception) -> None:
-        """Record the error against the receiver's address or the proxy's."""
-        peers, pool = attempt.peers, self._pool
-        if not isinstance(error, ProxyFailed):
-            if peers.receiver:
-                pool.failures.add(attempt.origin, peers.receiver)
-        elif pool.proxy and peers.proxy and not isinstance(error, ProxyRefused | ProxyLookupFailed):
-            pool.failures.add(pool.proxy, peers.proxy)
-
     async def _resolve(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[str]:
-        """Return the vetted addresses, with the failing ones last.
-
-        The attempt's number rotates the others, because a retry may come after this process has forgotten the failure.
-        """
+        """Return the vetted addresses in the order in which to try them."""
         with paused(limit):
             vetted = await self._resolver.resolve(attempt.request.tenant, attempt.origin.host)
-        # A name server that rotates its answers would cancel out this rotation, so the first order is kept.
-        key = frozenset(vetted)
-        if len(vetted) > 1 and not self._address_orders.peek(key):
-            self._address_orders.put(key, vetted)
-        vetted = self._address_orders.peek(key) or vetted
         attempt.address_count = len(vetted)
-        first = (attempt.request.attempt - 1) % len(vetted)
-        return self._pool.failures.sort(attempt.origin, vetted[first:] + vetted[:first])
+        return self._order.sort(attempt.origin, vetted, attempt.request.attempt)
 
     async def _exchange(self, attempt: _Attempt, limit: asyncio.Timeout) -> AttemptResult:
         origin, proxy = attempt.origin, self._pool.proxy
@@ -260,7 +241,9 @@ class HttpSender:
         attempt.is_connected, attempt.peers = False, Peers(origin.address)
         caller = tls.Caller(attempt.request.tenant, (limit,))
         if proxy:
-            connection = await self._pool.connect_by_proxy(origin, proxy, caller, attempt.peers)
+            with paused(limit):
+                proxies = self._order.sort(origin, await connections.resolve_proxy(proxy), attempt.request.attempt)
+            connection = await self._pool.connect_by_proxy(origin, proxies, caller, attempt.peers)
         else:
             connection = await self._pool.connect(origin, await self._resolve(attempt, limit), caller, attempt.peers)
         return await self._post(connection, attempt)
@@ -282,10 +265,7 @@ class HttpSender:
         if is_relayed:
             connections.check_proxy_response(response, connection.origin, host)
         result = classify_response(response.status, response.headers, self._now())
-        if (address := connection.peers.receiver) and connections.blames_address(response.status):
-            self._pool.failures.add(attempt.origin, address, has_response=True)
-        elif address:
-            self._pool.failures.clear(attempt.origin, address)
+        self._order.record(attempt.origin, connection.peers, response.status)
         if result.advice and not self._has_warned.peek(request.tenant):  # Receivers must not flood the log.
             self._has_warned.put(request.tenant, value=True)
             receiver = f"{request.tenant}/{request.project}/{request.destination}"
