@@ -56,7 +56,11 @@ BEGIN
             PERFORM pg_terminate_backend({pid});
         END IF;
         before := progress;
-        PERFORM pg_sleep({every_s});
+        BEGIN
+            PERFORM pg_sleep({every_s});
+        EXCEPTION WHEN query_canceled THEN  -- The command has ended, which is no error for the server's log.
+            EXIT;
+        END;
         COMMIT;
     END LOOP;
 END $$
@@ -83,8 +87,7 @@ def watching(connection: psycopg.BaseConnection[Any], conninfo: str) -> Generato
         with duplicate, suppress(OSError):
             with suppress(SystemExit):  # The command's own thread exits.
                 while not probing.done():
-                    await asyncio.wait([probing], timeout=CHECK_EVERY_S)
-                    if stop.is_set():
+                    if await asyncio.to_thread(stop.wait, CHECK_EVERY_S):
                         return
                     exit_if_signalled()
                 silent.set()
