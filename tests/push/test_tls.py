@@ -539,7 +539,9 @@ async def test_squid_without_a_destination_for_a_name_costs_no_attempt(resolves:
     assert (result.code, result.ours) == (code, resolves)
 
 
-@pytest.mark.parametrize("failure", [None, response(503), response(404), response(429), close_after()])
+@pytest.mark.parametrize(
+    "failure", [None, response(503), response(404), response(429, "Connection: close"), close_after()]
+)
 @pytest.mark.parametrize("refusing", [[], ["::1"]], ids=["direct", "behind_a_refusing_address"])
 async def test_first_attempts_avoid_an_address_that_failed(
     authority: Authority, dns: dict[str, Any], tmp_path: Path, failure: Script | None, refusing: list[str]
@@ -557,6 +559,35 @@ async def test_first_attempts_avoid_an_address_that_failed(
     assert [result.delivered for result in results[:5]] == [False, True, True, True, False]
     # The second address keeps failing, so the first one gets another chance.
     assert {result.code for result in results[5:]} - {Code.STATUS_5XX} == {None if failure else Code.TLS_FAILED}
+
+
+async def test_throttling_costs_no_connection(dns: dict[str, Any]):
+    dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
+    async with receiving(response(429)) as receiver, local_sender() as sender:
+        for _ in range(2):
+            await sender.send(to(f"http://a.example:{receiver.port}/"))
+    assert receiver.connections == 1
+
+
+async def test_a_test_tries_an_address_that_has_failed_before(dns: dict[str, Any]):
+    dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
+    async with (
+        receiving(response(503)) as failing,
+        receiving(close_after(), NO_CONTENT, at=("127.0.0.2", failing.port)),
+        local_sender() as sender,
+    ):
+        url = f"http://a.example:{failing.port}/"
+        assert not (await sender.send(to(url, attempt=2))).delivered
+        assert await sender.send(to(url, is_test=True)) == DELIVERED
+
+
+async def test_an_outage_does_not_put_a_silent_family_first():
+    """An attempt has time for only four silent addresses."""
+    order, origin = connections.AddressOrder(), connections.Origin.parse("http://a.example/")
+    addresses = ["::1", "127.0.0.1", "::2", "127.0.0.2"]
+    for address in addresses[1::2]:
+        order.record(origin, address, 503)
+    assert order.sort(origin, addresses, 1) == addresses
 
 
 async def test_a_refused_delivery_does_not_send_others_to_a_broken_address(dns: dict[str, Any]):

@@ -142,9 +142,8 @@ class Peers:
 
 
 class AddressOrder:
-    """Orders the addresses of a receiver, and of the proxy on the way to it, so that failing ones come last.
+    """Orders addresses so that failing ones come last. A failure affects only the requests to its own origin.
 
-    A failure counts against both addresses, because its cause is often unknown. It affects only its own origin.
     An error response counts once, because it may be about one delivery. A missing response counts MAX_FAILURES times.
     The count stops there, so that an address that has recovered soon gets its turn when the others fail too.
     """
@@ -153,27 +152,32 @@ class AddressOrder:
         self._ranks = Cache[Origin, tuple[int, float]](entries=10_000, ttl_s=FAILED_FOR_S, clock=time.monotonic)
         self._orders = Cache[frozenset[str], Sequence[str]](entries=10_000, ttl_s=86_400, clock=time.monotonic)
 
-    def record(self, origin: Origin, peers: Peers, status: int | None) -> None:
-        """Record the status of a response, or None if there was none."""
-        for address in filter(None, {peers.receiver, peers.proxy}):
-            key = origin._replace(address=address)
-            if status is not None and status < HTTPStatus.MULTIPLE_CHOICES:
-                self._ranks.discard(key)
-            else:
-                count = MAX_FAILURES if status is None else min(self._rank(origin, address)[0] + 1, MAX_FAILURES)
-                self._ranks.put(key, (count, time.monotonic()))
+    def record(self, origin: Origin, address: str | None, status: int | None) -> None:
+        """Record the status of a response, or None if there was none. An unknown address is ignored."""
+        if address is None:
+            return
+        if status is not None and status < HTTPStatus.MULTIPLE_CHOICES:
+            self._ranks.discard(origin._replace(address=address))
+        else:
+            count = MAX_FAILURES if status is None else min(self._rank(origin, address)[0] + 1, MAX_FAILURES)
+            self._ranks.put(origin._replace(address=address), (count, time.monotonic()))
 
     def sort(self, origin: Origin, addresses: Sequence[str], attempt: int) -> list[str]:
         """Order addresses by their failures in a row, then by the time of their last failure.
 
-        The attempt's number rotates equal addresses, because a retry may come after the failure is forgotten.
+        Equal addresses rotate, because a retry may come after the failure is forgotten. IPv4 and IPv6 still alternate,
+        because addresses that never accept a connection have no failures here.
         """
+        return alternate_families(sorted(self.rotate(addresses, attempt), key=partial(self._rank, origin)))
+
+    def rotate(self, addresses: Sequence[str], attempt: int) -> list[str]:
+        """Start each attempt at the next address."""
         # A name server that rotates its answers would cancel out this rotation, so the first order is kept.
         key = frozenset(addresses)
         if len(addresses) > 1 and not self._orders.peek(key):
             self._orders.put(key, addresses)
         addresses, first = self._orders.peek(key) or addresses, (attempt - 1) % len(addresses)
-        return sorted([*addresses[first:], *addresses[:first]], key=partial(self._rank, origin))
+        return [*addresses[first:], *addresses[:first]]
 
     def _rank(self, origin: Origin, address: str) -> tuple[int, float]:
         return self._ranks.peek(origin._replace(address=address)) or (0, 0.0)
@@ -367,7 +371,8 @@ class _ResponseReader:
     def on_message_complete(self) -> None:
         # The next request needs a new connection to reach another address, or another server behind this address.
         first_failure = HTTPStatus.MULTIPLE_CHOICES if self._has_alternative else HTTPStatus.INTERNAL_SERVER_ERROR
-        is_healthy = self._parser.get_status_code() < first_failure
+        status = self._parser.get_status_code()
+        is_healthy = status < first_failure or status == HTTPStatus.TOO_MANY_REQUESTS
         self.is_complete, self.keep_alive = self.head.done(), is_healthy and self._parser.should_keep_alive()
 
 
@@ -553,7 +558,7 @@ class Pool:
 async def resolve_proxy(proxy: Origin) -> list[str]:
     """Return the proxy's addresses, which are not vetted. Raises ProxyLookupFailed."""
     try:
-        return alternate_families(await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S))
+        return list(await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S))
     except OSError:
         advice = "This machine cannot resolve the proxy's name. Check its name servers and the setting egress_proxy."
         raise ProxyLookupFailed(advice) from None

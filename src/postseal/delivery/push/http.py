@@ -151,7 +151,7 @@ class HttpSender:
         self._timeout_s, self._now = timeout_s, now
         self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
         self._has_warned = Cache[str, bool](entries=1_000, ttl_s=3600, clock=time.monotonic)
-        self._order = AddressOrder()
+        self._receiver_order, self._proxy_order = AddressOrder(), AddressOrder()
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
 
@@ -179,7 +179,7 @@ class HttpSender:
         return await (self._test(attempt) if request.is_test else self._attempt(attempt))
 
     async def _test(self, attempt: _Attempt) -> AttemptResult:
-        """After a failure, start at each further address in turn, as the retries of a delivery do."""
+        """After a failure, start at each further address in turn."""
         until_s, origin = asyncio.get_running_loop().time() + MAX_TEST_S, attempt.origin
         result = await self._attempt(attempt)
         with suppress(TimeoutError):
@@ -201,11 +201,11 @@ class HttpSender:
                     try:
                         return await self._exchange(attempt, limit)
                     except (connections.ReceiverUnreachable, TimeoutError):
-                        self._order.record(attempt.origin, attempt.peers, None)
+                        self._record(attempt, None)
                 attempt.origin = last
                 return await self._exchange(attempt, limit)
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
-            self._order.record(attempt.origin, attempt.peers, None)
+            self._record(attempt, None)
             if await self._pool.is_proxy_silent(error, attempt.peers.proxy):
                 return _blocked(Code.CONNECT_FAILED, connections.PROXY_SILENT)
             if isinstance(error, socket.gaierror) and self._pool.proxy:
@@ -224,12 +224,19 @@ class HttpSender:
             return [origin]
         return [origin._replace(address=address) for address in await self._resolve(attempt, limit)]
 
+    def _record(self, attempt: _Attempt, status: int | None) -> None:
+        """A failure counts against the proxy's address too, because its cause is often unknown."""
+        self._receiver_order.record(attempt.origin, attempt.peers.receiver, status)
+        self._proxy_order.record(attempt.origin, attempt.peers.proxy, status)
+
     async def _resolve(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[str]:
         """Return the vetted addresses in the order in which to try them."""
         with paused(limit):
             vetted = await self._resolver.resolve(attempt.request.tenant, attempt.origin.host)
         attempt.address_count = len(vetted)
-        return self._order.sort(attempt.origin, vetted, attempt.request.attempt)
+        if attempt.request.is_test:
+            return self._receiver_order.rotate(vetted, attempt.request.attempt)
+        return self._receiver_order.sort(attempt.origin, vetted, attempt.request.attempt)
 
     async def _exchange(self, attempt: _Attempt, limit: asyncio.Timeout) -> AttemptResult:
         origin, proxy = attempt.origin, self._pool.proxy
@@ -242,7 +249,9 @@ class HttpSender:
         caller = tls.Caller(attempt.request.tenant, (limit,))
         if proxy:
             with paused(limit):
-                proxies = self._order.sort(origin, await connections.resolve_proxy(proxy), attempt.request.attempt)
+                proxies = self._proxy_order.sort(
+                    origin, await connections.resolve_proxy(proxy), attempt.request.attempt
+                )
             connection = await self._pool.connect_by_proxy(origin, proxies, caller, attempt.peers)
         else:
             connection = await self._pool.connect(origin, await self._resolve(attempt, limit), caller, attempt.peers)
@@ -265,7 +274,7 @@ class HttpSender:
         if is_relayed:
             connections.check_proxy_response(response, connection.origin, host)
         result = classify_response(response.status, response.headers, self._now())
-        self._order.record(attempt.origin, connection.peers, response.status)
+        self._record(attempt, response.status)
         if result.advice and not self._has_warned.peek(request.tenant):  # Receivers must not flood the log.
             self._has_warned.put(request.tenant, value=True)
             receiver = f"{request.tenant}/{request.project}/{request.destination}"
