@@ -25,7 +25,7 @@ from postseal.database.transaction import WRITE_AHEAD, Connection
 from postseal.delivery import failover, queue
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Receipt, Unavailable
-from postseal.ingest.commit import CommitConnection
+from postseal.ingest.commit import CommitConnection, Committer
 from postseal.metrics import Metrics
 from postseal.registry import counters
 from postseal.registry.operation import record_event
@@ -419,3 +419,26 @@ def test_a_refused_login_is_named_and_the_recovery_is_logged(site: Site, monkeyp
         assert not fault(site)
     changes = [(line["event"], line.get("connection")) for line in logged if "ready" in line["event"]]
     assert changes == [("not_ready", "role is not permitted"), ("ready_again", None)]
+
+
+@pytest.mark.anyio
+async def test_a_commit_loop_that_cannot_connect_leaves_the_groups_to_another(access: Access) -> None:
+    """Regression: every second group failed, and so did every second readiness probe."""
+    may_connect, connections = False, list[Connection]()
+
+    async def connect() -> Connection:
+        if connections and not may_connect:
+            raise psycopg.OperationalError("too many connections")
+        connections.append(await pool.connect(access.of(pool.Part.INGEST), prepare=False))
+        return connections[-1]
+
+    options = {"window": 1, "default_retention_s": 1, "metrics": Metrics(), "on_commit": lambda _: None}
+    committer = Committer(partial(CommitConnection, connect, **options), connections=2, metrics=Metrics())
+    async with committer.running():
+        await committer.probe()
+        with pytest.raises(Unavailable):
+            await committer.probe()
+        for _ in range(4):
+            await committer.probe()
+        may_connect = True
+        await until_async(lambda: len(connections) == 2)

@@ -55,6 +55,7 @@ QUEUE_ENTRIES = 20_000
 """About one second of work, divided among the tenants that have entries queued."""
 MAX_WAIT_S = 10.0
 """Older submissions fail without being tried: their sender has timed out and will retry."""
+RECONNECT_S = 0.5
 LOCKED_WAIT_S = 2.0
 """How long envelopes of a locked stream or a stalled feed are retried before they are `unavailable`."""
 LOCKED_RETRY_S = 0.05
@@ -86,8 +87,7 @@ class Committer:
     """Commits entries in groups."""
 
     def __init__(self, new_connection: Callable[[], "CommitConnection"], *, connections: int, metrics: Metrics) -> None:
-        self._new_connection = new_connection
-        self._connection_count = connections
+        self._connections = [new_connection() for _ in range(connections)]
         self._metrics = metrics
         self._queues: OrderedDict[str, _TenantQueue] = OrderedDict()  # in round-robin order, none empty
         self.queued_entries = 0
@@ -100,7 +100,7 @@ class Committer:
     async def running(self) -> AsyncGenerator[None]:
         """Commit during the block. Leaving it commits the entries that are still queued."""
         # Setting `_arrived` wakes the loops, which end once `_is_stopping` is set and the queues are empty.
-        async with in_background(*(self._run() for _ in range(self._connection_count)), stop=self._arrived):
+        async with in_background(*map(self._run, self._connections), stop=self._arrived):
             try:
                 yield
             finally:
@@ -165,13 +165,14 @@ class Committer:
         self._arrived.set()
         return await submission.verdicts  # Cancellation cancels only the future. The submission stays queued.
 
-    async def _run(self) -> None:
-        async with aclosing(self._new_connection()) as connection:
+    async def _run(self, connection: "CommitConnection") -> None:
+        async with aclosing(connection):
             while group := await self._gather():
                 try:
                     verdicts = await connection.commit([entry for each in group for entry in each.entries])
                 except Unavailable as error:
                     _fail(group, error)
+                    await self._step_aside(connection)
                     continue
                 for outcome, count in Counter(v.outcome for v in verdicts if isinstance(v, Receipt)).items():
                     self._metrics.envelopes[outcome].inc(count)
@@ -181,6 +182,14 @@ class Committer:
                     own = [next(remaining) for _ in submission.entries]
                     if not submission.verdicts.cancelled():
                         submission.verdicts.set_result(own)
+
+    async def _step_aside(self, connection: "CommitConnection") -> None:
+        """Take no group while this connection cannot be opened and another one is open."""
+        while not (connection.is_open or self._is_stopping) and any(each.is_open for each in self._connections):
+            try:
+                await connection.open()
+            except (psycopg.Error, OSError, Unavailable):  # The failed group has logged the cause.
+                await asyncio.sleep(RECONNECT_S)
 
     async def _gather(self) -> list[_Submission]:
         """Wait for the next group. It is empty only when the committer is stopping and the queues are drained."""
@@ -255,6 +264,19 @@ class CommitConnection:
         self._stalled_feeds = StalledFeeds()
         self._connection: Connection | None = None
 
+    @property
+    def is_open(self) -> bool:
+        """Whether there is a connection. It may have ended since its last use."""
+        return self._connection is not None
+
+    async def open(self) -> Connection:
+        """Return the connection, and connect first if necessary."""
+        if self._connection is not None and has_ended(self._connection):
+            await self._disconnect()
+        if self._connection is None:
+            self._connection = await self._connect()
+        return self._connection
+
     async def aclose(self) -> None:
         """Close the connection."""
         if self._connection is not None:
@@ -304,14 +326,11 @@ class CommitConnection:
         return verdicts
 
     async def _transact(self, entries: Sequence[Entry]) -> list[Verdict | None]:
-        if self._connection is not None and has_ended(self._connection):
-            await self._disconnect()
-        if self._connection is None:
-            self._connection = await self._connect()
+        connection = await self.open()
         try:
             with self._metrics.commit_seconds.time():
-                work = self._lock_decide_write(self._connection, entries)
-                group, verdicts = await within_deadline(self._connection, work, DATABASE_DEADLINE_S)
+                work = self._lock_decide_write(connection, entries)
+                group, verdicts = await within_deadline(connection, work, DATABASE_DEADLINE_S)
         except BaseException:
             await self._disconnect()  # This releases the locks.
             raise
