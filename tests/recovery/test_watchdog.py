@@ -61,11 +61,15 @@ def test_the_server_ends_a_command_that_froze_in_a_copy(
     sessions = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'frozen'"
     conninfo = f"{access.owner} application_name=frozen"
     with as_owner(access) as owner, closing(psycopg.connect(conninfo)) as client, watchdog.watching(client, conninfo):
-        until(lambda: owner.execute(sessions).rowcount == 2)
+        guards = f"{sessions} AND query LIKE '%DO $$%'"
+        until(lambda: owner.execute(guards).rowcount == 1)
+        [lost] = owner.execute(guards).fetchall()
+        owner.execute("SELECT pg_terminate_backend(%s)", lost)
+        until(lambda: owner.execute(guards).fetchall() not in ([], [lost]))
         client.execute("SELECT pg_sleep(0.3)")  # Only a wait for the client counts.
         client.pgconn.send_query(statement)
         client.pgconn.flush()
-        until(lambda: owner.execute(sessions).rowcount == 0)
+        until(lambda: (client.info.backend_pid,) not in owner.execute(sessions).fetchall())
 
 
 @pytest.mark.anyio

@@ -117,12 +117,17 @@ async def watched(connection: Connection, conninfo: str) -> AsyncGenerator[Conne
 
 
 async def _guard(conninfo: str, pid: int) -> None:
-    """Run GUARD on a second connection until cancelled. The command also works without that connection."""
-    with suppress(psycopg.Error, OSError):
-        connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True)
-        async with connection:
-            await connection.execute("SET statement_timeout = 0")
-            await connection.execute(sql.SQL(GUARD).format(pid=pid, after_s=FROZEN_AFTER_S, every_s=GUARD_EVERY_S))
+    """Keep GUARD running on a second connection until cancelled. The command also works without that connection."""
+    task, statement = (
+        asyncio.current_task(),
+        sql.SQL(GUARD).format(pid=pid, after_s=FROZEN_AFTER_S, every_s=GUARD_EVERY_S),
+    )
+    while task and not task.cancelling():  # Connecting can lose a cancellation before Python 3.12.
+        with suppress(psycopg.Error, OSError):
+            async with await psycopg.AsyncConnection.connect(conninfo, autocommit=True) as connection:
+                await connection.execute("SET statement_timeout = 0")
+                await connection.execute(statement)
+        await asyncio.sleep(0 if task.cancelling() else GUARD_EVERY_S)
 
 
 async def _wait_for_silence(conninfo: str) -> None:
