@@ -63,7 +63,10 @@ TWO_PRIMARIES_ADVICE = (
     "Both servers accept writes on the same timeline, so postseal may use either. Stop the wrong one now, "
     "and rebuild it as a standby. Commits on the server that you stop are lost."
 )
-UNUSABLE_ADVICE = "A failover to this server would fail. Check that it runs, and that its pg_hba.conf admits postseal."
+UNUSABLE_ADVICE = (
+    "A failover to this server would fail, unless another of its addresses works. "
+    "Check that it runs, and that its pg_hba.conf admits postseal."
+)
 OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 """How long a client waits for a silent server, unless its connection string says otherwise.
 
@@ -260,7 +263,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                     previous, cause = cause, first_line(error)
                     # Another address of the host in use is usually not a standby, and often has no listener.
                     if cause != previous and (host, port) != cls._last_endpoint[:2]:
-                        place = {"host": host or address, "port": port}
+                        place = {"host": host or address, "address": address, "port": port}
                         _log.warning("database_host_unusable", **place, why=cause, advice=UNUSABLE_ADVICE)
             await asyncio.sleep(0 if task.cancelling() else RETRY_WATCH_S)
 
