@@ -289,6 +289,18 @@ def test_migrate_shows_a_plan_and_applies_it_once(on_database: Cli, access: Acce
     assert on_database("tenant", "list", "--json").document == {"items": []}
 
 
+def test_migrate_restores_missing_grants(on_database: Cli, access: Access) -> None:
+    with as_owner(access) as owner:
+        owner.execute("REVOKE ALL ON ALL TABLES IN SCHEMA postseal FROM postseal_ingest")
+        owner.execute("REVOKE ALL ON ALL FUNCTIONS IN SCHEMA postseal FROM postseal_enqueue")
+        owner.execute("DROP POLICY intents_to_seal ON intents")
+    assert on_database("migrate", "--plan").text.startswith("would restore ")
+    assert on_database("verify").code == 1
+    assert on_database("migrate").text.startswith("restored ")
+    assert on_database("verify").code == 0
+    assert on_database("migrate").text == "the database is up to date\n"
+
+
 def test_a_fleet_code_expires_at_a_time_or_after_a_duration(on_database: Cli) -> None:
     on_database("tenant", "create", "acme")
     on_database("project", "create", "acme", "apollo")

@@ -27,7 +27,7 @@ from postseal.cli.output import (
 )
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
-from postseal.database.migrate import pending
+from postseal.database.migrate import pending, restore_grants
 from postseal.database.pool import Part
 from postseal.process import explaining_interruption, run_until_signal
 from postseal.registry.operation import record_event
@@ -297,7 +297,10 @@ def migrate(
         int | None, Option(min=0, max=4095, metavar="NUMBER", help="Number a new cell, so that tenants can move to it.")
     ] = None,
 ) -> None:
-    """Apply pending migrations as the database's owner. An embedded database migrates automatically."""
+    """Apply pending migrations and restore missing grants, as the database's owner.
+
+    An embedded database migrates automatically.
+    """
     from postseal.delivery.destination_secrets import deployment_key_file
     from postseal.recovery.cells import number_cell
 
@@ -315,6 +318,8 @@ def migrate(
             _prepare_key(key_file, access, is_new=new_deployment_key)
             if cell is not None:
                 run_until_signal(number_cell(access, cell))
+        with connect_at_startup(access.owner) as connection:
+            grants = 0 if plan and migrations else restore_grants(connection, access.prefix, is_dry_run=plan)
     if new_deployment_key and not plan:
         audit = partial(record_event, tenant=None, account=session.account, action="deployment-key.replace", detail={})
         session.run(Part.ADMIN, lambda database: database.transact(audit, tenant=None))
@@ -326,7 +331,9 @@ def migrate(
     for migration in migrations:
         builds = f": builds {', '.join(migration.indexes)}, which may take long" if migration.indexes else ""
         echo(f"would apply {migration.name}{builds}" if plan else f"applied {migration.name}")
-    if not migrations:
+    if grants:
+        echo(f"{'would restore' if plan else 'restored'} {grants} missing grants")
+    elif not migrations:
         echo("the database is up to date")
     if new_deployment_key and not plan:
         echo(

@@ -330,6 +330,24 @@ async def compare_grants(connection: Connection) -> list[str]:
     ]
 
 
+def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: bool = False) -> int:
+    """Create the missing privileges and policies of a current schema again, and return their number."""
+    text = re.sub(r"--.*", "", "\n".join(each.text for each in migrations())).replace("{prefix}", prefix)
+    with connection.transaction():
+        connection.execute("SET LOCAL search_path = postseal")
+        missing = listed_grants(prefix) - {f"{on}: {role} {what}" for on, role, what in connection.execute(GRANTED)}
+        if missing and not is_dry_run:
+            _execute(connection, "SET LOCAL ROLE {}", f"{prefix}_owner")
+            connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
+            connection.execute("".join(re.findall(r"GRANT [^;]+;", text)).encode())
+            for statement, policy, table in re.findall(r"(CREATE POLICY (\w+) ON (\w+) [^;]+)", text):
+                if any(each.startswith(f"policy {table}.{policy}:") for each in missing):
+                    _execute(connection, "ALTER TABLE {} ENABLE ROW LEVEL SECURITY", table)
+                    _execute(connection, "DROP POLICY IF EXISTS {} ON {}", policy, table)
+                    connection.execute(statement.encode())
+    return len(missing)
+
+
 SETTINGS_OFF: LiteralString = """
 SELECT string_agg(name, ', ') FROM unnest(ARRAY['fsync', 'full_page_writes', 'synchronous_commit']) AS name
 WHERE current_setting(name) = 'off'

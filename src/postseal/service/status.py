@@ -478,7 +478,8 @@ async def _probe_grants(connection: Connection) -> None:
     [[version]] = await (await connection.execute("SELECT max(version) FROM schema_migrations")).fetchall()
     # During an upgrade, the newer schema may have other grants than this release lists.
     if version == len(migrations()) and any(MISSING_GRANT in each for each in await compare_grants(connection)):
-        raise Unavailable("a table or a privilege is missing in the database: run `postseal verify` to see which")
+        advice = "`postseal verify` shows which, and `postseal migrate` restores privileges"
+        raise Unavailable(f"a table or a privilege is missing in the database: {advice}")
 
 
 async def check_key_files(settings: Settings, database: Database, keys: SigningKeys) -> None:
