@@ -581,19 +581,22 @@ async def test_a_test_tries_an_address_that_has_failed_before(dns: dict[str, Any
         assert await sender.send(to(url, is_test=True)) == DELIVERED
 
 
-async def test_an_outage_does_not_put_a_silent_family_first():
-    """An attempt has time for only four silent addresses."""
-    order, origin = connections.AddressOrder(), connections.Origin.parse("http://a.example/")
-    addresses = ["::1", "127.0.0.1", "::2", "127.0.0.2"]
-    for address in addresses[1::2]:
-        order.record(origin, address, 503)
-    assert order.sort(origin, addresses, 1) == addresses
+async def test_a_refusing_address_does_not_shield_a_broken_one(dns: dict[str, Any]):
+    """Regression: the refusing address stayed first, and the other family's broken address always came next."""
+    dns["a.example"] = ["127.0.0.2", "::ffff:127.0.0.3", "127.0.0.1"]
+    async with (
+        receiving(NO_CONTENT) as working,
+        receiving(close_after(), at=("127.0.0.3", working.port)),
+        local_sender() as sender,
+    ):
+        results = [await sender.send(to(f"http://a.example:{working.port}/")) for _ in range(2)]
+    assert [result.delivered for result in results] == [False, True]
 
 
 async def test_a_refused_delivery_does_not_send_others_to_a_broken_address(dns: dict[str, Any]):
     dns["a.example"] = ["127.0.0.2", "127.0.0.1"]
     async with (
-        receiving(*[response(400), NO_CONTENT, response(500), NO_CONTENT] * 2) as second,
+        receiving(response(500), NO_CONTENT, response(413)) as second,
         receiving(close_after(), at=("127.0.0.2", second.port)) as broken,
         local_sender() as sender,
     ):

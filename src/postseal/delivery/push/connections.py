@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple, Protocol, cast
@@ -138,14 +138,16 @@ class Peers:
 
     receiver: str | None = None
     proxy: str | None = None
+    unreachable: list[str] = field(default_factory=list[str])  # These were silent or refused the connection.
     has_alternative: bool = False  # Whether the connection could have gone to another address.
 
 
 class AddressOrder:
     """Orders addresses so that failing ones come last. A failure affects only the requests to its own origin.
 
-    An error response counts once, because it may be about one delivery. A missing response counts MAX_FAILURES times.
-    The count stops there, so that an address that has recovered soon gets its turn when the others fail too.
+    A missing response counts MAX_FAILURES times. The count stops there, so that an address that has recovered soon gets
+    its turn when the others fail too. An error response counts once, because it may be about one delivery. A status
+    below 500 shows that the server works, so its count stays below that of an address without a response.
     """
 
     def __init__(self) -> None:
@@ -159,16 +161,16 @@ class AddressOrder:
         if status is not None and status < HTTPStatus.MULTIPLE_CHOICES:
             self._ranks.discard(origin._replace(address=address))
         else:
-            count = MAX_FAILURES if status is None else min(self._rank(origin, address)[0] + 1, MAX_FAILURES)
+            limit = MAX_FAILURES - 1 if status and status < HTTPStatus.INTERNAL_SERVER_ERROR else MAX_FAILURES
+            count = min(self._rank(origin, address)[0] + 1, limit) if status else limit
             self._ranks.put(origin._replace(address=address), (count, time.monotonic()))
 
     def sort(self, origin: Origin, addresses: Sequence[str], attempt: int) -> list[str]:
         """Order addresses by their failures in a row, then by the time of their last failure.
 
-        Equal addresses rotate, because a retry may come after the failure is forgotten. IPv4 and IPv6 still alternate,
-        because addresses that never accept a connection have no failures here.
+        Equal addresses rotate, because a retry may come after the failure is forgotten.
         """
-        return alternate_families(sorted(self.rotate(addresses, attempt), key=partial(self._rank, origin)))
+        return sorted(self.rotate(addresses, attempt), key=partial(self._rank, origin))
 
     def rotate(self, addresses: Sequence[str], attempt: int) -> list[str]:
         """Start each attempt at the next address."""
@@ -415,7 +417,7 @@ class Pool:
         peers.has_alternative = len(addresses) > 1
         with self._opening(origin, peers) as connection:
             async with asyncio.timeout(self._timeout_s) as limit:
-                sock, peers.receiver = await self._open_socket(addresses, origin.port)
+                sock, peers.receiver = await self._open_socket(addresses, origin.port, peers.unreachable)
                 await self._attach(connection, origin, caller.within(limit), sock)
         return connection
 
@@ -427,7 +429,7 @@ class Pool:
         with self._opening(origin, peers) as connection:
             try:
                 async with asyncio.timeout(self._timeout_s) as limit:
-                    sock, peers.proxy = await self._open_socket(addresses, proxy.port)
+                    sock, peers.proxy = await self._open_socket(addresses, proxy.port, peers.unreachable)
                     await self._attach(connection, proxy, caller.within(limit), sock)
             except HandshakesBusy:
                 raise
@@ -503,9 +505,10 @@ class Pool:
             connection.close()
             raise
 
-    async def _open_socket(self, addresses: Sequence[str], port: int) -> tuple[socket.socket, str]:
+    async def _open_socket(self, addresses: Sequence[str], port: int, failed: list[str]) -> tuple[socket.socket, str]:
         """Try the addresses in turn, with recently silent ones last, until one accepts or all have refused.
 
+        Each address that fails is added to `failed`.
         Parallel attempts (RFC 8305) would let a name with many silent addresses use up the file descriptors.
         """
         queue = deque(
@@ -527,6 +530,7 @@ class Pool:
             else:
                 self._timeouts.discard(peer)
                 return sock, peer[0]
+            failed.append(peer[0])
         # A local fault, such as a missing route, explains the failure only if it affects every address.
         cause = errors - NO_ROUTE or {errno.ENETUNREACH}
         raise OSError(cause.pop() if len(cause) == 1 else None, "No address accepts the connection.")
@@ -558,7 +562,7 @@ class Pool:
 async def resolve_proxy(proxy: Origin) -> list[str]:
     """Return the proxy's addresses, which are not vetted. Raises ProxyLookupFailed."""
     try:
-        return list(await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S))
+        return alternate_families(await names.resolve(proxy.host, max_stale_s=PROXY_MAX_STALE_S))
     except OSError:
         advice = "This machine cannot resolve the proxy's name. Check its name servers and the setting egress_proxy."
         raise ProxyLookupFailed(advice) from None

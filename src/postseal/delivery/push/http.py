@@ -226,8 +226,13 @@ class HttpSender:
 
     def _record(self, attempt: _Attempt, status: int | None) -> None:
         """A failure counts against the proxy's address too, because its cause is often unknown."""
-        self._receiver_order.record(attempt.origin, attempt.peers.receiver, status)
-        self._proxy_order.record(attempt.origin, attempt.peers.proxy, status)
+        origin, peers = attempt.origin, attempt.peers
+        while peers.unreachable:  # Later requests on the same connection must not count these again.
+            address = peers.unreachable.pop()
+            if address != (peers.proxy or peers.receiver):
+                (self._proxy_order if self._pool.proxy else self._receiver_order).record(origin, address, None)
+        self._receiver_order.record(origin, peers.receiver, status)
+        self._proxy_order.record(origin, peers.proxy, status)
 
     async def _resolve(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[str]:
         """Return the vetted addresses in the order in which to try them."""
