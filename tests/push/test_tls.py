@@ -623,7 +623,7 @@ async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any]
         ("http", response(503, "X-Squid-Error: ERR_CONNECT_FAIL 111"), None),
         ("http", response(502, "Proxy-Status: egress; error=connection_refused"), None),
         # The receiver may have these requests, so the same attempt does not repeat them.
-        ("http", response(502, "X-Squid-Error: ERR_ZERO_SIZE_OBJECT 0"), Code.CONNECT_FAILED),
+        ("http", response(502, "X-Squid-Error: ERR_ZERO_SIZE_OBJECT 0"), Code.ANSWER_INVALID),
         ("http", response(502), Code.STATUS_5XX),
     ],
 )

@@ -357,7 +357,8 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             is_dns = isinstance(error, ProxyLookupFailed)
             return _blocked(Code.DNS_FAILED if is_dns else Code.CONNECT_FAILED, str(error))
         case connections.ReceiverSilent():
-            return AttemptResult(Code.CONNECT_FAILED, advice=str(error))
+            is_unreachable = isinstance(error, connections.ReceiverUnreachable)
+            return AttemptResult(Code.CONNECT_FAILED if is_unreachable else Code.ANSWER_INVALID, advice=str(error))
         case ResolverBusy():
             _log_resolver_busy_once(tenant, time.monotonic() // 3600)
             return AttemptResult(Code.DNS_FAILED, ours=not sent)
