@@ -561,6 +561,18 @@ async def test_first_attempts_avoid_an_address_that_failed(
     assert {result.code for result in results[5:]} - {Code.STATUS_5XX} == {None if failure else Code.TLS_FAILED}
 
 
+async def test_an_address_that_has_recovered_replaces_one_that_has_no_such_path(dns: dict[str, Any]):
+    dns["a.example"] = ["127.0.0.2", "127.0.0.1"]
+    async with (
+        receiving(response(404)) as wrong,
+        receiving(close_after(), NO_CONTENT, at=("127.0.0.2", wrong.port)),
+        local_sender() as sender,
+    ):
+        results = [await sender.send(to(f"http://a.example:{wrong.port}/")) for _ in range(5)]
+    assert [result.status for result in results[1:4]] == [404] * 3
+    assert results[4] == DELIVERED
+
+
 async def test_throttling_costs_no_connection(dns: dict[str, Any]):
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
     async with receiving(response(429)) as receiver, local_sender() as sender:

@@ -49,6 +49,8 @@ SILENT_FOR_S = 30.0
 """A silent address comes last for this long. Later retries try it again, because the others may fail in other ways."""
 FAILED_FOR_S = 600.0
 MAX_FAILURES = 3
+CONTENT_STATUSES = {400, 409, 413, 415, 422}
+"""These refuse the content of a request, so the server probably works."""
 PROXY_CHECK_TIMEOUT_S = 2.0
 PROXY_MAX_STALE_S = 600.0
 """How long the proxy's last addresses replace a slow or failed lookup."""
@@ -146,8 +148,8 @@ class AddressOrder:
     """Orders addresses so that failing ones come last. A failure affects only the requests to its own origin.
 
     A missing response counts MAX_FAILURES times. The count stops there, so that an address that has recovered soon gets
-    its turn when the others fail too. An error response counts once, because it may be about one delivery. A status
-    below 500 shows that the server works, so its count stays below that of an address without a response.
+    its turn when the others fail too. An error response counts once, because it may be about one delivery.
+    CONTENT_STATUSES never rank an address as low as one without a response.
     """
 
     def __init__(self) -> None:
@@ -161,7 +163,7 @@ class AddressOrder:
         if status is not None and status < HTTPStatus.MULTIPLE_CHOICES:
             self._ranks.discard(origin._replace(address=address))
         else:
-            limit = MAX_FAILURES - 1 if status and status < HTTPStatus.INTERNAL_SERVER_ERROR else MAX_FAILURES
+            limit = MAX_FAILURES - 1 if status in CONTENT_STATUSES else MAX_FAILURES
             count = min(self._rank(origin, address)[0] + 1, limit) if status else limit
             self._ranks.put(origin._replace(address=address), (count, time.monotonic()))
 
