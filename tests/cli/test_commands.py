@@ -294,6 +294,9 @@ def test_migrate_restores_missing_grants(on_database: Cli, access: Access) -> No
         owner.execute("REVOKE ALL ON ALL TABLES IN SCHEMA postseal FROM postseal_ingest")
         owner.execute("REVOKE ALL ON ALL FUNCTIONS IN SCHEMA postseal FROM postseal_enqueue")
         owner.execute("DROP POLICY intents_to_seal ON intents")
+        owner.execute(
+            "GRANT EXECUTE ON FUNCTION read_command TO PUBLIC"
+        )  # As after restoring a dump without privileges.
     assert on_database("migrate", "--plan").text.startswith("would restore ")
     assert on_database("verify").code == 1
     assert on_database("migrate").text.startswith("restored ")

@@ -326,7 +326,8 @@ def migrate(
     names = [migration.name for migration in migrations]
     if session.as_json:
         indexes = [index for migration in migrations for index in migration.indexes]
-        print_json({"pending": names, "indexes": indexes} if plan else {"applied": names})
+        document = {"pending": names, "indexes": indexes} if plan else {"applied": names}
+        print_json(document | ({"grants": grants} if grants else {}))
         return
     for migration in migrations:
         builds = f": builds {', '.join(migration.indexes)}, which may take long" if migration.indexes else ""

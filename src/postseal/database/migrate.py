@@ -331,20 +331,31 @@ async def compare_grants(connection: Connection) -> list[str]:
 
 
 def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: bool = False) -> int:
-    """Create the missing privileges and policies of a current schema again, and return their number."""
+    """Create the missing privileges and policies of a current schema again, and return their number.
+
+    Raises StartupError if some remain missing.
+    """
     text = re.sub(r"--.*", "", "\n".join(each.text for each in migrations())).replace("{prefix}", prefix)
+
+    def find_missing() -> frozenset[str]:
+        return listed_grants(prefix) - {f"{on}: {role} {what}" for on, role, what in connection.execute(GRANTED)}
+
     with connection.transaction():
         connection.execute("SET LOCAL search_path = postseal")
-        missing = listed_grants(prefix) - {f"{on}: {role} {what}" for on, role, what in connection.execute(GRANTED)}
-        if missing and not is_dry_run:
-            _execute(connection, "SET LOCAL ROLE {}", f"{prefix}_owner")
-            connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
-            connection.execute("".join(re.findall(r"GRANT [^;]+;", text)).encode())
-            for statement, policy, table in re.findall(r"(CREATE POLICY (\w+) ON (\w+) [^;]+)", text):
-                if any(each.startswith(f"policy {table}.{policy}:") for each in missing):
-                    _execute(connection, "ALTER TABLE {} ENABLE ROW LEVEL SECURITY", table)
-                    _execute(connection, "DROP POLICY IF EXISTS {} ON {}", policy, table)
-                    connection.execute(statement.encode())
+        if not (missing := find_missing()) or is_dry_run:
+            return len(missing)
+        _execute(connection, "SET LOCAL ROLE {}", f"{prefix}_owner")
+        timeouts = "SET LOCAL lock_timeout = {}; SET LOCAL idle_in_transaction_session_timeout = {}"
+        connection.execute(sql.SQL(timeouts).format(LOCK_TIMEOUT_MS, IDLE_IN_TRANSACTION_TIMEOUT))
+        # Without the revocations, the grant on the schema would let every application call all functions.
+        connection.execute("".join(re.findall(r"(?:GRANT|REVOKE) [^;]+;", text)).encode())
+        for statement, policy, table in re.findall(r"(CREATE POLICY (\w+) ON (\w+) [^;]+)", text):
+            if any(each.startswith(f"policy {table}.{policy}:") for each in missing):
+                _execute(connection, "ALTER TABLE {} ENABLE ROW LEVEL SECURITY", table)
+                _execute(connection, "DROP POLICY IF EXISTS {} ON {}", policy, table)
+                connection.execute(statement.encode())
+        if remaining := find_missing():
+            raise StartupError(f"Cannot restore the grant on {min(remaining)}. Check that {prefix}_owner owns it.")
     return len(missing)
 
 
