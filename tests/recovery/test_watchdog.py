@@ -1,6 +1,7 @@
 """Long commands do not wait in silence for a frozen server or for a standby."""
 
 import asyncio
+import gc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -70,6 +71,24 @@ def test_the_server_ends_a_command_that_froze_in_a_copy(
         client.pgconn.send_query(statement)
         client.pgconn.flush()
         until(lambda: (client.info.backend_pid,) not in owner.execute(sessions).fetchall())
+
+
+def test_short_commands_leave_no_connection(access: Access):
+    """Regression: a guard that was stopped during its login kept the socket until the next garbage collection."""
+
+    def count_descriptors() -> int:
+        return len(list(Path("/proc/self/fd").iterdir()))
+
+    with closing(psycopg.connect(access.owner)) as client:
+        before = count_descriptors()
+        gc.disable()
+        try:
+            for _ in range(20):
+                with watchdog.watching(client, access.owner):
+                    client.execute("SELECT 1")
+            until(lambda: count_descriptors() <= before)
+        finally:
+            gc.enable()
 
 
 @pytest.mark.anyio

@@ -9,7 +9,7 @@ import os
 import socket
 import threading
 from collections.abc import AsyncGenerator, Generator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from typing import Any, LiteralString
 
 import psycopg
@@ -83,17 +83,19 @@ def watching(connection: psycopg.BaseConnection[Any], conninfo: str) -> Generato
     stop, silent = threading.Event(), threading.Event()
 
     async def watch() -> None:
-        probing, _guarding = asyncio.create_task(_wait_for_silence(server)), asyncio.create_task(_guard(server, pid))
+        probing = asyncio.create_task(_wait_for_silence(server))
         with duplicate, suppress(OSError):
             with suppress(SystemExit):  # The command's own thread exits.
                 while not probing.done():
-                    if await asyncio.to_thread(stop.wait, CHECK_EVERY_S):
+                    await asyncio.wait([probing], timeout=CHECK_EVERY_S)
+                    if stop.is_set():
                         return
                     exit_if_signalled()
                 silent.set()
             duplicate.shutdown(socket.SHUT_RDWR)
 
     threading.Thread(target=lambda: asyncio.run(watch()), name="watchdog", daemon=True).start()
+    threading.Thread(target=_guard, args=[server, pid, stop], name="guard", daemon=True).start()
     try:
         yield
     except psycopg.Error:
@@ -116,18 +118,22 @@ async def watched(connection: Connection, conninfo: str) -> AsyncGenerator[Conne
             yield connection
 
 
-async def _guard(conninfo: str, pid: int) -> None:
-    """Keep GUARD running on a second connection until cancelled. The command also works without that connection."""
-    task, statement = (
-        asyncio.current_task(),
-        sql.SQL(GUARD).format(pid=pid, after_s=FROZEN_AFTER_S, every_s=GUARD_EVERY_S),
-    )
-    while task and not task.cancelling():  # Connecting can lose a cancellation before Python 3.12.
-        with suppress(psycopg.Error, OSError):
-            async with await psycopg.AsyncConnection.connect(conninfo, autocommit=True) as connection:
-                await connection.execute("SET statement_timeout = 0")
-                await connection.execute(statement)
-        await asyncio.sleep(0 if task.cancelling() else GUARD_EVERY_S)
+def _guard(conninfo: str, pid: int, stop: threading.Event) -> None:
+    """Keep GUARD running on a second connection until `stop` is set. The command also works without that connection.
+
+    This does not use asyncio, because a cancelled login would stay open and block DROP DATABASE for a minute.
+    """
+    statement = sql.SQL(GUARD).format(pid=pid, after_s=FROZEN_AFTER_S, every_s=GUARD_EVERY_S)
+    while not stop.is_set():
+        with suppress(psycopg.Error, OSError), closing(psycopg.connect(conninfo, autocommit=True)) as connection:
+            connection.execute("SET statement_timeout = 0")
+            if stop.is_set():
+                return
+            connection.pgconn.send_query(statement.as_bytes(connection))
+            while connection.pgconn.is_busy() and not stop.wait(GUARD_EVERY_S):
+                connection.pgconn.consume_input()
+            connection.cancel_safe()
+        stop.wait(GUARD_EVERY_S)
 
 
 async def _wait_for_silence(conninfo: str) -> None:
