@@ -597,7 +597,7 @@ def test_a_daemon_that_keeps_the_programs_input_and_output_does_not_delay_the_re
     handler = own_device._program_handler(program, own_device.Home(tmp_path))
     result: Any = handler(own_device.Command("", "apollo", 1, "", "", "", 0, "acme.large", {"text": "x" * 250_000}))
     try:
-        assert Path(f"/proc/{result['output']}/fd/0").exists()
+        until(Path(f"/proc/{result['output']}/fd/0").exists)  # The shell closes and reopens it.
     finally:
         os.kill(int(result["output"]), signal.SIGKILL)
 
