@@ -39,7 +39,8 @@ def _make(home: Path) -> None:
     access = Access(conninfo_for(server.dsn), home / ROLES, "postseal")
     try:
         with psycopg.connect(access.owner, autocommit=True) as owner:
-            owner.execute("ALTER ROLE CURRENT_USER SET scram_iterations = 1")
+            if owner.info.server_version >= 160000:
+                owner.execute("ALTER ROLE CURRENT_USER SET scram_iterations = 1")
         with psycopg.connect(access.owner, autocommit=True) as owner:
             password = sql.Literal(owner.info.password)
             owner.execute(sql.SQL("ALTER ROLE CURRENT_USER PASSWORD {}").format(password))

@@ -5,10 +5,12 @@ The tests use generic plans and the group commit's settings, on empty unanalysed
 
 import re
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+import postseal
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
@@ -54,11 +56,10 @@ class Plan:
 
 
 def columns_of(condition: str) -> set[str]:
-    """The columns of an index condition: `i.a = x`, or `ROW(i.a, i.b) >= ROW(x, y)` together with its upper end."""
-    columns = set(re.findall(r"\((?:\w+\.)?(\w+) = ", condition))
-    lower, upper = (re.findall(rf"ROW\(([^()]*)\) {end} ", condition) for end in (">=", "<="))
-    assert lower == upper
-    return columns | {name.rpartition(".")[2] for row in lower for name in row.split(", ")}
+    """The columns of an index condition, alone and in rows."""
+    rows = re.findall(r"ROW\(([^()]*)\) [<>]=? ROW", condition)
+    columns = {name.rpartition(".")[2] for row in rows for name in row.split(", ")}
+    return columns | set(re.findall(r"\((?:\w+\.)?(\w+) [<>=]+ ", condition))
 
 
 def planned(access: Access, statement: str) -> Plan:
@@ -134,3 +135,21 @@ def test_the_lookup_keeps_its_plan_on_a_single_row_table(access: Access):
     with as_owner(access) as owner:
         owner.execute(re.sub(r"1, \d+\)", "1, 1)", FILL).encode())
     require_probes(access, LOOK_UP)
+
+
+def test_a_lookup_reads_a_few_blocks_of_a_large_tenant(access: Access):
+    """Before PostgreSQL 18, the scan for a row range read the rest of the tenant's index, with the same plan."""
+    nothing = "'{00000000-0000-0000-0000-000000000000}'"
+    values = {"tenants": "'{tenant-1}'", "streams": "'{1}'", "event_ids": nothing, "hashes": nothing}
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute(FILL.replace("(1, 100)", "(1, 1)").encode())
+        owner.execute(SET_BOUNDS_AND_PLANS)
+        [[[explained]]] = owner.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {LOOK_UP % values}".encode())
+    assert 0 < explained["Plan"]["Shared Hit Blocks"] + explained["Plan"]["Shared Read Blocks"] <= 10
+
+
+def test_no_statement_uses_a_row_range():
+    sources = [path for pattern in ("*.py", "*.sql") for path in Path(postseal.__file__).parent.rglob(pattern)]
+    row_range = re.compile(r"\)\s+(BETWEEN|<=) \([\w.]+, ")
+    assert len(sources) > 100
+    assert [path.name for path in sources if row_range.search(path.read_text())] == []

@@ -9,12 +9,12 @@ from typing import Any, LiteralString
 
 import pytest
 from orders import Recipient, new_recipient
-from test_plans import Plan, collect
+from test_plans import Plan, collect, columns_of
 
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
-from postseal.delivery import commands
+from postseal.delivery import commands, pull
 from postseal.delivery.dead_letters import (
     COUNT,
     DISMISS_LISTED,
@@ -156,6 +156,7 @@ FOUND_IN = [HEALTH, NAME, DELIVERY, QUEUE, SETTLEMENT]
 BEHIND = {"tenant", "stream", "sequence", "destination"}
 """From a sequence on, which is another one for the destination at which the page before ended."""
 KEY = ("deliveries_tenant_stream_idempotency_key_key", {"tenant", "stream", "idempotency_key"})
+PULL_STAGE = ("queue_pull", {"tenant", "stream", "stage"})
 PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("claim push", CLAIM["push"], claim_in("push")),
     ("claim pull", CLAIM["pull"], claim_in("pull")),
@@ -163,6 +164,9 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("read fences", READ_FENCES, [QUEUE]),
     ("find claimed", FIND_CLAIMED, [("queue_push", {"tenant", "stream", "stage"})]),
     ("renew", RENEW, [QUEUE, QUEUE]),
+    ("destinations of a device", pull.DESTINATIONS, [NAME]),
+    ("leases of a device", pull.FIND_LEASES, [in_queue("pull"), DESTINATION, PAYLOAD]),
+    ("renew for a device", pull.RENEW_LEASES, [PULL_STAGE, DESTINATION, PAYLOAD, QUEUE, QUEUE]),
     ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [FENCE, DESTINATION, HEALTH] + [in_queue("push"), HEAD]),
     ("lock", LOCK_DESTINATIONS, [NAME, DESTINATION]),
     ("read settled", READ_SETTLED, [NAME, HEALTH]),
@@ -280,13 +284,6 @@ SCANS = {
 }
 
 
-def columns_of(condition: str) -> set[str]:
-    """The columns of an index condition, alone and in rows."""
-    rows = re.findall(r"ROW\(([^()]*)\) [<>]=? ROW", condition)
-    columns = {name.rpartition(".")[2] for row in rows for name in row.split(", ")}
-    return columns | set(re.findall(r"\((?:\w+\.)?(\w+) [<>=]+ ", condition))
-
-
 def in_order(probes: list[tuple[str, set[str]]]) -> list[tuple[str, list[str]]]:
     """Sort probes so that their order in the plan does not matter."""
     return sorted((index, sorted(columns)) for index, columns in probes)
@@ -329,6 +326,7 @@ def test_locks_are_taken_in_order(database: Access):
         (SETTLE, ["stream", "sequence"]),
         (SETTLE, ["stream"]),
         (RENEW, ["stream", "sequence"]),
+        (pull.RENEW_LEASES, ["stream", "sequence"]),
         (CANCEL_LISTED, ["stream", "sequence"]),
         (CANCEL_LISTED, ["stream"]),
         (CLAIM["push"], ["stream"]),

@@ -198,10 +198,8 @@ WHERE tenant = %s AND project = %s AND broadcast = %s
 COUNT_STATES: LiteralString = """
 SELECT CASE WHEN r.code IS NOT NULL THEN 'refused' ELSE {state} END, count(*)
 FROM broadcast_results r
-LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                     BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
-LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
-                           BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
+LEFT JOIN queue q ON q.tenant = ANY (ARRAY[r.tenant]) AND q.stream = r.stream AND q.sequence = r.sequence
+LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[r.tenant]) AND s.stream = r.stream AND s.sequence = r.sequence
 WHERE r.tenant = %(tenant)s AND r.number = %(number)s
 GROUP BY 1
 """.replace("{state}", STATE)

@@ -132,10 +132,8 @@ CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
     ORDER BY d.stream LIMIT 1
 ) AS d
-LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                     BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
-LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
-                           BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
+LEFT JOIN queue q ON q.tenant = ANY (ARRAY[v.tenant]) AND q.stream = v.stream AND q.sequence = v.sequence
+LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[v.tenant]) AND s.stream = v.stream AND s.sequence = v.sequence
 CROSS JOIN LATERAL read_command(v.tenant, d.project, d.destination, v.stream, v.sequence, v.event_identity) AS c
 WHERE d.project = %(project)s AND (d.mode = 'pull' OR v.signed_at < d.created_at)
 ORDER BY d.destination, v.sequence

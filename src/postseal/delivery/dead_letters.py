@@ -1,6 +1,6 @@
 """Dead letters: deliveries that failed permanently. Operators list, redrive and dismiss them.
 
-Only a failure code is stored, never the receiver's response. See `queue` for the lock order and the BETWEEN joins.
+Only a failure code is stored, never the receiver's response. See `queue` for the lock order and the form of the joins.
 """
 
 from collections.abc import Awaitable, Callable
@@ -287,13 +287,13 @@ WITH found AS MATERIALIZED (
     ORDER BY f.stream, f.sequence
 ), removed AS (
     DELETE FROM settlements s USING ordered o
-    WHERE (s.tenant, s.stream, s.sequence) BETWEEN (o.tenant, o.stream, o.sequence) AND (o.tenant, o.stream, o.sequence)
+    WHERE s.tenant = ANY (ARRAY[o.tenant]) AND s.stream = o.stream AND s.sequence = o.sequence
       AND coalesce(s.state = 'dead', false)
     RETURNING s.tenant, s.stream, s.sequence, s.attempt, s.code, o.mode
 ), retained AS (
     UPDATE payloads p SET expires_at = NULL
     FROM removed r
-    WHERE (p.tenant, p.stream, p.sequence) BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
+    WHERE p.tenant = ANY (ARRAY[r.tenant]) AND p.stream = r.stream AND p.sequence = r.sequence
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, expires_at, code,
                        schedule_attempt)
@@ -314,11 +314,11 @@ WITH found AS MATERIALIZED (
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, r.number
     FROM (SELECT tenant, stream, count(*) AS number FROM removed GROUP BY tenant, stream) AS r
-    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (r.tenant, r.stream) AND (r.tenant, r.stream)
+    JOIN destination_health h ON h.tenant = ANY (ARRAY[r.tenant]) AND h.stream = r.stream
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 ), counted AS (
     UPDATE destination_health h SET settled = h.settled - f.number, paused_until = NULL, resumes = h.resumes + 1
-    FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+    FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
 SELECT count(*) FROM removed
 """
@@ -492,14 +492,13 @@ WITH found AS MATERIALIZED (
 ), locked AS MATERIALIZED (
     SELECT s.tenant, s.stream, s.sequence
     FROM found f
-    JOIN settlements s ON (s.tenant, s.stream, s.sequence)
-                          BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+    JOIN settlements s ON s.tenant = ANY (ARRAY[f.tenant]) AND s.stream = f.stream AND s.sequence = f.sequence
                       AND coalesce(s.state = 'dead', false)
     ORDER BY s.stream, s.sequence FOR NO KEY UPDATE OF s
 ), dismissed AS (
     UPDATE settlements s SET state = 'cancelled', code = NULL, project = NULL
     FROM locked m
-    WHERE (s.tenant, s.stream, s.sequence) BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+    WHERE s.tenant = ANY (ARRAY[m.tenant]) AND s.stream = m.stream AND s.sequence = m.sequence
 )
 SELECT count(*), max(sequence), 0 AS in_flight FROM locked
 """

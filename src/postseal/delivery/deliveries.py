@@ -1,6 +1,6 @@
 """Operations on single deliveries: enqueue, show, retry and cancel.
 
-`listing` lists them. See `queue` for the lock order and the BETWEEN joins.
+`listing` lists them. See `queue` for the lock order and the form of the joins.
 """
 
 import sys
@@ -307,11 +307,9 @@ CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
     ORDER BY d.stream LIMIT 1
 ) AS d
-JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (v.tenant, v.stream) AND (v.tenant, v.stream)
-LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                     BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
-LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
-                           BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
+JOIN destination_health h ON h.tenant = ANY (ARRAY[v.tenant]) AND h.stream = v.stream
+LEFT JOIN queue q ON q.tenant = ANY (ARRAY[v.tenant]) AND q.stream = v.stream AND q.sequence = v.sequence
+LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[v.tenant]) AND s.stream = v.stream AND s.sequence = v.sequence
 """.replace("{named}", NAMED)
     .replace("{head}", HEAD)
     .replace("{next_attempt}", NEXT_ATTEMPT)
@@ -512,8 +510,7 @@ CROSS JOIN LATERAL (
     SELECT d.project FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
     ORDER BY d.stream LIMIT 1
 ) AS d
-JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
+JOIN queue q ON q.tenant = ANY (ARRAY[v.tenant]) AND q.stream = v.stream AND q.sequence = v.sequence
 WHERE d.project = %(project)s
 FOR UPDATE OF q
 """.replace("{named}", NAMED)

@@ -130,11 +130,11 @@ COUNT_SKIPPED: LiteralString = """
 WITH health AS MATERIALIZED (
     SELECT h.tenant, h.stream, s.number
     FROM unnest(%(tenants)s::text[], %(streams)s::bigint[], %(numbers)s::bigint[]) AS s (tenant, stream, number)
-    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (s.tenant, s.stream) AND (s.tenant, s.stream)
+    JOIN destination_health h ON h.tenant = ANY (ARRAY[s.tenant]) AND h.stream = s.stream
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 )
 UPDATE destination_health h SET settled = h.settled + f.number
-FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 """
 
 

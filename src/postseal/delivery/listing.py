@@ -1,4 +1,4 @@
-"""Lists the deliveries of a project in pages of bounded cost. See `queue` for the BETWEEN joins."""
+"""Lists the deliveries of a project in pages of bounded cost. See `queue` for the form of the joins."""
 
 from typing import Annotated, LiteralString
 from uuid import UUID
@@ -94,10 +94,8 @@ SELECT v.delivery, l.destination, l.scan_position AS sequence, v.idempotency_key
            SELECT paused_until FROM destination_health h WHERE h.tenant = l.tenant AND h.stream = l.stream
        )) END AS next_attempt_at, s.settled_at
 FROM scanned l
-LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                     BETWEEN (l.tenant, l.stream, l.sequence) AND (l.tenant, l.stream, l.sequence)
-LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
-                           BETWEEN (l.tenant, l.stream, l.sequence) AND (l.tenant, l.stream, l.sequence)
+LEFT JOIN queue q ON q.tenant = ANY (ARRAY[l.tenant]) AND q.stream = l.stream AND q.sequence = l.sequence
+LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[l.tenant]) AND s.stream = l.stream AND s.sequence = l.sequence
 CROSS JOIN LATERAL (
     SELECT * FROM deliveries v
     WHERE v.tenant = l.tenant AND v.stream = l.stream AND v.sequence BETWEEN l.sequence AND l.sequence

@@ -2,7 +2,7 @@
 
 A bulk operation handles each destination in batches of at most 1,000 deliveries, one transaction each. No lock is held
 for long. An interrupted operation can be repeated, and then passes quickly over the deliveries that need no change.
-See `queue` for the lock order and the BETWEEN joins.
+See `queue` for the lock order and the form of the joins.
 """
 
 import time
@@ -307,7 +307,7 @@ SEND_NOW: LiteralString = """{found}, changed AS (
     SET due_at = least(q.due_at, clock_timestamp()), schedule_attempt = f.finished,
         attempt_limit = q.attempt_limit + f.finished - q.schedule_attempt
     FROM (SELECT *, attempt - (stage = 'leased')::integer AS finished FROM found) AS f
-    WHERE (q.tenant, q.stream, q.sequence) BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+    WHERE q.tenant = ANY (ARRAY[f.tenant]) AND q.stream = f.stream AND q.sequence = f.sequence
       AND (q.due_at > clock_timestamp() OR q.schedule_attempt < f.finished)
 )
 SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
@@ -322,11 +322,11 @@ RETURNING (SELECT paused_until IS NOT NULL FROM destination_health WHERE tenant 
 RESUME_WORKERS: LiteralString = """
 WITH health AS MATERIALIZED (
     SELECT h.tenant, h.stream FROM {keys}
-    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (a.tenant, a.stream) AND (a.tenant, a.stream)
+    JOIN destination_health h ON h.tenant = ANY (ARRAY[a.tenant]) AND h.stream = a.stream
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 )
 UPDATE destination_health h SET resumes = h.resumes + 1
-FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 """.replace("{keys}", LISTED_KEYS)
 
 
@@ -379,7 +379,7 @@ async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow
 
 _END: LiteralString = """{found}, ended AS (
     DELETE FROM queue q USING found f
-    WHERE (q.tenant, q.stream, q.sequence) BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+    WHERE q.tenant = ANY (ARRAY[f.tenant]) AND q.stream = f.stream AND q.sequence = f.sequence
 ), settled AS (
     INSERT INTO settlements (tenant, stream, sequence, state, attempt, attempt_limit)
     SELECT tenant, stream, sequence, CASE WHEN expires_at <= clock_timestamp() THEN 'expired' ELSE 'cancelled' END,
@@ -388,11 +388,11 @@ _END: LiteralString = """{found}, ended AS (
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, f.number
     FROM (SELECT tenant, stream, count(*) AS number FROM found GROUP BY tenant, stream) AS f
-    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+    JOIN destination_health h ON h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 ), counted AS (
     UPDATE destination_health h SET settled = h.settled + f.number
-    FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+    FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
 SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
 """
@@ -461,8 +461,7 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
 _LISTED: LiteralString = """
 WITH found AS MATERIALIZED (
     SELECT q.* FROM {keys}
-    JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                    BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
+    JOIN queue q ON q.tenant = ANY (ARRAY[a.tenant]) AND q.stream = a.stream AND q.sequence = a.sequence
     WHERE {condition}
     ORDER BY a.stream, a.sequence FOR UPDATE OF q {wait}
 )""".replace("{keys}", LISTED_KEYS)

@@ -18,6 +18,7 @@ from msgspec.structs import asdict
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.delivery import queue
+from postseal.delivery.pending import execute_indexed
 from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement, StateChange
 from postseal.delivery.reports import Reports
 from postseal.errors import Reason, Refused
@@ -38,9 +39,15 @@ CACHE_ENTRIES = 10_000
 _random = random.SystemRandom()
 
 DESTINATIONS: LiteralString = """
-SELECT project, stream, disabled_at IS NOT NULL FROM destinations
-WHERE tenant = %(tenant)s AND project = ANY (%(projects)s) AND destination = %(device)s AND mode = 'pull'
-ORDER BY project
+SELECT d.project, d.stream, d.disabled_at IS NOT NULL
+FROM unnest(%(projects)s::text[]) AS w (project)
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations d
+    WHERE d.tenant = %(tenant)s AND d.project = w.project AND d.destination BETWEEN %(device)s AND %(device)s
+    ORDER BY d.destination LIMIT 1
+) AS d
+WHERE d.mode = 'pull'
+ORDER BY d.project
 """
 ADVANCE_NUMBER: LiteralString = """
 INSERT INTO claim_numbers AS c (tenant, device, keyid, number) VALUES (%(tenant)s, %(device)s, %(keyid)s, %(number)s)
@@ -51,43 +58,49 @@ SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device
 """
 # The lock makes a newer claim wait for this transaction, so that it finds the leases.
 LOCK_NUMBER: LiteralString = HIGHEST_NUMBER + "FOR SHARE"
+# The leases with a token. ORDER BY selects the index of the stages.
+_LEASED: LiteralString = """unnest(%(streams)s::bigint[]) AS w (stream)
+CROSS JOIN LATERAL (
+    SELECT * FROM queue q
+    WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'pull' AND q.stage = 'leased'
+      AND q.token = %(token)s
+    ORDER BY q.due_at
+) AS l
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations d WHERE d.tenant = l.tenant AND d.stream BETWEEN l.stream AND l.stream
+    ORDER BY d.stream LIMIT 1
+) AS d
+CROSS JOIN LATERAL (
+    SELECT * FROM payloads b
+    WHERE b.tenant = l.tenant AND b.stream = l.stream AND b.sequence BETWEEN l.sequence AND l.sequence
+    ORDER BY b.sequence LIMIT 1
+) AS b"""
 # The columns are those of `Lease`, followed by the seconds that remain.
 FIND_LEASES: LiteralString = """
-SELECT q.tenant, q.stream, q.sequence, b.delivery, q.attempt, q.attempt_limit, q.schedule_attempt, d.project,
-       d.destination, b.keyid, b.payload, b.signature, false, q.token, q.due_at, NOT d.unordered, b.traceparent,
-       q.expires_at, extract(epoch FROM q.due_at - statement_timestamp())::float8
-FROM queue q JOIN destinations d USING (tenant, stream)
-CROSS JOIN LATERAL (
-    SELECT b.delivery, b.keyid, b.payload, b.signature, b.traceparent FROM payloads b
-    WHERE b.tenant = q.tenant AND b.stream = q.stream AND b.sequence BETWEEN q.sequence AND q.sequence
-    ORDER BY b.sequence LIMIT 1
-) AS b
-WHERE q.tenant = %(tenant)s AND q.stream = ANY (%(streams)s) AND q.mode = 'pull' AND q.stage = 'leased'
-  AND q.due_at > statement_timestamp() AND q.token = %(token)s AND d.disabled_at IS NULL AND b.payload IS NOT NULL
-ORDER BY q.stream, q.sequence LIMIT %(limit)s
-"""
+SELECT l.tenant, l.stream, l.sequence, b.delivery, l.attempt, l.attempt_limit, l.schedule_attempt, d.project,
+       d.destination, b.keyid, b.payload, b.signature, false, l.token, l.due_at, NOT d.unordered, b.traceparent,
+       l.expires_at, extract(epoch FROM l.due_at - statement_timestamp())::float8
+FROM {leased}
+WHERE l.due_at > statement_timestamp() AND d.disabled_at IS NULL AND b.payload IS NOT NULL
+ORDER BY l.stream, l.sequence LIMIT %(limit)s
+""".replace("{leased}", _LEASED)
 # A lease that has run out can be renewed. A replaced delivery counts as expired. The rows are locked in the same order
-# as in a settlement.
+# as in a settlement, and the token is checked again under the lock.
 RENEW_LEASES: LiteralString = """
-WITH owned AS MATERIALIZED (
-    SELECT q.tenant, q.stream, q.sequence, b.delivery, d.project
-    FROM queue q JOIN destinations d USING (tenant, stream)
-    CROSS JOIN LATERAL (
-        SELECT b.delivery FROM payloads b
-        WHERE b.tenant = q.tenant AND b.stream = q.stream AND b.sequence BETWEEN q.sequence AND q.sequence
-        ORDER BY b.sequence LIMIT 1
-    ) AS b
-    WHERE q.tenant = %(tenant)s AND q.stream = ANY (%(streams)s) AND q.mode = 'pull' AND q.stage = 'leased'
-      AND q.token = %(token)s AND q.expires_at <= statement_timestamp() IS NOT TRUE
-      AND d.destination = %(device)s AND d.disabled_at IS NULL
-    ORDER BY q.stream, q.sequence LIMIT %(limit)s
+WITH leased AS MATERIALIZED (
+    SELECT l.tenant, l.stream, l.sequence, b.delivery, d.project FROM {leased}
+    WHERE d.destination = %(device)s AND d.disabled_at IS NULL
+), owned AS MATERIALIZED (
+    SELECT l.* FROM leased l
+    JOIN queue q ON q.tenant = ANY (ARRAY[l.tenant]) AND q.stream = l.stream AND q.sequence = l.sequence
+    WHERE q.stage = 'leased' AND q.token = %(token)s AND q.expires_at <= statement_timestamp() IS NOT TRUE
+    ORDER BY l.stream, l.sequence LIMIT %(limit)s
     FOR NO KEY UPDATE OF q
 )
 UPDATE queue q SET due_at = clock_timestamp() + make_interval(secs => %(lease_s)s)
-FROM owned m WHERE (q.tenant, q.stream, q.sequence)
-                  BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+FROM owned m WHERE q.tenant = ANY (ARRAY[m.tenant]) AND q.stream = m.stream AND q.sequence = m.sequence
 RETURNING m.delivery::text, m.project, q.attempt
-"""
+""".replace("{leased}", _LEASED)
 
 
 class PullVerdict(StrEnum):
@@ -200,7 +213,7 @@ class PullQueue:
 
         async def read(connection: Connection) -> PullDestinations:
             parameters = {"tenant": caller.tenant, "device": caller.device, "projects": list(caller.projects)}
-            rows = await (await connection.execute(DESTINATIONS, parameters)).fetchall()
+            rows = await (await execute_indexed(connection, DESTINATIONS, parameters)).fetchall()
             disabled = [project for project, _, is_disabled in rows if is_disabled]
             return PullDestinations({project: stream for project, stream, _ in rows}, disabled)
 
@@ -310,7 +323,7 @@ class PullQueue:
         parameters |= {"limit": MAX_CLAIMED, "lease_s": self._lease_s}
 
         async def run(connection: Connection) -> list[Any]:
-            return await (await connection.execute(statement, parameters)).fetchall()
+            return await (await execute_indexed(connection, statement, parameters)).fetchall()
 
         return await self._database.transact(run, tenant=caller.tenant)
 

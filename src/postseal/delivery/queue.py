@@ -15,8 +15,10 @@ for a queue row, or for the health row of an earlier stream.
 A generic plan outlives the statistics it was made for, and a queue is often empty. The statements therefore leave the
 planner only one choice, which the plan tests check:
 
-* Joins use a row range, `(q.a, q.b) BETWEEN (p.a, p.b) AND (p.a, p.b)`. With equality, the planner scans a whole index
-  if the table had one row at planning time. The tenant is a join column for the same reason.
+* Joins read `q.tenant = ANY (ARRAY[p.tenant]) AND q.b = p.b`, and take all their values from one relation. With plain
+  equality, the planner scans a whole index if the table had one row at planning time.
+* Joins never use a row range, `(q.a, q.b) BETWEEN …`. Before PostgreSQL 18, that scan continues to the end of `q.a`.
+* A list of keys is joined with `unnest`. Before PostgreSQL 17, `q.b = ANY (list)` may become a filter.
 * Lookups in a table with several unique indexes use `ORDER BY ... LIMIT 1` to select the right index.
 """
 
@@ -223,11 +225,11 @@ WITH limits AS MATERIALIZED (
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, e.number
     FROM (SELECT tenant, stream, count(*) AS number FROM ended GROUP BY tenant, stream) AS e
-    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (e.tenant, e.stream) AND (e.tenant, e.stream)
+    JOIN destination_health h ON h.tenant = ANY (ARRAY[e.tenant]) AND h.stream = e.stream
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 ), counted AS (
     UPDATE destination_health h SET settled = h.settled + f.number
-    FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+    FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
 SELECT NULL AS dead_destination, true AS is_leased,
        CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1000)::bigint END AS position,
@@ -362,15 +364,14 @@ WITH presented AS MATERIALIZED (
 ), owned AS MATERIALIZED (
     SELECT a.*, q.attempt_limit
     FROM presented a
-    JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                    BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
+    JOIN queue q ON q.tenant = ANY (ARRAY[a.tenant]) AND q.stream = a.stream AND q.sequence = a.sequence
                 AND q.attempt = a.attempt AND q.token = a.token
     ORDER BY a.stream, a.sequence
     FOR NO KEY UPDATE OF q
 ), ended AS (
     DELETE FROM queue q USING owned m
     WHERE m.verdict IN ('delivered', 'dead')
-      AND (q.tenant, q.stream, q.sequence) BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+      AND q.tenant = ANY (ARRAY[m.tenant]) AND q.stream = m.stream AND q.sequence = m.sequence
 ), returned AS (
     UPDATE queue q
     SET stage = CASE WHEN m.verdict = 'release' AND q.code IS NULL THEN 'fresh' ELSE 'retry' END,
@@ -381,7 +382,7 @@ WITH presented AS MATERIALIZED (
         schedule_attempt = q.schedule_attempt + (m.verdict = 'release')::integer
     FROM owned m
     WHERE m.verdict IN ('retry', 'release')
-      AND (q.tenant, q.stream, q.sequence) BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+      AND q.tenant = ANY (ARRAY[m.tenant]) AND q.stream = m.stream AND q.sequence = m.sequence
 ), settled AS (
     INSERT INTO settlements (tenant, stream, sequence, state, code, project, attempt, attempt_limit)
     SELECT m.tenant, m.stream, m.sequence, m.verdict, m.code,
@@ -411,7 +412,7 @@ WITH presented AS MATERIALIZED (
         ) AS results
         WHERE verdict <> 'release' OR code IS NOT NULL GROUP BY tenant, stream
     ) AS m
-    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (m.tenant, m.stream) AND (m.tenant, m.stream)
+    JOIN destination_health h ON h.tenant = ANY (ARRAY[m.tenant]) AND h.stream = m.stream
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 ), counted AS (
     UPDATE destination_health h
@@ -425,7 +426,7 @@ WITH presented AS MATERIALIZED (
         last_failure_at = CASE WHEN f.last_code IS NULL THEN h.last_failure_at ELSE clock_timestamp() END,
         last_code = coalesce(f.last_code, h.last_code),
         paused_until = greatest(h.paused_until, clock_timestamp() + f.pause_ms * interval '1 ms')
-    FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+    FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
 SELECT stream, sequence, NULL AS state, NULL AS lasted_s FROM owned WHERE has_new_url IS NOT TRUE
 UNION ALL
@@ -462,9 +463,14 @@ async def settle(
 
 
 FIND_CLAIMED: LiteralString = """
-SELECT q.stream, q.sequence, q.attempt FROM queue q
-WHERE q.tenant = %(tenant)s AND q.stream = ANY (%(streams)s::bigint[]) AND q.mode = 'push' AND q.stage = 'leased'
-  AND q.token = %(token)s
+SELECT q.stream, q.sequence, q.attempt
+FROM (SELECT DISTINCT unnest(%(streams)s::bigint[])) AS w (stream)
+CROSS JOIN LATERAL (
+    SELECT * FROM queue q
+    WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'push' AND q.stage = 'leased'
+      AND q.token = %(token)s
+    ORDER BY q.due_at
+) AS q
 """
 # A commit is not visible while it waits for a synchronous standby, and it keeps waiting after its client has given up.
 FIND_OLDER_TRANSACTION: LiteralString = """
@@ -518,15 +524,13 @@ WITH owned AS MATERIALIZED (
     SELECT q.tenant, q.stream, q.sequence
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
                 %(token)s::uuid[]) AS a (tenant, stream, sequence, attempt, token)
-    JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                    BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
+    JOIN queue q ON q.tenant = ANY (ARRAY[a.tenant]) AND q.stream = a.stream AND q.sequence = a.sequence
                 AND q.attempt = a.attempt AND q.token = a.token
     ORDER BY q.stream, q.sequence
     FOR NO KEY UPDATE OF q
 )
 UPDATE queue q SET due_at = clock_timestamp() + %(lease)s::interval
-FROM owned m WHERE (q.tenant, q.stream, q.sequence)
-                  BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+FROM owned m WHERE q.tenant = ANY (ARRAY[m.tenant]) AND q.stream = m.stream AND q.sequence = m.sequence
 RETURNING q.stream, q.sequence
 """
 
@@ -553,8 +557,7 @@ class Fence(Struct, frozen=True, gc=False):
 READ_FENCES: LiteralString = """
 SELECT a.stream, a.sequence, q.attempt, q.token, q.attempt_limit, q.schedule_attempt
 FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS a (tenant, stream, sequence)
-JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
+JOIN queue q ON q.tenant = ANY (ARRAY[a.tenant]) AND q.stream = a.stream AND q.sequence = a.sequence
             AND q.stage = 'leased'
 """
 
@@ -609,13 +612,12 @@ WITH replaced AS MATERIALIZED (
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(key)s::text[])
          AS n (tenant, stream, sequence, key)
     CROSS JOIN LATERAL (
-        SELECT v.sequence FROM deliveries v
+        SELECT v.tenant, v.stream, v.sequence FROM deliveries v
         WHERE v.tenant = n.tenant AND v.stream = n.stream AND v.replace_key BETWEEN n.key AND n.key
           AND v.sequence < n.sequence
         ORDER BY v.replace_key DESC, v.sequence DESC LIMIT 1
     ) AS v
-    JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                    BETWEEN (n.tenant, n.stream, v.sequence) AND (n.tenant, n.stream, v.sequence)
+    JOIN queue q ON q.tenant = ANY (ARRAY[v.tenant]) AND q.stream = v.stream AND q.sequence = v.sequence
     ORDER BY q.stream, q.sequence
     FOR NO KEY UPDATE OF q
 )
@@ -623,7 +625,7 @@ UPDATE queue q
 SET expires_at = 'epoch',
     due_at = CASE q.stage WHEN 'leased' THEN q.due_at ELSE least(q.due_at, statement_timestamp()) END
 FROM replaced r
-WHERE (q.tenant, q.stream, q.sequence) BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
+WHERE q.tenant = ANY (ARRAY[r.tenant]) AND q.stream = r.stream AND q.sequence = r.sequence
 RETURNING q.sequence
 """
 

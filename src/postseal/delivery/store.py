@@ -135,7 +135,7 @@ READ_SETTLED: LiteralString = """
 WITH named AS MATERIALIZED ({named})
 SELECT h.stream, h.settled
 FROM named n
-JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (n.tenant, n.stream) AND (n.tenant, n.stream)
+JOIN destination_health h ON h.tenant = ANY (ARRAY[n.tenant]) AND h.stream = n.stream
 """.replace("{named}", NAMED)
 
 READ_CLOCK: LiteralString = "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
@@ -227,10 +227,8 @@ FROM (
         ORDER BY v.delivery LIMIT 1
     ) AS v
 ) AS f
-LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                     BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
-LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
-                           BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+LEFT JOIN queue q ON q.tenant = ANY (ARRAY[f.tenant]) AND q.stream = f.stream AND q.sequence = f.sequence
+LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[f.tenant]) AND s.stream = f.stream AND s.sequence = f.sequence
 """.replace("{state}", STATE)
 _FIND_EXISTING = Statement(FIND_EXISTING)
 

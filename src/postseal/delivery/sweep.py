@@ -69,19 +69,19 @@ WITH ended AS MATERIALIZED (
            + coalesce(p.payload_retention, t.payload_retention, make_interval(secs => %(default_s)s)) AS expires_at
     FROM ended e
     CROSS JOIN LATERAL (
-        SELECT d.project FROM destinations d WHERE d.tenant = e.tenant AND d.stream BETWEEN e.stream AND e.stream
+        SELECT * FROM destinations d WHERE d.tenant = e.tenant AND d.stream BETWEEN e.stream AND e.stream
         ORDER BY d.stream LIMIT 1
     ) AS d
-    JOIN projects p ON (p.tenant, p.project) BETWEEN (e.tenant, d.project) AND (e.tenant, d.project)
+    JOIN projects p ON p.tenant = ANY (ARRAY[d.tenant]) AND p.project = d.project
     JOIN tenants t ON t.tenant BETWEEN e.tenant AND e.tenant
 ), timed AS (
     UPDATE payloads p SET expires_at = k.expires_at
     FROM kept k
-    WHERE (p.tenant, p.stream, p.sequence) BETWEEN (k.tenant, k.stream, k.sequence) AND (k.tenant, k.stream, k.sequence)
+    WHERE p.tenant = ANY (ARRAY[k.tenant]) AND p.stream = k.stream AND p.sequence = k.sequence
 )
 UPDATE settlements s SET has_expiry = true
 FROM ended e
-WHERE (s.tenant, s.stream, s.sequence) BETWEEN (e.tenant, e.stream, e.sequence) AND (e.tenant, e.stream, e.sequence)
+WHERE s.tenant = ANY (ARRAY[e.tenant]) AND s.stream = e.stream AND s.sequence = e.sequence
 """
 
 
@@ -141,7 +141,7 @@ WITH expired AS MATERIALIZED (
     WHERE (SELECT true FROM holds h WHERE h.tenant = s.tenant ORDER BY h.hold LIMIT 1) IS NULL
 )
 DELETE FROM payloads p USING expired e
-WHERE (p.tenant, p.stream, p.sequence) BETWEEN (e.tenant, e.stream, e.sequence) AND (e.tenant, e.stream, e.sequence)
+WHERE p.tenant = ANY (ARRAY[e.tenant]) AND p.stream = e.stream AND p.sequence = e.sequence
   AND coalesce(p.expires_at <= statement_timestamp(), false)
 """
 

@@ -124,14 +124,13 @@ JOIN keys k ON k.tenant = wanted.tenant AND k.keyid = wanted.keyid
 """.replace("{state}", STATE_NOW)
 
 # With an equality join, a generic plan made on an empty table may use another index on (tenant, stream) and scan the
-# whole stream. A row range with ORDER BY and LIMIT 1 leaves the planner only the index with that order.
+# whole stream. A range with ORDER BY and LIMIT 1 leaves the planner only the index with that order.
 LOOK_UP: LiteralString = """
 SELECT true, i.tenant, i.stream, uuid_send(i.event_id), i.event_identity
 FROM unnest(%(tenants)s::text[], %(streams)s::bigint[], %(event_ids)s::uuid[]) AS w (tenant, stream, event_id)
 CROSS JOIN LATERAL (
     SELECT * FROM identities i
-    WHERE (i.tenant, i.stream, i.event_id) >= (w.tenant, w.stream, w.event_id)
-      AND (i.tenant, i.stream, i.event_id) <= (w.tenant, w.stream, w.event_id)
+    WHERE i.tenant = ANY (ARRAY[w.tenant]) AND i.stream = w.stream AND i.event_id BETWEEN w.event_id AND w.event_id
     ORDER BY i.tenant, i.stream, i.event_id LIMIT 1
 ) AS i
 UNION ALL
@@ -139,8 +138,7 @@ SELECT false, i.tenant, i.stream, uuid_send(i.idempotency_hash), uuid_send(i.eve
 FROM unnest(%(tenants)s::text[], %(streams)s::bigint[], %(hashes)s::uuid[]) AS w (tenant, stream, hash)
 CROSS JOIN LATERAL (
     SELECT * FROM identities i
-    WHERE (i.tenant, i.stream, i.idempotency_hash) >= (w.tenant, w.stream, w.hash)
-      AND (i.tenant, i.stream, i.idempotency_hash) <= (w.tenant, w.stream, w.hash)
+    WHERE i.tenant = ANY (ARRAY[w.tenant]) AND i.stream = w.stream AND i.idempotency_hash BETWEEN w.hash AND w.hash
     ORDER BY i.tenant, i.stream, i.idempotency_hash LIMIT 1
 ) AS i
 """

@@ -165,7 +165,7 @@ CROSS JOIN LATERAL (
     WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream AND d.disabled_at IS NULL
     ORDER BY d.stream LIMIT 1
 ) AS d
-JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (s.tenant, s.stream) AND (s.tenant, s.stream)
+JOIN destination_health h ON h.tenant = ANY (ARRAY[s.tenant]) AND h.stream = s.stream
 CROSS JOIN LATERAL ({due_pushes}) AS first
 """.replace("{due_pushes}", DUE_PUSHES)
 

@@ -770,7 +770,7 @@ BEGIN
         ORDER BY i.idempotency_hash LIMIT 1
     ) AS i
     LEFT JOIN payloads p
-        ON (p.tenant, p.stream, p.sequence) BETWEEN (i.tenant, i.stream, i.sequence) AND (i.tenant, i.stream, i.sequence)
+        ON p.tenant = ANY (ARRAY[i.tenant]) AND p.stream = i.stream AND p.sequence = i.sequence
        AND (p.expires_at <= now() IS NOT TRUE OR EXISTS (SELECT FROM holds h WHERE h.tenant = wanted_tenant));
 
     -- An archived result has no time, so the time of the command stands in for it.
