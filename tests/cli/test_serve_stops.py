@@ -152,7 +152,7 @@ def supervising(access: Access, change: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def test_frozen_child_is_replaced(access: Access) -> None:
-    with supervising(access, "MAX_MISSED_HEARTBEATS = 4") as service:
+    with supervising(access, "MAX_MISSED_HEARTBEATS = 10") as service:
         frozen, healthy = children_of(service)
         os.kill(frozen, signal.SIGSTOP)
         until(lambda: len({*children_of(service)} - {frozen}) == 2)
@@ -161,7 +161,7 @@ def test_frozen_child_is_replaced(access: Access) -> None:
 
 
 def test_frozen_child_does_not_block_shutdown(access: Access) -> None:
-    with supervising(access, "MAX_MISSED_HEARTBEATS = 1e9; supervisor.shutdown_timeout_s = lambda _: 0") as service:
+    with supervising(access, "MAX_MISSED_HEARTBEATS = 10**9; supervisor.shutdown_timeout_s = lambda _: 0") as service:
         children = children_of(service)
         os.kill(children[0], signal.SIGSTOP)
         service.send_signal(signal.SIGTERM)

@@ -4,6 +4,7 @@ import asyncio
 import os
 import resource
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -13,10 +14,12 @@ import pytest
 from wire import Client, get
 
 from family import Family, running_family
-from postseal.cli.supervisor import METRICS_PREFIX, _remove_stale_metrics
+from postseal.cli import supervisor
+from postseal.cli.supervisor import METRICS_PREFIX, Supervisor, _remove_stale_metrics
 from postseal.database.access import Access
 from postseal.http.server import _FairAcceptor, bind
-from until import until
+from postseal.settings import Settings
+from until import until, until_async
 
 
 @pytest.fixture(scope="module")
@@ -62,6 +65,30 @@ def test_failed_restart_is_retried(family: Family) -> None:
     assert any(b"cannot start server process" in line for line in parent.stdout)
     resource.prlimit(parent.pid, resource.RLIMIT_NOFILE, before)
     until(lambda: len(family.children()) == 2)
+
+
+@pytest.mark.anyio
+async def test_child_that_hangs_while_starting_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    silent = tmp_path / "python"
+    silent.write_text("#!/bin/sh\nwhile read -r line; do :; done\n")
+    silent.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(silent))
+    monkeypatch.setattr(supervisor, "HEARTBEAT_S", 0.001)
+    monkeypatch.setattr(supervisor, "RESTART_DELAY_S", 0)
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(Settings(), listener, 1)
+        parent._metrics_folder = str(tmp_path)
+        try:
+            assert not await asyncio.wait_for(parent._start(0), 30)
+            first = parent._children[0]
+            restarting = asyncio.create_task(parent._restart_on_exit(0))
+            await until_async(lambda: parent._children[0] is not first)
+            second = parent._children[0]
+            await until_async(lambda: parent._children[0] is not second)
+        finally:
+            parent._stop()
+        await restarting
+    assert (first.returncode, second.returncode) == (-signal.SIGKILL, -signal.SIGKILL)
 
 
 def test_only_stale_metrics_folders_are_removed(tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 Child processes accept connections from one shared socket. A child reads its settings from standard input and shuts
 down when that pipe closes, so it also stops if the supervisor is killed. Once it is ready, a child writes heartbeats to
-standard output, and the supervisor replaces a child whose heartbeats stop.
+standard output, and the supervisor replaces a child whose heartbeats stop or never begin.
 """
 
 import asyncio
@@ -46,6 +46,7 @@ SHUTDOWN_S = 30.0  # Longer than the server's GRACE_S plus one database timeout.
 RESTART_DELAY_S = 1.0
 HEARTBEAT_S = 1.0
 MAX_MISSED_HEARTBEATS = 60
+MAX_MISSED_AT_START = 300
 KILL_DELAY_S = 2.0  # A child that is not frozen ends its shutdown by itself, and logs the timeout.
 METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
@@ -172,16 +173,18 @@ class Supervisor:
             stdout=PIPE,
             start_new_session=True,  # Ctrl-C in the terminal would crash a child that is still starting.
         )
-        stdin, stdout = cast("asyncio.StreamWriter", child.stdin), cast("asyncio.StreamReader", child.stdout)
+        stdin = cast("asyncio.StreamWriter", child.stdin)
         stdin.write(msgspec.json.encode(self._settings) + b"\n")
         if self._stopping.is_set():
             stdin.close()
-        return bool(await stdout.readline())
+        return await _wait_for_heartbeat(child, MAX_MISSED_AT_START)
 
     async def _restart_on_exit(self, number: int) -> None:
         while True:
             child = self._children[number]
-            status = await _wait_for_exit(child)
+            while await _wait_for_heartbeat(child, MAX_MISSED_HEARTBEATS):
+                pass
+            status = await child.wait()
             if self._stopping.is_set():
                 return
             _log.error("server process exited, restarting", status=status)
@@ -218,22 +221,19 @@ class Supervisor:
                 child.stdin.close()
 
 
-async def _wait_for_exit(child: Process) -> int:
-    """Return the child's exit status, and kill the child first if its heartbeats stop.
+async def _wait_for_heartbeat(child: Process, max_missed: int) -> bool:
+    """Return whether the child sends another heartbeat. Kill the child if it misses `max_missed` in a row.
 
     This counts timeouts instead of seconds, so a pause of the whole machine kills no child.
     """
-    heartbeats, missed = cast("asyncio.StreamReader", child.stdout), 0
-    while not heartbeats.at_eof() and missed < MAX_MISSED_HEARTBEATS:
-        missed += 1
+    heartbeats = cast("asyncio.StreamReader", child.stdout)
+    for _ in range(max_missed):
         with suppress(TimeoutError):
-            await asyncio.wait_for(heartbeats.readline(), HEARTBEAT_S)
-            missed = 0
-    if not heartbeats.at_eof():
-        _log.error("server process hangs, killing it", pid=child.pid)
-        with suppress(ProcessLookupError):
-            child.kill()
-    return await child.wait()
+            return bool(await asyncio.wait_for(heartbeats.readline(), HEARTBEAT_S))
+    _log.error("server process hangs, killing it", pid=child.pid)
+    with suppress(ProcessLookupError):
+        child.kill()
+    return False
 
 
 def _remove_stale_metrics(parent: Path) -> None:
