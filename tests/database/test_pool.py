@@ -121,18 +121,20 @@ async def test_the_pool_keeps_connecting_while_a_request_waits(shared_access: Ac
 
 
 async def test_the_log_says_why_there_is_no_connection(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
-    """The pool reports only a time-out. A later connection that works clears the cause."""
+    """The pool reports only a time-out. Only a later connection of the same login clears the cause."""
     monkeypatch.setattr(pool, "POOL_WAIT_S", 0.1)
     missing = make_conninfo(shared_access.owner, dbname="missing")
     with pytest.raises(psycopg.OperationalError):
         await connect(missing, prepare=True)
+    monkeypatch.setitem(session.Session.last_failures, shared_access.owner, "refused")
     async with Database(missing, prepare=True) as database:
         with capture_logs() as logs, pytest.raises(Unavailable):
             await database.transact(pid, tenant=None)
     assert 'database "missing" does not exist' in logs[0]["why"]
     assert database.stats().timeouts == 1
     async with await connect(shared_access.owner, prepare=True):
-        assert session.Session.last_failure is None
+        assert shared_access.owner not in session.Session.last_failures
+        assert database.connect_failure
 
 
 async def test_a_long_wait_for_the_tenants_share_is_no_database_failure(

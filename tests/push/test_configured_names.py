@@ -146,10 +146,10 @@ async def test_a_hanging_lookup_of_one_database_host_does_not_block_the_others(
 async def test_a_hanging_lookup_of_the_database_is_reported_early(server: NameServer, monkeypatch: pytest.MonkeyPatch):
     """Until the lookup had failed, `/readyz` blamed the database's load."""
     monkeypatch.setattr(session, "SLOW_CONNECT_S", 0)
-    monkeypatch.setattr(session.Session, "last_failure", None)
+    monkeypatch.setattr(session.Session, "last_failures", {})
     server.may_answer.clear()
     connecting = asyncio.create_task(connect("host=db.test", prepare=False))
-    await until_async(lambda: "DNS" in (session.Session.last_failure or ""))
+    await until_async(lambda: "DNS" in session.Session.last_failures.get("host=db.test", ""))
     connecting.cancel()
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import Iterator
-from contextlib import aclosing, closing, nullcontext
+from contextlib import AsyncExitStack, aclosing, closing, nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -405,20 +405,48 @@ async def test_failures_of_optional_work_do_not_affect_readiness(access: Access)
         assert [each.failing() for each in (service.delivery, service.ingest, service.admin)] == [None] * 3
 
 
-def test_a_refused_login_is_named_and_the_recovery_is_logged(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The response and the log said only that no commit had finished."""
+@pytest.mark.anyio
+@pytest.mark.parametrize("has_later_login", [False, True])
+async def test_readiness_names_only_the_connection_failure_that_delays_it(
+    access: Access, has_later_login: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A login that worked erased the failure of another, and a login that failed was blamed for a slow commit."""
+    monkeypatch.setattr(status, "PROBE_CACHE_S", 0.0)
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 30.0)
+    working, refused = access.of(pool.Part.INGEST), psycopg.conninfo.make_conninfo(access.owner, user="stranger")
 
     async def time_out(_connection: object) -> None:
+        with pytest.raises(psycopg.OperationalError):
+            await pool.connect(refused, prepare=False)
+        if has_later_login:
+            await (await pool.connect(working, prepare=False)).close()
         raise TimeoutError
 
+    async def find_fault(*conninfos: str) -> str:
+        async with AsyncExitStack() as stack:
+            databases = [await stack.enter_async_context(pool.Database(each, prepare=False)) for each in conninfos]
+            readiness = status.Readiness(databases, SimpleNamespace(probe=partial(asyncio.sleep, 0)), lambda: True, int)
+            with pytest.raises(Unavailable) as raised:
+                await readiness.require()
+            return str(raised.value)
+
+    monkeypatch.setattr(status, "_probe_writes", time_out)
     with capture_logs() as logged:
-        with monkeypatch.context() as refusing:
-            refusing.setattr(status, "Session", SimpleNamespace(last_failure="role is not permitted"), raising=False)
-            refusing.setattr(status, "_probe_writes", time_out)
-            assert fault(site).startswith("cannot connect")
+        assert (await find_fault(working)).startswith("no commit")
+        assert (await find_fault(working, refused)).startswith("cannot connect")
+    slow, unconnected = (line["connection"] for line in logged if line["event"] == "not_ready")
+    assert slow is None
+    assert unconnected.startswith("connection failed")
+
+
+def test_the_recovery_is_logged(site: Site) -> None:
+    with capture_logs() as logged:
+        with as_owner(site.access) as owner, owner.transaction():
+            owner.execute("LOCK queue")
+            assert fault(site)
         assert not fault(site)
-    changes = [(line["event"], line.get("connection")) for line in logged if "ready" in line["event"]]
-    assert changes == [("not_ready", "role is not permitted"), ("ready_again", None)]
+    assert [line["event"] for line in logged if "ready" in line["event"]] == ["not_ready", "ready_again"]
 
 
 @pytest.mark.anyio

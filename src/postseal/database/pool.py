@@ -263,6 +263,11 @@ class Database:
         """Open a connection outside the pool. Raises psycopg.OperationalError."""
         return await connect(self._conninfo, prepare=self.keeps_sessions)
 
+    @property
+    def connect_failure(self) -> str | None:
+        """Why this login's latest attempt to connect failed or is slow. The pool's time-out does not say."""
+        return Session.last_failures.get(self._conninfo)
+
     def stats(self) -> PoolStats:
         """Return the current gauges."""
         stats = self._pool.get_stats()
@@ -331,7 +336,7 @@ class Database:
         # Without an SQLSTATE the message is from libpq or the pool, and quotes no row.
         why = first_line(error) if isinstance(error, psycopg.OperationalError) and not error.sqlstate else None
         if isinstance(error, PoolTimeout):
-            why = Session.last_failure or why
+            why = self.connect_failure or why
         fields = {"error": type(error).__name__, "sqlstate": error.sqlstate, "kind": kind, "why": why}
         _log.warning("database_failed", **fields, advice=ADVICE.get(error.sqlstate or ""))
 
@@ -376,7 +381,7 @@ class Database:
                             raise
         except psycopg.OperationalError as error:
             if isinstance(error, PoolTimeout):
-                if is_late and not Session.last_failure:  # The wait for the share took most of the time.
+                if is_late and not self.connect_failure:  # The wait for the share took most of the time.
                     raise Unavailable(SHARE_USED) from None
                 self._timeouts += 1
             self._log_failure(error, kind)

@@ -131,8 +131,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     _cluster: Cluster = Cluster()  # On a standby, `_cluster` and `_timeline` keep their defaults.
     _timeline: int = 0
     _server_started: object = None  # The same for all addresses of one server.
-    last_failure: ClassVar[str | None] = None
-    """The cause if the latest attempt to connect failed or is slow. The pool's time-out does not include it."""
+    last_failures: ClassVar = dict[str, str]()
+    """By connection string, the cause if the latest attempt to connect failed or is slow. Each login has its own."""
 
     @property
     def is_superseded(self) -> bool:
@@ -144,7 +144,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         """Race the hosts, starting with the one that last worked. Raises psycopg.OperationalError."""
 
         def on_slow() -> None:
-            Session.last_failure = Session.last_failure or "connecting is slow: check DNS, the network and the server"
+            cls.last_failures.setdefault(conninfo, "connecting is slow: check DNS, the network and the server")
 
         hosts, loop, last = _hosts(conninfo), asyncio.get_running_loop(), cls._last_endpoint
         listed, slow = frozenset(hosts), loop.call_later(SLOW_CONNECT_S, on_slow)
@@ -155,11 +155,11 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             is_compared = len(hosts) == 1 or listed in cls._compared or await cls._compare(hosts, conninfo)
             connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
         except psycopg.OperationalError as error:
-            Session.last_failure = first_line(error)
+            cls.last_failures[conninfo] = first_line(error)
             raise
         finally:
             slow.cancel()
-        Session.last_failure = None
+        cls.last_failures.pop(conninfo, None)
         if is_compared or (loop, listed) in cls._followed:  # `follow_promotions` keeps trying the silent hosts.
             cls._compared.add(listed)
         return connection

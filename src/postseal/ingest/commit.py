@@ -19,7 +19,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.database.clock import boot_time
 from postseal.database.pool import LOG_EVERY_S, Failures, is_persistent
-from postseal.database.session import Session
+from postseal.database.session import first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     NO_STANDBY,
@@ -382,8 +382,8 @@ class CommitConnection:
         if now_s - self._logged_s.get(kind, -LOG_EVERY_S) < LOG_EVERY_S:
             return
         self._logged_s[kind] = now_s
-        if isinstance(error, psycopg.OperationalError):
-            cause["why"] = Session.last_failure
+        if isinstance(error, psycopg.OperationalError) and not error.sqlstate:  # libpq's messages quote no row.
+            cause["why"] = first_line(error)
         _log.warning("group_failed", entries=entries, **cause)
 
 

@@ -18,7 +18,6 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.access import Access
 from postseal.database.migrate import MISSING_GRANT, NOT_DURABLE, SETTINGS_OFF, compare_grants, migrations
 from postseal.database.pool import OPTIONAL, VOLUME_FULL, Database, describe_error
-from postseal.database.session import Session
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
@@ -421,39 +420,55 @@ class Readiness:
             raise Unavailable(self._fault)
 
     async def _refresh(self) -> None:
-        began_s = self._clock()
+        began_s, unconnected = self._clock(), set[Database]()
         with contending():  # Otherwise each round trip would wait for a step of a busy tenant.
-            before, self._fault = self._fault, await self._probe()
+            before, self._fault = self._fault, await self._probe(unconnected)
         if self._fault not in (None, before):
-            _log.warning("not_ready", why=self._fault, connection=Session.last_failure)
+            _log.warning("not_ready", why=self._fault, connection=_find_connect_failure(unconnected))
         elif before and not self._fault:
             _log.info("ready_again")
         # A slow probe serves only the callers that waited for it: the database may be back by now.
         self._valid_until_s = max(began_s + PROBE_CACHE_S, self._clock())
 
-    async def _probe(self) -> str | None:
+    async def _probe(self, unconnected: set[Database]) -> str | None:
+        """Return the fault. `unconnected` is left with the pools whose login the probe was waiting for."""
+
+        async def run(database: Database, check: Callable[[Connection], Awaitable[None]]) -> None:
+            async def on_connected(connection: Connection) -> None:
+                unconnected.discard(database)
+                await check(connection)
+
+            unconnected.add(database)
+            await database.transact(on_connected, tenant=None, kind=check.__name__)
+
         if not self._accepting():
             return "the database's disk is almost full: free some space"
         try:
             async with asyncio.timeout(PROBE_DEADLINE_S):
-                await asyncio.gather(*(each.transact(_probe_writes, tenant=None) for each in self._databases))
+                await asyncio.gather(*(run(each, _probe_writes) for each in self._databases))
                 for database in self._databases[:1]:  # Every role can read the grants of all roles.
-                    await database.transact(_probe_grants, tenant=None)
+                    await run(database, _probe_grants)
                     if self._fault or self._clock() - self._had_space_s >= SPACE_EVERY_S:
-                        await database.transact(_probe_space, tenant=None)
+                        await run(database, _probe_space)
                         self._had_space_s = self._clock()
+                unconnected.update(self._databases[:1])  # The committer uses the first pool's login.
                 await self._committer.probe()
+                unconnected.clear()
                 if self._check_keys is not None:
                     await self._check_keys()
         except Unavailable as error:
             return str(error)
         except TimeoutError:
-            if Session.last_failure:  # It names the host and the role, and this message is public.
+            if _find_connect_failure(unconnected):  # It names the host and the role, and this message is public.
                 return "cannot connect to the database: see `not_ready` in the log for the cause"
             return f"no commit within {PROBE_DEADLINE_S:g} s: check the database's load, disk and standby"
         except psycopg.Error as error:
             return f"the database refuses to commit: {describe_error(error)}"
         return next(filter(None, (each.failing() for each in self._watched)), None)
+
+
+def _find_connect_failure(databases: set[Database]) -> str | None:
+    return next(filter(None, (each.connect_failure for each in databases)), None)
 
 
 async def _probe_writes(connection: Connection) -> None:
