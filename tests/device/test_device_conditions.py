@@ -111,9 +111,14 @@ def test_next_success_clears_the_condition_of_an_exited_process(plane: Plane, de
     assert problems(device) == {}
 
 
-@pytest.mark.parametrize(("subject", "code"), [("sending", "unreachable"), ("receiving", "not_the_service")])
-def test_a_job_does_not_hide_the_failure_of_another(home: Path, device: Device, subject: str, code: str):
-    """A timer runs `sync` and `receive` in turn, and a proxy refuses only one of them."""
+@pytest.mark.parametrize(
+    ("subject", "code"), [("sending", "unreachable"), ("receiving", "not_the_service"), ("receiving", "disk_full")]
+)
+def test_a_job_does_not_hide_the_failure_of_another(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, subject: str, code: str
+):
+    """A timer runs `sync` and `receive` in turn, and a proxy or a lack of space stops only one of them."""
+    monkeypatch.setattr(home_module.Home, "can_store_file", lambda _self: code != "disk_full")
     run_program(home, f"Device(home)._home.conditions.report({subject!r}, {code!r}, 'refused')")
     other_job = device.sync if subject == "receiving" else lambda: device.receive(print)
     other_job()

@@ -17,7 +17,7 @@ from postseal.device.enrolment import enrol
 from postseal.device.home import DISK_ADVICE, FileLock, Home
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
-from until import WAIT_LIMIT_S
+from until import WAIT_LIMIT_S, until
 
 
 def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_path: Path):
@@ -375,6 +375,55 @@ def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Ope
         device.sync()
         assert len(plane.retained("sensor")) == 3
         require_once(plane, device, "sensor", sent)
+
+
+def test_a_sync_does_not_report_that_a_full_disk_receives_again(
+    plane: Plane, tmp_path: Path, caplog: pytest.LogCaptureFixture
+):
+    """Regression: a sync without events needs no space, but its success cleared the receiver's condition."""
+    if in_own_namespace(f"{__file__}::test_a_sync_does_not_report_that_a_full_disk_receives_again"):
+        return
+    caplog.set_level("INFO", "postseal.device")
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(home := disk / "home", "sensor")
+        with Device(home) as device:
+            device.receive(print)
+            device.sync()
+        fill(disk / "others")
+        plane.deliver("sensor", 20)
+        with Device(home) as device:
+            with pytest.raises(OutboxFull, match="too many results"):
+                device.receive(lambda _command: {"text": "x" * 15_000})
+            device.sync()
+            assert "receiving" in [each.subject for each in device.status().conditions]
+            assert "receiving works again" not in caplog.messages
+            (disk / "others").unlink()
+            assert device.receive(print).handled
+            assert (device.status().conditions, caplog.messages.count("receiving works again")) == ([], 1)
+
+
+def test_a_full_disk_does_not_hide_a_settlement_that_keeps_failing(
+    plane: Plane, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the condition had no room for a process id, so each claim took it for that of an exited process."""
+    if in_own_namespace(f"{__file__}::test_a_full_disk_does_not_hide_a_settlement_that_keeps_failing"):
+        return
+    caplog.set_level("INFO", "postseal.device")
+    monkeypatch.setattr("postseal.device.client.MAX_WAIT_S", 0)
+    monkeypatch.setattr("postseal.device.receive.RETRY_PAUSE_S", 0.0)
+    lost = list[bytes]()
+    firewall = between(plane.url, lambda request: lost.append(request) or b"" if b"/settle" in request else None)
+    with mounted(tmp_path / "disk", 2) as disk, listening(firewall) as port:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            device.receive(print)
+            set_url(device, f"http://127.0.0.1:{port}")
+        fill(disk / "others")
+        plane.deliver("sensor")
+        with Device(disk / "home") as device, device.connected(print):
+            until(lambda: len(lost) > 2)
+            assert "settling in apollo works again" not in caplog.messages
+            assert "settling in apollo" in [each.subject for each in device.status().conditions]
 
 
 def test_a_disk_without_inodes_is_reported_and_its_events_leave(plane: Plane, tmp_path: Path):

@@ -30,8 +30,8 @@ GIVE_WAY_S: Final = 5 * LOCK_POLL_S  # Long enough for a waiting process to take
 STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no activity, probably hangs.
 # A successful request does not disprove these conditions, because it may not have used the key.
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
-# A successful sync disproves these causes of a failure to receive.
-SHARED_CODES: Final = ("unreachable", "proxy_failed", "credential_refused", "disk_full")
+# A successful sync disproves these causes of a failure to receive. It may not have needed any disk space.
+SHARED_CODES: Final = ("unreachable", "proxy_failed", "credential_refused")
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
 # A sparse file needs no block, so on a full disk its size stores one of these codes, counted from 1. Only append.
 SPARSE_CODES: Final = (
@@ -532,9 +532,10 @@ class Conditions:
                 others += [file.name.removeprefix("condition.") for file in self._folder.glob("condition.settling*")]
             for other in others:
                 # A process that has exited cannot clear its own condition.
-                stale = self.get(other)  # A full disk or another PID namespace leaves no process id.
+                stale = self.get(other)
                 if stale and stale.code not in KEY_CODES and not (stale.pid and system.is_running(stale.pid)):
-                    if other != "sending" and stale.code in SHARED_CODES:
+                    # A full disk or another PID namespace leaves no process id. That process may still be failing.
+                    if stale.pid and other != "sending" and stale.code in SHARED_CODES:
                         self.clear(other)
                     self.expire(other, ABANDONED_S)
 
