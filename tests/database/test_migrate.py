@@ -302,6 +302,26 @@ def test_the_lock_is_taken_if_its_holder_finishes_between_two_queries(access: Ac
     assert not notices, "released a lock that it did not hold"
 
 
+def test_two_runs_restore_the_grants_one_after_the_other(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """The second run failed with "tuple concurrently updated"."""
+    polls = threading.Event()
+    monkeypatch.setattr(module, "exit_if_signalled", polls.set)
+    monkeypatch.setattr(module, "LOCK_TIMEOUT_MS", 60_000)
+    waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+
+    def restore() -> int:
+        with as_owner(access) as connection:
+            return module.restore_grants(connection, access.prefix)
+
+    with as_owner(access) as owner, as_owner(access) as reader, ThreadPoolExecutor(2) as threads:
+        owner.execute("DROP POLICY intents_to_seal ON intents")
+        with reader.transaction():
+            reader.execute("LOCK intents IN ACCESS SHARE MODE")  # Stops the first run before its commit.
+            runs = [threads.submit(restore) for _ in range(2)]
+            until(lambda: owner.execute(waiting).rowcount + polls.is_set() == 2)
+        assert sorted(run.result() for run in runs) == [0, 1]
+
+
 @pytest.mark.parametrize("last", ["SELECT 1", "BEGIN"])
 def test_a_frozen_migration_releases_its_locks(access: Access, monkeypatch: pytest.MonkeyPatch, last: str):
     """Every command takes the advisory lock on an embedded database, even with nothing to migrate."""

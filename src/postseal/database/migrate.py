@@ -7,6 +7,8 @@ Migrations are numbered SQL files. They only go forward, and each runs in one tr
 import re
 import secrets
 import time
+from collections.abc import Generator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -97,11 +99,7 @@ def migrate(
     With `new_passwords`, or on an `embedded` server, the password is replaced instead.
     """
     _require_utf8(connection)
-    # A frozen process must not keep the advisory lock or a table lock.
-    for timeout in ("idle_session_timeout", "idle_in_transaction_session_timeout"):
-        connection.execute("SELECT set_config(%s, %s, false)", [timeout, IDLE_IN_TRANSACTION_TIMEOUT])
-    is_locked = _lock(connection)
-    try:
+    with _migration_lock(connection):
         todo = pending(connection)
         _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
         if todo and embedded:
@@ -111,10 +109,6 @@ def migrate(
                 _execute(connection, "ALTER ROLE {} SET temp_file_limit = -1", name)
         for migration in todo:
             _apply(connection, migration, prefix)
-    finally:
-        if is_locked and not connection.broken:
-            connection.execute("SELECT pg_advisory_unlock(%s)", [ADVISORY_LOCK])
-    connection.execute("RESET idle_session_timeout; RESET idle_in_transaction_session_timeout")
     return todo
 
 
@@ -129,6 +123,20 @@ FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.classid = 0 AND l.objid = %s
   AND l.database = a.datid AND a.datname = current_database()
 """
+
+
+@contextmanager
+def _migration_lock(connection: psycopg.Connection) -> Generator[None]:
+    # A frozen process must not keep the advisory lock or a table lock.
+    for timeout in ("idle_session_timeout", "idle_in_transaction_session_timeout"):
+        connection.execute("SELECT set_config(%s, %s, false)", [timeout, IDLE_IN_TRANSACTION_TIMEOUT])
+    is_locked = _lock(connection)
+    try:
+        yield
+    finally:
+        if is_locked and not connection.broken:
+            connection.execute("SELECT pg_advisory_unlock(%s)", [ADVISORY_LOCK])
+    connection.execute("RESET idle_session_timeout; RESET idle_in_transaction_session_timeout")
 
 
 def _lock(connection: psycopg.Connection) -> bool:
@@ -340,13 +348,13 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
     def find_missing() -> frozenset[str]:
         return listed_grants(prefix) - {f"{on}: {role} {what}" for on, role, what in connection.execute(GRANTED)}
 
-    with connection.transaction():
+    # GRANT takes no lock, and fails if another transaction changes the same privileges.
+    with nullcontext() if is_dry_run else _migration_lock(connection), connection.transaction():
         connection.execute("SET LOCAL search_path = postseal")
         if not (missing := find_missing()) or is_dry_run:
             return len(missing)
         _execute(connection, "SET LOCAL ROLE {}", f"{prefix}_owner")
-        timeouts = "SET LOCAL lock_timeout = {}; SET LOCAL idle_in_transaction_session_timeout = {}"
-        connection.execute(sql.SQL(timeouts).format(LOCK_TIMEOUT_MS, IDLE_IN_TRANSACTION_TIMEOUT))
+        connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
         # Without the revocations, the grant on the schema would let every application call all functions.
         connection.execute("".join(re.findall(r"(?:GRANT|REVOKE) [^;]+;", text)).encode())
         for statement, policy, table in re.findall(r"(CREATE POLICY (\w+) ON (\w+) [^;]+)", text):
