@@ -6,10 +6,12 @@ import timeit
 from collections.abc import Callable
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from kind_samples import schema_with
 
+from postseal.registry import kind_schemas
 from postseal.registry.kind_schemas import SchemaError, check_tenant_schema, compile_kind
 
 Schema = dict[str, Any]
@@ -213,3 +215,18 @@ def test_a_schema_that_compiles_to_25_megabytes_is_refused():
         member = closed | {"properties": {"n" * 64: member}}
     with pytest.raises(SchemaError, match="memory"):
         check_tenant_schema(json.dumps(schema_with(member)).encode())
+
+
+def test_a_pattern_is_measured_once_for_all_references_and_only_if_it_is_short(monkeypatch: pytest.MonkeyPatch):
+    """Measuring a pattern for each of 495 references stalled the process for 0.2 s."""
+    monkeypatch.setattr(kind_schemas, "_measure_pattern", measure := Mock(wraps=kind_schemas._measure_pattern))
+
+    def check(pattern: str) -> None:
+        definitions = {"$defs": {"a": matching(pattern, maxLength=1)}}
+        check_tenant_schema(json.dumps(schema_with({"anyOf": [{"$ref": "#/$defs/a"}] * 495}, **definitions)).encode())
+
+    with pytest.raises(SchemaError, match="too large"):
+        check("a" * 40_000)
+    assert measure.call_count == 0
+    check("^" + "a" * 250)
+    assert measure.call_count == 2  # For the time and for the memory.

@@ -225,9 +225,25 @@ def _children(schema: dict[str, Any], path: _Pointer, definitions: dict[str, Any
 
 def _check_cost(root: dict[str, Any]) -> None:
     """Limit the work to compile a valid schema, and to apply it to the worst possible data."""
-    steps = enum_values = 0
-    pattern_sizes: dict[_Pointer, int] = {}
-    classes: dict[_Pointer, int] = {}
+    steps = enum_values = classes = 0
+    patterns: dict[_Pointer, tuple[int, int]] = {}
+
+    def add_pattern(schema: dict[str, Any], path: _Pointer) -> tuple[int, int]:
+        """Measure a pattern. It is compiled once, however many references lead to it."""
+        nonlocal classes
+        pointer = (*path, "pattern")
+        too_large = "the pattern is too large: shorten it, or use + and maxLength instead of {n}"
+        if len(schema["pattern"]) > MAX_PATTERN_CHARS:
+            raise SchemaError(pointer, too_large)
+        classes += sum(token[1] in "dDwWsS" for token in re.findall(r"\\.", schema["pattern"]))
+        if classes > MAX_CLASSES:
+            raise SchemaError(pointer, r"too many classes such as \d: use {n} or [0-9] instead")
+        patterns[path] = _measure_pattern(schema)
+        if patterns[path][0] > MAX_PATTERN_SIZE:
+            raise SchemaError(pointer, too_large)
+        if len(patterns) > MAX_PATTERNS or sum(size for size, _ in patterns.values()) > MAX_TOTAL_PATTERN_SIZE:
+            raise SchemaError(pointer, "too many or too large patterns: use maxLength instead of {n}")
+        return patterns[path]
 
     def visit(schema: dict[str, Any], path: _Pointer, values: int, keywords: set[str]) -> None:
         """`keywords` are those of the enclosing schemas."""
@@ -239,18 +255,8 @@ def _check_cost(root: dict[str, Any]) -> None:
         if "uniqueItems" in keywords and schema.get("type") in ("number", "array", "object"):
             raise SchemaError(path, "comparing these could take too long: use uniqueItems only for strings or integers")
         if "pattern" in schema:
-            classes[path] = sum(token[1] in "dDwWsS" for token in re.findall(r"\\.", schema["pattern"]))
-            if sum(classes.values()) > MAX_CLASSES:
-                raise SchemaError((*path, "pattern"), r"too many classes such as \d: use {n} or [0-9] instead")
-            size, reach_bytes = _measure_pattern(schema)
-            if len(schema["pattern"]) > MAX_PATTERN_CHARS or size > MAX_PATTERN_SIZE:
-                raise SchemaError(
-                    (*path, "pattern"), "the pattern is too large: shorten it, or use + and maxLength instead of {n}"
-                )
-            pattern_sizes[path] = size
+            size, reach_bytes = patterns.get(path) or add_pattern(schema, path)
             steps += size * min(values * (1 + reach_bytes), MAX_PAYLOAD_BYTES)
-            if len(pattern_sizes) > MAX_PATTERNS or sum(pattern_sizes.values()) > MAX_TOTAL_PATTERN_SIZE:
-                raise SchemaError((*path, "pattern"), "too many or too large patterns: use maxLength instead of {n}")
         if steps > MAX_STEPS:
             raise SchemaError(path, "validation could take too long: set a lower maxLength or maxItems")
         for child, child_path in _children(schema, path, root.get("$defs", {})):
@@ -265,7 +271,7 @@ def estimate_bytes(root: dict[str, Any]) -> int:
     patterns: dict[_Pointer, int] = {}
 
     def visit(schema: dict[str, Any], path: _Pointer) -> int:
-        if "pattern" in schema:
+        if "pattern" in schema and path not in patterns:
             patterns[path] = 2 * REGEX_CACHE_BYTES + 2_500 * _measure_pattern(schema)[0]
         # The validator stores the whole path of every keyword.
         own = 2_000 + 16 * sum(len(str(part)) + 8 for part in path)
