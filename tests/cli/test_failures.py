@@ -1,5 +1,6 @@
 """A failed command exits with 1 and prints one actionable line without secrets."""
 
+import asyncio
 import re
 import socket
 import subprocess
@@ -13,8 +14,10 @@ from ran import Cli
 from running import POSTSEAL, on
 
 from fleet import as_owner
+from postseal.cli.output import one_line_errors
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS
+from postseal.database.pool import Database, Part, connect
 from postseal.service.compose import connections_per_process
 from postseal.settings import Settings
 
@@ -120,6 +123,53 @@ def test_wrong_password_in_the_url_is_not_printed(cli: Cli, access: Access) -> N
     assert "password authentication failed" in ran.why
     assert "roles file" not in ran.why
     assert CANARY not in ran.err
+
+
+@pytest.mark.parametrize("command", ["tenant list", "sweep --dry-run"])
+def test_an_expired_password_gets_advice_that_works(
+    cli: Cli, empty: Access, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    """New passwords do not move the expiry. The sweep's login is first used by its pool, which only times out."""
+    empty.migrate()
+    for name, text in (on(empty) | {"POSTSEAL_ROLE_PREFIX": empty.prefix}).items():
+        monkeypatch.setenv(name, text)
+    role = f"{empty.prefix}_{'sweep' if 'sweep' in command else 'admin'}"
+    with as_owner(empty) as owner:
+        owner.execute(f"ALTER ROLE {role} VALID UNTIL '2000-01-01'".encode())
+        why = cli(*command.split()).why
+        assert "outcome is unknown" not in why
+        advice = re.search("cannot reach the database: .*password authentication failed.*`(ALTER ROLE .+?)`", why)
+        assert advice, why
+        owner.execute(advice[1].encode())
+    assert cli(*command.split()).code == 0
+
+
+def test_a_refused_login_of_the_owner_has_no_unknown_outcome(
+    access: Access, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit), one_line_errors():
+        asyncio.run(connect(make_conninfo(access.owner, password=CANARY), prepare=False))
+    assert re.fullmatch(r'postseal: cannot reach the database: .* failed for user "\w+"\n', capsys.readouterr().err)
+
+
+def test_a_refused_login_after_earlier_work_has_an_unknown_outcome(
+    empty: Access, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A command can have several transactions, and the earlier ones stay committed."""
+
+    async def work() -> None:
+        async with Database(empty.of(Part.SWEEP), prepare=False, size=1) as database:
+            await database.transact(lambda connection: connection.execute("SELECT"), tenant=None)
+            with as_owner(empty) as owner:
+                owner.execute(f"ALTER ROLE {empty.prefix}_sweep NOLOGIN".encode())
+                end = "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE usename = %s"
+                owner.execute(end, [f"{empty.prefix}_sweep"])
+            await database.transact(lambda connection: connection.execute("SELECT"), tenant=None)
+
+    empty.migrate()
+    with pytest.raises(SystemExit), one_line_errors():
+        asyncio.run(work())
+    assert "outcome is unknown" in capsys.readouterr().err
 
 
 def test_database_error_omits_row_data(on_database: Cli, access: Access) -> None:

@@ -118,7 +118,8 @@ def one_line_errors() -> Generator[None]:
         fail(f"{error}: see `postseal tenant list`")
     except Unavailable as error:
         # A command prints no log, so it names the cause itself.
-        fail(_explain_database_error(error.__context__) or f"{str(error).rstrip('.')}. {OUTCOME_UNKNOWN}")
+        cause = error.__cause__ or error.__context__
+        fail(_explain_database_error(cause) or f"{str(error).rstrip('.')}. {OUTCOME_UNKNOWN}")
     except PostsealError as error:
         fail(str(error))
     except OSError as error:
@@ -137,6 +138,8 @@ def _explain_database_error(error: BaseException | None) -> str | None:
         return None
     # Use only the primary message, because the details quote rows and parameters.
     problem = (diagnostic.message_primary or str(error)).partition("\n")[0].rstrip(".")
+    if type(error).__name__ == "NotConnected":
+        return f"cannot reach the database: {problem}"
     is_lost = type(error).__name__ in ("OperationalError", "NotBegun") or diagnostic.severity_nonlocalized == "FATAL"
     if is_lost:
         return (

@@ -14,13 +14,12 @@ from pathlib import Path
 from typing import Any, LiteralString
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
 from postseal.database.migrate import Migration, check_durability, migrate, read_passwords, require_current_schema
 from postseal.database.pool import Part, connect, conninfo_for
-from postseal.database.session import SET_UP, Session, first_line, require_target
+from postseal.database.session import SET_UP, Session, explain_connect_error, require_target
 from postseal.database.transaction import Connection, within_deadline
 from postseal.errors import StartupError, Unavailable
 from postseal.logs import logging_errors
@@ -141,11 +140,7 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
             [row] = connection.execute(SET_UP)
             require_target(conninfo, connection.info, row)
         except psycopg.OperationalError as error:
-            problem = first_line(error)
-            uses_roles_file = conninfo_to_dict(conninfo).get("password") == ""  # See `conninfo_for`.
-            if uses_roles_file and "password authentication failed" in problem:
-                problem += ". Copy the current roles file here, or run `postseal migrate --new-passwords`"
-            raise StartupError(f"cannot reach the database: {problem}") from None
+            raise StartupError(f"cannot reach the database: {explain_connect_error(conninfo, error)}") from None
         yield connection
 
 

@@ -17,7 +17,7 @@ from psycopg_pool import AsyncConnectionPool, PoolTimeout
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
-from postseal.database.session import Session, first_line
+from postseal.database.session import NotConnected, Session, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     Connection,
@@ -231,6 +231,7 @@ class Database:
         self._failures: dict[str, Failures] = {}
         self._logged_s: dict[str, float] = {}
         self._timeouts = 0
+        self._was_used = False
         self._following: asyncio.Task[None] | None = None
         self._looking_up = asyncio.Lock()
         self._next_lookups: dict[str, tuple[set[str], asyncio.Task[_Rows]]] = {}
@@ -352,6 +353,7 @@ class Database:
 
         async def run(connection: Connection) -> T:
             has_connection.set(True)  # `within_deadline` runs this function in a task of its own.
+            self._was_used = True
             try:
                 if tenant:  # Probes and status reports must work while the standby is missing.
                     await require_replicated(connection)
@@ -385,6 +387,8 @@ class Database:
                     raise Unavailable(SHARE_USED) from None
                 self._timeouts += 1
             self._log_failure(error, kind)
+            if self.connect_failure and not self._was_used:  # A command can then report that it has not begun.
+                raise Unavailable(UNUSABLE) from NotConnected(self.connect_failure)
             is_busy = isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.QueryCanceled)
             raise Unavailable(BUSY if is_busy else UNUSABLE) from None
 

@@ -109,6 +109,23 @@ libpq would decide by the parameters that it receives at login. PgBouncer caches
 """
 
 
+class NotConnected(psycopg.OperationalError):
+    """An attempt to connect failed, so no statement was sent. The message has the cause and any known remedy."""
+
+
+def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str:
+    """Return one line with the cause. The server refuses an expired password with the same words as a wrong one."""
+    problem, parameters = first_line(error), conninfo_to_dict(conninfo)
+    uses_roles_file = parameters.get("password") == ""  # See `conninfo_for`.
+    if isinstance(error, NotConnected) or not (uses_roles_file and "password authentication failed" in problem):
+        return problem
+    return (
+        f"{problem}. If PostgreSQL's log says that the password has expired, run "
+        f"`ALTER ROLE {parameters.get('user')} VALID UNTIL 'infinity'`. "
+        "Otherwise copy the current roles file here, or run `postseal migrate --new-passwords`"
+    )
+
+
 def require_target(conninfo: str, info: psycopg.ConnectionInfo, set_up: TupleRow) -> None:
     """Raise psycopg.OperationalError unless the server that returned this row of SET_UP suits `conninfo`."""
     _, _, timeline, is_read_only, *_ = set_up
@@ -141,7 +158,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
 
     @classmethod
     async def connect(cls, conninfo: str = "", **options: Any) -> Self:
-        """Race the hosts, starting with the one that last worked. Raises psycopg.OperationalError."""
+        """Race the hosts, starting with the one that last worked. Raises NotConnected."""
 
         def on_slow() -> None:
             cls.last_failures.setdefault(conninfo, "connecting is slow: check DNS, the network and the server")
@@ -155,8 +172,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             is_compared = len(hosts) == 1 or listed in cls._compared or await cls._compare(hosts, conninfo)
             connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
         except psycopg.OperationalError as error:
-            cls.last_failures[conninfo] = first_line(error)
-            raise
+            cls.last_failures[conninfo] = cause = explain_connect_error(conninfo, error)
+            raise NotConnected(cause) from None
         finally:
             slow.cancel()
         cls.last_failures.pop(conninfo, None)
