@@ -1,9 +1,12 @@
 """A stuck project or an optional request delays no other work, and the status names every cause."""
 
 import base64
+import json
 import re
 import resource
+import select
 import shutil
+import socket
 import threading
 import time
 from contextlib import suppress
@@ -11,7 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from hostile import answer, between, forward, listening, problem
+from hostile import answer, between, forward, listening, problem, read_request
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
@@ -203,6 +206,33 @@ def test_a_claim_for_several_projects_times_out_early(plane: Plane, device: Devi
     assert waits[0] <= receive.SHARED_WAIT_S
 
 
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_several_projects_get_commands_over_a_link_with_high_latency(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, is_connected: bool
+):
+    """Regression: every claim of a connected device timed out, because each request took over SHARED_TIMEOUT_S."""
+    monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    handled = list[Command]()
+
+    def delay(connection: socket.socket) -> None:
+        # Like a proxy, this drops a request whose client has hung up.
+        if (request := read_request(connection)) and not select.select([connection], [], [], 0.3)[0]:
+            connection.sendall(forward(plane.url, request))
+
+    for project in ("apollo", "zeus"):
+        plane.deliver("sensor", project=project)
+    with listening(delay) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        if is_connected:
+            with device.connected(handled.append):
+                until(lambda: plane.states("sensor") == ["delivered"] * 2)
+        else:
+            device.receive(handled.append)
+    assert sorted(command.project for command in handled) == ["apollo", "zeus"]
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2
+
+
 @pytest.mark.parametrize("ending", ["arrives", "arrives late", "breaks off", "shutdown"])
 def test_a_download_that_hangs_holds_up_only_its_project(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, ending: str
@@ -279,6 +309,27 @@ def test_a_settlement_that_hangs_delays_neither_other_projects_nor_the_shutdown(
                 until(lambda: plane.states("sensor").count("delivered") == 2)
         finally:
             may_end.set()
+
+
+@pytest.mark.usefixtures("brisk")
+def test_all_projects_that_finish_during_a_claim_join_the_next_one(plane: Plane, device: Device):
+    """Regression: each claim added one of them, so the last project waited for a round trip per project."""
+    may_return, skipped = threading.Event(), list[list[str]]()
+
+    def delay(request: bytes) -> None:
+        if found := re.search(rb'"skip":(\[.*?\])', request):
+            skipped.append(json.loads(found[1]))
+            if len(skipped) == 2:
+                may_return.set()
+                until(lambda: device._workers.receiver._call.ended.qsize() == 3)
+
+    for project in PROJECTS[:3]:
+        plane.deliver("sensor", project=project)
+    with listening(between(plane.url, delay)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(lambda _command: may_return.wait(60) and None):
+            until(lambda: len(skipped) > 2)
+    assert skipped[:3] == [[], [*PROJECTS[:3]], []]
 
 
 def test_a_single_receive_serves_other_projects_after_a_lost_settlement(plane: Plane, device: Device):

@@ -139,6 +139,7 @@ class HttpClient:
     def __init__(self, session: Session) -> None:
         self.failed_s = -math.inf  # When a request last got no response from the service.
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
+        self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.session, self.connection = session, Connection(group=session)
         self.failover = Failover(self.connection, session.last_response, self.blames_address)
@@ -336,6 +337,8 @@ class HttpClient:
                 advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
                 raise RequestLost(problem, advice=advice, code="link_too_slow") from None
             raise network_error(target.hostname, error, is_connected=opened is not None) from None
+        if not wait_s:
+            self.latency_s = received_s - requested_s
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
         return self._on_response(method, replace(parsed, sent_s=sent_s), has_nonce="postseal-nonce" in response.headers)
 

@@ -53,7 +53,7 @@ BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
-SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it counts as lost after this time.
+SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it is lost after this time plus twice the latency.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
@@ -212,8 +212,8 @@ class Receiver:
             with suppress(Empty):
                 project, downloaded = self._call.ended.get(timeout=max(pause_s, least_s))
                 del busy[project]
-            if not downloaded and not busy:
-                break
+            if not downloaded and not (busy and self._call.ended.empty()):
+                continue  # One claim serves all projects that have finished. On a slow link, each claim takes long.
             try:
                 if downloaded or self._list_projects() - {*busy}:  # Without a request, nothing shows a recovery.
                     with self._conditions.watch("receiving", self._claims.stop):
@@ -346,7 +346,8 @@ class Receiver:
             projects = {"only": random.sample(others, min(len(others), MAX_NAMED_PROJECTS))}
         try:
             if call.has_threads and len(streams) > 1:
-                wait_s, self._http.max_timeout_s = min(wait_s, SHARED_WAIT_S), SHARED_TIMEOUT_S
+                wait_s = min(wait_s, SHARED_WAIT_S)
+                self._http.max_timeout_s = SHARED_TIMEOUT_S + 2 * self._http.latency_s
             claim = self._claims.claim(projects, wait_s)
         finally:
             self._http.max_timeout_s = math.inf
