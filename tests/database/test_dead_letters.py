@@ -25,6 +25,7 @@ from postseal.delivery.dead_letters import (
     DeadLetter,
     DeadLettersQuery,
     RedriveAll,
+    Redriven,
     count_dead_letters,
     dismiss_all,
     list_dead_letters,
@@ -240,5 +241,19 @@ def test_bulk_changes_advance_past_dead_letters_that_they_leave(
     orders.as_owner("DELETE FROM payloads WHERE sequence IN (1, 2, 3, 6, 7)")
     assert redriven(access, DeadFilter(destination)) == 0  # One batch examines only two.
     assert run_operation(access, dismiss_all, DeadFilter(destination, "status_4xx")).dismissed == 2
-    assert run_operation(access, redrive_all, RedriveAll(destination)).redriven == 2
+    assert run_operation(access, redrive_all, RedriveAll(destination)) == Redriven(2, skipped=3)
     assert [letter.sequence for letter in listed(access)] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("scanned", [1, 2, 3, 100])
+def test_a_bulk_redrive_counts_the_matches_that_it_skips(access: Access, monkeypatch: pytest.MonkeyPatch, scanned: int):
+    monkeypatch.setattr("postseal.delivery.dead_letters.MAX_SCANNED", scanned)
+    monkeypatch.setattr("postseal.delivery.dead_letters.MAX_CHANGED", 2)
+    orders = new_recipient(access)
+    orders.kill(2, code=Code.STATUS_4XX)
+    orders.kill(1)
+    orders.kill(5, code=Code.STATUS_4XX)
+    orders.as_owner("DELETE FROM payloads WHERE sequence IN (1, 3, 7, 8)")
+    result = run_operation(access, redrive_all, RedriveAll(code="status_4xx"))
+    assert (result.redriven, result.skipped) == (4, 3)
+    assert run_operation(access, redrive_all, RedriveAll()) == Redriven(0, skipped=4)

@@ -155,7 +155,8 @@ def test_retirement_settles_the_commands_that_it_reports_as_done(plane: Plane, d
     device.receive({})
     send(commands, 2)
     plane.retire("sensor")
-    assert plane.operate(redrive_all, RedriveAll()).redriven == 0
+    result = plane.operate(redrive_all, RedriveAll())
+    assert (result.redriven, result.skipped) == (0, 1)
     assert plane.query("SELECT FROM queue WHERE tenant = %s") == []
     assert states(plane) == ["rejected", "cancelled"]
     with pytest.raises(AdminError, match="its device is retired"):

@@ -39,6 +39,7 @@ from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
     EPOCH,
     ROWS_PER_PERMIT,
+    Document,
     Operator,
     ProjectFilter,
     Request,
@@ -346,16 +347,20 @@ LOCK_LISTED: LiteralString = _LOCK.replace("{found}", _LISTED + _HAS_PAYLOAD)
 REDRIVE_LISTED: LiteralString = _REDRIVE.replace("{found}", _LISTED + _HAS_PAYLOAD)
 
 # The last row that was examined is returned even if it does not match, because the next batch starts there.
+# `wanted` counts the rows so far that pass the filters, with or without a payload.
 SCAN = _filtered(
     """
-SELECT settled_at, stream, sequence, matches FROM (
+SELECT settled_at, stream, sequence, matches, wanted FROM (
     SELECT s.settled_at, s.stream, s.sequence,
-           row_number() OVER (ORDER BY s.settled_at, s.stream, s.sequence) AS ordinal,
+           row_number() OVER so_far AS ordinal, lead(false, 1, true) OVER so_far AS is_last,
+           count(*) FILTER (WHERE %(wanted_code)s::text IS NULL OR s.code = %(wanted_code)s) OVER so_far AS wanted,
            (%(wanted_code)s::text IS NULL OR s.code = %(wanted_code)s)
            AND (NOT %(needs_payload)s::boolean OR true {has_payload}) AS matches
-    {filter} ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(scanned)s
+    {filter}
+    WINDOW so_far AS (ORDER BY s.settled_at, s.stream, s.sequence ROWS UNBOUNDED PRECEDING)
+    ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(scanned)s
 ) AS scanned
-WHERE matches OR ordinal = %(scanned)s ORDER BY settled_at, stream, sequence LIMIT %(rows)s
+WHERE matches OR is_last OR ordinal = %(scanned)s ORDER BY settled_at, stream, sequence LIMIT %(rows)s
 """.replace("{has_payload}", _HAS_PAYLOAD)
 )
 NEWEST: LiteralString = """
@@ -372,6 +377,8 @@ class Scan:
     """The time, stream and sequence of the last dead letter that was examined."""
     until: datetime | None = None
     """Fixed by the first batch, so that the scan does not find a redriven delivery that has failed again."""
+    wanted: int = 0
+    """The examined dead letters that pass the filters, including those without a payload."""
     is_done: bool = False
 
     async def advance(
@@ -391,7 +398,8 @@ class Scan:
         self.is_done = not rows
         if rows:
             self.after = rows[-1][:3]
-        return [(stream, sequence) for _, stream, sequence, matches in rows if matches]
+            self.wanted += rows[-1][-1]
+        return [(stream, sequence) for _, stream, sequence, matches, _ in rows if matches]
 
 
 async def _redrive(
@@ -441,10 +449,16 @@ class RedriveAll(DeadFilter):
     budget: Budget = None
 
 
-class Redriven(Result):
-    """The number of dead letters that were queued again."""
+class Redriven(Result, omit_defaults=True):
+    """The number of dead letters that were queued again. `skipped` counts the matches that could not be, if any."""
 
     redriven: int
+    skipped: int = 0
+
+
+def _format_redriven(result: Document) -> str:
+    hint = f", {result['skipped']} skipped (payload deleted or device retired)" if result.get("skipped") else ""
+    return f"{result['redriven']} redriven{hint}"
 
 
 @operation(
@@ -472,7 +486,7 @@ async def redrive(operator: Operator, request: RedriveOne) -> Redriven:
     command="dead-letter redrive [TENANT] [PROJECT] --all",
     preview=count_dead_letters,
     confirm=confirm_count("Redrive", "dead letters"),
-    show="{redriven} redriven",
+    show=_format_redriven,
 )
 async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
     """Send all matching dead letters again, up to 100,000 per project.
@@ -481,7 +495,7 @@ async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
     """
     budget = request.budget or operator.settings.attempt_limit
     change = partial(redrive_some, budget=budget)
-    return Redriven(await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget))
+    return Redriven(*await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget))
 
 
 # A dismissed dead letter counts as cancelled, and its payload keeps its expiry. `coalesce` keeps the planner from using
@@ -552,7 +566,8 @@ class Dismissed(Result):
 )
 async def dismiss_all(operator: Operator, request: DeadFilter) -> Dismissed:
     """Cancel all matching dead letters, up to 100,000 per project."""
-    return Dismissed(await _change_all(operator, request, dismiss_some, "dead-letter.dismiss", "dismissed"))
+    dismissed, _ = await _change_all(operator, request, dismiss_some, "dead-letter.dismiss", "dismissed")
+    return Dismissed(dismissed)
 
 
 async def _change_all(
@@ -562,8 +577,11 @@ async def _change_all(
     action: str,
     count_name: str,
     **detail: Any,
-) -> int:
-    """Apply `change` in audited batches and return the total. After a failure, earlier batches stay committed."""
+) -> tuple[int, int]:
+    """Apply `change` in audited batches, and return the numbers of changed and of skipped matches.
+
+    After a failure, earlier batches stay committed.
+    """
     detail |= {"destination": filters.destination, "code": filters.code}
     for name, time in (("since", from_milliseconds(filters.since_ms)), ("until", from_milliseconds(filters.until_ms))):
         detail[name] = time.isoformat() if time else None
@@ -575,7 +593,7 @@ async def _change_all(
             await operator.audit(action, project, **detail, **{count_name: changed})
         return changed
 
-    total = 0
+    total = wanted = 0
     # A search by code could examine every dead letter in one statement.
     for tenant, project in await operator.transact(_find_projects, replace(filters, code=None)):
         scan, left = Scan(), MAX_COUNTED
@@ -584,7 +602,8 @@ async def _change_all(
                 changed = await operator.for_tenant(tenant).transact(run_batch, project, scan, left)
                 total += changed
                 left -= changed
-    return total
+        wanted += scan.wanted
+    return total, wanted - total
 
 
 async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminError:
