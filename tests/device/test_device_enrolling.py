@@ -452,11 +452,11 @@ def test_a_new_identity_checks_its_streams_again(plane: Plane, home: Path, devic
     plane.query("UPDATE streams SET highest = 2, above = '\\x02' WHERE tenant = %s AND producer = 'second'")
     lock = device._home.lock
 
-    def enrol_and_lock(*arguments: Any) -> Any:
+    def enrol_and_lock(*arguments: Any, **options: Any) -> Any:
         del device._home.lock
         plane.enrol(home, "second", adds_key=True)
         send(device, 1)
-        return lock(*arguments)
+        return lock(*arguments, **options)
 
     device._home.lock = enrol_and_lock  # pyright: ignore[reportAttributeAccessIssue]
     assert device.sync().filled == 1

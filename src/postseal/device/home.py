@@ -258,8 +258,12 @@ class Home:
         stop: threading.Event | None = None,
         *,
         waits: bool = True,
+        gives_up: Callable[[float], bool] | None = None,
     ) -> AbstractContextManager[bool]:
-        """Hold the activity's lock, or yield False if `stop` is set first. Raises Unreachable and HomeUnusable."""
+        """Hold the activity's lock, or yield False if `stop` is set first. Raises Unreachable and HomeUnusable.
+
+        `gives_up` replaces the timeout. It gets the usual timeout in seconds, after each failed attempt.
+        """
 
         def explain(error: OSError) -> DeviceError:
             if not isinstance(error, TimeoutError):
@@ -269,6 +273,8 @@ class Home:
             return self._explain_holder(lock, activity, may_hang=activity != "syncing" or self._is_sync_idle()) or busy
 
         lock = FileLock(self.root / activity, explain, records_holder=True)
+        if gives_up:
+            return lock.hold(math.inf, LOCK_POLL_S, stop, partial(gives_up, LOCK_TIMEOUT_S))
         return lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop)
 
     @interruptible

@@ -473,6 +473,12 @@ class Outbox:
         select = "SELECT 1 FROM events WHERE state = 'pending' AND project = ? AND (id <= ? OR is_filler) LIMIT 1"
         return bool(self._store.query(select, project, newest))
 
+    @retry_repaired
+    def count_pending(self, newest: int) -> int:
+        """Count the events of all projects that `has_pending` looks for."""
+        select = "SELECT count(*) FROM events WHERE state = 'pending' AND (id <= ? OR is_filler)"
+        return self._store.query(select, newest)[0][0]
+
     def find_delayed(self, event: PendingEvent, number: int, before_ms: float) -> list[PendingEvent]:
         """Return the smallest later event that was acknowledged before `before_ms` or has this `number`, if any.
 

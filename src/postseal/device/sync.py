@@ -5,6 +5,7 @@ project. At most MAX_JOBS jobs run at a time. Projects whose own batches time ou
 sharing a slow link.
 
 One process syncs at a time. A sync waits for the events that were pending at its start, and also sends later events.
+If another sync sends those events first, the waiting sync can end without ever taking the lock.
 """
 
 import math
@@ -13,6 +14,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from queue import Empty, SimpleQueue
@@ -37,6 +39,7 @@ from postseal.wire.envelope import MAX_INTEGER
 
 POLL_S: Final = 0.2  # How long a project waits for a slow job of another project before it starts its own.
 ROUND_S: Final = 2.0  # How often a long sync updates the status and starts the upkeep.
+FOLLOW_S: Final = 1.0  # How often a sync that waits for another counts its events. There may be a million.
 HANG_S: Final = 300.0  # A job hangs if it is inactive for this long beyond its pause or its request's deadline.
 RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
@@ -115,11 +118,18 @@ class Syncer:
                 pause.until_s = 0.0
 
     def sync(
-        self, *, retry_for_s: float, stop: threading.Event, upkeep: Callable[[], object], needed: set[str] | None = None
+        self,
+        *,
+        retry_for_s: float,
+        stop: threading.Event,
+        upkeep: Callable[[], object],
+        needed: set[str] | None = None,
+        follows: bool = False,
     ) -> SyncReport:
         """Send the pending events unless `stop` is set. A project gives up after `retry_for_s` without progress.
 
         With `needed`, the sync sets `stop` after a round that leaves only other projects unfinished.
+        With `follows`, it waits for another sync while that one makes progress, and sets `stop` if no event is left.
         """
         report, locked_s, is_complete = SyncReport(), math.inf, False
 
@@ -129,9 +139,13 @@ class Syncer:
             if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
                 stop.set()
 
+        gives_up = self._follow(report, retry_for_s, stop) if follows else None
         self._home.give_way(stop)
         try:
-            with self._home.conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
+            with (
+                self._home.conditions.watch("sending", stop),
+                self._home.lock("syncing", stop, gives_up=gives_up) as is_locked,
+            ):
                 if is_locked:
                     locked_s = time.monotonic()
                     stamp(self._home.progress)
@@ -151,6 +165,28 @@ class Syncer:
             if not (is_complete or report.settled):  # Another process may have a network that works.
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
+
+    def _follow(self, report: SyncReport, retry_for_s: float, stop: threading.Event) -> Callable[[float], bool]:
+        """Return the `gives_up` of a wait for another sync. Later events are no progress, or the wait might not end."""
+        newest, left, counted_s, progress_s = None, 0, -math.inf, time.monotonic()
+
+        def gives_up(timeout_s: float) -> bool:
+            nonlocal newest, left, counted_s, progress_s
+            if (now_s := time.monotonic()) - counted_s >= FOLLOW_S:
+                counted_s = now_s
+                with suppress(DeviceError):  # The lock's holder reports it.
+                    newest = self._outbox.newest_number() if newest is None else newest
+                    before, left = left, self._outbox.count_pending(newest)
+                    if left < before:
+                        progress_s = now_s
+                    if before and not left:  # A busy application may never release the lock.
+                        streams = self._outbox.streams(with_retained=True)
+                        report.pending = sum(stream.pending for stream in streams)
+                        report.blocked = {stream.project: stream.blocked for stream in streams if stream.blocked}
+                        stop.set()
+            return now_s - progress_s > max(timeout_s, retry_for_s)
+
+        return gives_up
 
     def _send_unrecorded(self, error: DeviceError, retry_for_s: float, stop: threading.Event) -> DeviceError:
         """Send from an unwritable outbox. Return the disk's `error`, extended by the result and by other problems."""
