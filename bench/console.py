@@ -42,6 +42,7 @@ from postseal.registry import counters
 DEVICES = 100_000
 """Each device has 100 events, and there are 10 deliveries for each device."""
 ROUNDS = 15
+MAX_ATTEMPTS = 30
 TARGET_MS = 100
 REFRESH_S = 3
 """REFRESH_MS of console.js. A round of ingest lasts as long, so each live page refreshes once in it."""
@@ -87,23 +88,25 @@ def sign_in(connection: HTTPConnection, home: Path) -> str:
         return response.headers["Set-Cookie"].partition(";")[0]
 
 
-def fetch(connection: HTTPConnection, cookie: str, page: str) -> None:
-    """Read a page, which must succeed."""
-    connection.request("GET", f"/bench/main/{page}", headers={"Cookie": cookie})
-    response = connection.getresponse()
-    response.read()
-    assert response.status == HTTPStatus.OK, (page, response.status)
+def fetch(connection: HTTPConnection, cookie: str, page: str) -> float:
+    """Read a page, and return its time in milliseconds. Waiting for the caller's rate limit does not count."""
+    for _ in range(MAX_ATTEMPTS):
+        started_s = time.perf_counter()
+        connection.request("GET", f"/bench/main/{page}", headers={"Cookie": cookie})
+        response = connection.getresponse()
+        response.read()
+        if response.status != HTTPStatus.TOO_MANY_REQUESTS:
+            assert response.status == HTTPStatus.OK, (page, response.status)
+            return round((time.perf_counter() - started_s) * 1000, 1)
+        time.sleep(1)
+    raise TimeoutError(page)
 
 
 def measure(connection: HTTPConnection, cookie: str, page: str) -> dict[str, float]:
     """Request a page ROUNDS times. The first request also compiles templates and reads from the disk."""
     yesterday = datetime.now(UTC) - timedelta(days=1)
     path = page.format(yesterday=f"{yesterday:%Y-%m-%dT%H:%M}", delivery="00000000-0000-0000-0000-000000000001")
-    times_ms: list[float] = []
-    for _ in range(ROUNDS):
-        started_s = time.perf_counter()
-        fetch(connection, cookie, path)
-        times_ms.append(round((time.perf_counter() - started_s) * 1000, 1))
+    times_ms = [fetch(connection, cookie, path) for _ in range(ROUNDS)]
     print(f"{statistics.median(times_ms):7.1f} ms  {page}", file=sys.stderr)
     return {"first_ms": times_ms[0], "median_ms": statistics.median(times_ms)}
 
