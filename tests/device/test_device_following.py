@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 from plane import Plane, pending, send
 
-from postseal.device import Device, SyncReport, sync
+from postseal.device import Device, sync
 from postseal.device import home as home_module
 from postseal.device.home import FileLock
 from postseal.errors import Busy
 
 STEP_S = 20.0
 
-Follow = Callable[[Callable[[], object]], list[None]]
+Follow = Callable[[Callable[[], object], int], list[None]]
 
 
 @pytest.fixture
@@ -23,12 +23,11 @@ def other_sync(monkeypatch: pytest.MonkeyPatch) -> Follow:
     attempts, try_lock = list[None](), FileLock._try_lock
     clock = SimpleNamespace(time=time.time, time_ns=time.time_ns, monotonic=lambda: len(attempts) * STEP_S)
 
-    def start(step: Callable[[], object]) -> list[None]:
+    def start(step: Callable[[], object], refusals: int) -> list[None]:
         def refuse(lock: FileLock, descriptor: int) -> bool:
-            if lock._file.name != "syncing":
+            if lock._file.name != "syncing" or len(attempts) == refusals:
                 return try_lock(lock, descriptor)
             attempts.append(None)
-            assert len(attempts) < 50, "the sync waits forever"
             step()
             return False
 
@@ -47,30 +46,24 @@ def acknowledge(device: Device, *, is_last: bool = False) -> None:
     device._store.write("UPDATE events SET state = 'acknowledged' WHERE id = ?", number)
 
 
-def test_a_sync_follows_another_until_its_own_events_are_sent(
-    device: Device, other_sync: Follow, caplog: pytest.LogCaptureFixture
-):
-    """Regression: it gave up after 30 s. A busy application may never release the lock."""
+def test_a_sync_waits_for_another_that_sends_the_same_events(plane: Plane, device: Device, other_sync: Follow):
+    """Regression: it gave up after 30 s. It must still take the lock, because only then does it notice a restore."""
     send(device, *range(1, 9))
-    other_sync(lambda: (acknowledge(device), send(device, 100)))
-    report = device.sync()
-    assert set(pending(device)) == {100}
-    assert (report, caplog.messages) == (SyncReport(pending=8), [])
+    attempts = other_sync(lambda: acknowledge(device), 6)
+    device.sync()
+    assert (len(attempts), pending(device), plane.cursor("sensor")) == (6, [], (8, 8))
 
 
-@pytest.mark.parametrize(("retry_for_s", "limit_s"), [(0, 30), (30, 30), (190, 190)])
-def test_a_sync_gives_up_if_another_sends_only_later_events(
-    device: Device, other_sync: Follow, retry_for_s: float, limit_s: float
-):
+def test_a_sync_gives_up_if_another_sends_only_later_events(device: Device, other_sync: Follow):
     send(device, 1)
-    attempts = other_sync(lambda: (send(device, 100), acknowledge(device, is_last=True)))
+    attempts = other_sync(lambda: (send(device, 100), acknowledge(device, is_last=True)), 50)
     with pytest.raises(Busy):
-        device.sync(retry_for_s=retry_for_s)
-    assert limit_s < len(attempts) * STEP_S <= limit_s + 2 * STEP_S
+        device.sync()
+    assert len(attempts) == 2
 
 
 def test_receive_does_not_wait_for_the_backlog_of_another_sync(plane: Plane, device: Device, other_sync: Follow):
     send(device, *range(1, 9))
     plane.deliver("sensor")
-    attempts = other_sync(lambda: acknowledge(device))
+    attempts = other_sync(lambda: acknowledge(device), 50)
     assert (device.receive(print).handled, len(attempts)) == (1, 2)

@@ -109,7 +109,7 @@ class _Workers:
             partial(self._check_streams, stop),
         ]
         start_upkeep = partial(upkeep.start, steps, stop)
-        stop_sending = threading.Event() if waits else stop  # The upkeep outlasts a sync that ends early.
+        stop_sending = stop if needed is None else threading.Event()  # The upkeep outlasts a sync that ends early.
         follows = waits and needed is None  # `receive` must not wait for the backlog of another sync.
         try:
             with tracing.span("sync", "CLIENT"):
@@ -236,8 +236,8 @@ class Device:
         If requests time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
         An attempt that gets no response times out within 40 s. The call then waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
-        If another sync is running, the call waits while that sync sends these events, which the report does not count.
-        It then gives up after `retry_for_s` without progress, but waits for at least 30 s.
+        If another sync is running, the call waits for it, and raises Busy after 30 s in which none of the events left.
+        The report counts only the events that this call has sent.
         """
         with suppress(HomeUnusable, OutboxFull):  # The sync reports these.
             read_identity(self._store)  # After a failed enrolment, the home has no projects that would show this.

@@ -258,11 +258,11 @@ class Home:
         stop: threading.Event | None = None,
         *,
         waits: bool = True,
-        gives_up: Callable[[float], bool] | None = None,
+        has_progressed: Callable[[], bool] = bool,
     ) -> AbstractContextManager[bool]:
         """Hold the activity's lock, or yield False if `stop` is set first. Raises Unreachable and HomeUnusable.
 
-        `gives_up` replaces the timeout. It gets the usual timeout in seconds, after each failed attempt.
+        The timeout restarts whenever `has_progressed` returns True.
         """
 
         def explain(error: OSError) -> DeviceError:
@@ -273,9 +273,7 @@ class Home:
             return self._explain_holder(lock, activity, may_hang=activity != "syncing" or self._is_sync_idle()) or busy
 
         lock = FileLock(self.root / activity, explain, records_holder=True)
-        if gives_up:
-            return lock.hold(math.inf, LOCK_POLL_S, stop, partial(gives_up, LOCK_TIMEOUT_S))
-        return lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop)
+        return lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop, has_progressed=has_progressed)
 
     @interruptible
     def pause_syncing(self) -> Generator[None]:
@@ -360,7 +358,12 @@ class FileLock:
 
     @interruptible
     def hold(
-        self, timeout_s: float, poll_s: float, stop: threading.Event | None = None, gives_up: Callable[[], bool] = bool
+        self,
+        timeout_s: float,
+        poll_s: float,
+        stop: threading.Event | None = None,
+        gives_up: Callable[[], bool] = bool,
+        has_progressed: Callable[[], bool] = bool,
     ) -> Generator[bool]:
         """Hold the lock, or yield False if `stop` is set first. Raises OSError, and TimeoutError also on `gives_up`."""
         stop, deadline_s = stop or threading.Event(), time.monotonic() + timeout_s
@@ -387,6 +390,8 @@ class FileLock:
                         os.close(descriptor)
                 finally:
                     attempts.remove(attempt)
+            if has_progressed():
+                deadline_s = time.monotonic() + timeout_s
             if time.monotonic() > deadline_s or gives_up():
                 raise self._explain(TimeoutError())
             stop.wait(poll_s)

@@ -475,8 +475,8 @@ class Outbox:
 
     @retry_repaired
     def count_pending(self, newest: int) -> int:
-        """Count the events of all projects that `has_pending` looks for."""
-        select = "SELECT count(*) FROM events WHERE state = 'pending' AND (id <= ? OR is_filler)"
+        """Count the pending events of all projects, up to the number `newest`."""
+        select = "SELECT count(*) FROM events WHERE state = 'pending' AND +id <= ?"  # `+` selects the smaller index.
         return self._store.query(select, newest)[0][0]
 
     def find_delayed(self, event: PendingEvent, number: int, before_ms: float) -> list[PendingEvent]:

@@ -5,7 +5,6 @@ project. At most MAX_JOBS jobs run at a time. Projects whose own batches time ou
 sharing a slow link.
 
 One process syncs at a time. A sync waits for the events that were pending at its start, and also sends later events.
-If another sync sends those events first, the waiting sync can end without ever taking the lock.
 """
 
 import math
@@ -129,7 +128,7 @@ class Syncer:
         """Send the pending events unless `stop` is set. A project gives up after `retry_for_s` without progress.
 
         With `needed`, the sync sets `stop` after a round that leaves only other projects unfinished.
-        With `follows`, it waits for another sync while that one makes progress, and sets `stop` if no event is left.
+        With `follows`, the wait for the lock does not time out while another sync is sending the same events.
         """
         report, locked_s, is_complete = SyncReport(), math.inf, False
 
@@ -139,12 +138,12 @@ class Syncer:
             if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
                 stop.set()
 
-        gives_up = self._follow(report, retry_for_s, stop) if follows else None
+        has_progressed = self._watch_progress() if follows else bool
         self._home.give_way(stop)
         try:
             with (
                 self._home.conditions.watch("sending", stop),
-                self._home.lock("syncing", stop, gives_up=gives_up) as is_locked,
+                self._home.lock("syncing", stop, has_progressed=has_progressed) as is_locked,
             ):
                 if is_locked:
                     locked_s = time.monotonic()
@@ -166,27 +165,21 @@ class Syncer:
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
-    def _follow(self, report: SyncReport, retry_for_s: float, stop: threading.Event) -> Callable[[float], bool]:
-        """Return the `gives_up` of a wait for another sync. Later events are no progress, or the wait might not end."""
-        newest, left, counted_s, progress_s = None, 0, -math.inf, time.monotonic()
+    def _watch_progress(self) -> Callable[[], bool]:
+        """Return a check whether another sync has sent some of the events that were pending at the first check."""
+        newest, left, counted_s = None, 0, -math.inf
 
-        def gives_up(timeout_s: float) -> bool:
-            nonlocal newest, left, counted_s, progress_s
-            if (now_s := time.monotonic()) - counted_s >= FOLLOW_S:
-                counted_s = now_s
-                with suppress(DeviceError):  # The lock's holder reports it.
+        def has_progressed() -> bool:
+            nonlocal newest, left, counted_s
+            before = left
+            if time.monotonic() - counted_s >= FOLLOW_S:
+                counted_s = time.monotonic()
+                with suppress(DeviceError):  # The other sync reports an unreadable outbox.
                     newest = self._outbox.newest_number() if newest is None else newest
-                    before, left = left, self._outbox.count_pending(newest)
-                    if left < before:
-                        progress_s = now_s
-                    if before and not left:  # A busy application may never release the lock.
-                        streams = self._outbox.streams(with_retained=True)
-                        report.pending = sum(stream.pending for stream in streams)
-                        report.blocked = {stream.project: stream.blocked for stream in streams if stream.blocked}
-                        stop.set()
-            return now_s - progress_s > max(timeout_s, retry_for_s)
+                    left = self._outbox.count_pending(newest)
+            return left < before
 
-        return gives_up
+        return has_progressed
 
     def _send_unrecorded(self, error: DeviceError, retry_for_s: float, stop: threading.Event) -> DeviceError:
         """Send from an unwritable outbox. Return the disk's `error`, extended by the result and by other problems."""
