@@ -74,6 +74,7 @@ async def test_child_that_hangs_while_starting_is_replaced(tmp_path: Path, monke
     silent.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(silent))
     monkeypatch.setattr(supervisor, "HEARTBEAT_S", 0.001)
+    monkeypatch.setattr(supervisor, "MAX_MISSED_AT_START", 100)
     monkeypatch.setattr(supervisor, "RESTART_DELAY_S", 0)
     with bind("127.0.0.1", 0) as listener:
         parent = Supervisor(Settings(), listener, 1)
