@@ -266,7 +266,7 @@ class Database:
 
     @property
     def connect_failure(self) -> str | None:
-        """Why this login's latest attempt to connect failed or is slow. The pool's time-out does not say."""
+        """Why this login's latest attempt to connect failed or is slow. The pool's time-out omits the cause."""
         return Session.last_failures.get(self._conninfo)
 
     def stats(self) -> PoolStats:

@@ -450,14 +450,14 @@ class RedriveAll(DeadFilter):
 
 
 class Redriven(Result, omit_defaults=True):
-    """The number of dead letters that were queued again. `skipped` counts the matches that could not be, if any."""
+    """The number of dead letters that were queued again. `skipped` counts the other matches, and is omitted if 0."""
 
     redriven: int
     skipped: int = 0
 
 
 def _format_redriven(result: Document) -> str:
-    hint = f", {result['skipped']} skipped (payload deleted or device retired)" if result.get("skipped") else ""
+    hint = f", {result['skipped']} skipped (no payload, retired device, or changed meanwhile)" if result.get("skipped") else ""
     return f"{result['redriven']} redriven{hint}"
 
 

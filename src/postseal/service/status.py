@@ -431,7 +431,7 @@ class Readiness:
         self._valid_until_s = max(began_s + PROBE_CACHE_S, self._clock())
 
     async def _probe(self, unconnected: set[Database]) -> str | None:
-        """Return the fault. `unconnected` is left with the pools whose login the probe was waiting for."""
+        """Return the fault. A pool is in `unconnected` while the probe waits for its connection."""
 
         async def run(database: Database, check: Callable[[Connection], Awaitable[None]]) -> None:
             async def on_connected(connection: Connection) -> None:
