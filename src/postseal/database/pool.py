@@ -387,10 +387,10 @@ class Database:
                     raise Unavailable(SHARE_USED) from None
                 self._timeouts += 1
             self._log_failure(error, kind)
-            if self.connect_failure and not self._was_used:  # A command can then report that it has not begun.
-                raise Unavailable(UNUSABLE) from NotConnected(self.connect_failure)
+            # With this cause, a command reports that it has not begun.
+            cause = NotConnected(self.connect_failure) if self.connect_failure and not self._was_used else None
             is_busy = isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.QueryCanceled)
-            raise Unavailable(BUSY if is_busy else UNUSABLE) from None
+            raise Unavailable(BUSY if is_busy else UNUSABLE) from cause
 
     @asynccontextmanager
     async def _borrow(self, wait_s: float) -> AsyncGenerator[Session]:

@@ -457,7 +457,8 @@ class Redriven(Result, omit_defaults=True):
 
 
 def _format_redriven(result: Document) -> str:
-    hint = f", {result['skipped']} skipped (no payload, retired device, or changed meanwhile)" if result.get("skipped") else ""
+    skipped = result.get("skipped")
+    hint = f", {skipped} skipped (no payload, retired device, or changed meanwhile)" if skipped else ""
     return f"{result['redriven']} redriven{hint}"
 
 
