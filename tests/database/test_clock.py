@@ -48,7 +48,7 @@ def shift_own_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
 
 def waits(access: Access, table: str = "queue") -> list[float]:
     """For how many seconds each delivery or intent still waits."""
-    statement = f"SELECT extract(epoch FROM due_at - clock_timestamp())::float8 FROM {table}"  # noqa: S608
+    statement = f"SELECT date_part('epoch', due_at) - date_part('epoch', clock_timestamp()) FROM {table}"  # noqa: S608
     with as_owner(access) as owner:
         return [wait_s for (wait_s,) in owner.execute(statement.encode())]
 

@@ -386,6 +386,7 @@ def test_missing_programs_say_what_to_install(tmp_path: Path, monkeypatch: pytes
 
 
 def test_unreachable_programs_are_copied_and_work(folder: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.delenv(embedded.FOLDER_VARIABLE, raising=False)
     wheel = embedded.find_binaries(None).bin.parents[2]
     hidden = folder / "hidden"
     hidden.mkdir(mode=0o700)
@@ -393,7 +394,6 @@ def test_unreachable_programs_are_copied_and_work(folder: Path, monkeypatch: pyt
         shutil.copytree(wheel / package, hidden / package, symlinks=True, ignore=embedded.NOT_COPIED)
     subprocess.run(["chmod", "-R", "go=", hidden], check=True)
     monkeypatch.setenv(embedded.FOLDER_VARIABLE, str(hidden / "embedded_postgres" / "pginstall" / "bin"))
-    put_made_home(folder / "copied")
     with start(folder / "copied") as server:
         assert query(server, "SELECT current_database()") == [("postseal",)]
         assert bool(list(server.home.glob("pgsql-*/embedded_postgres/pginstall/bin/postgres"))) == AS_ROOT

@@ -350,10 +350,11 @@ def test_an_applications_advisory_lock_does_not_block_migrations(
 def test_an_application_cannot_exhaust_an_embedded_database(empty: Access):
     with as_owner(empty) as owner:
         migrate(owner, prefix=empty.prefix, passfile=empty.passfile, embedded=True)
-        assert owner.execute("SHOW reserved_connections").fetchone() == ("100",)
-        usage = "SELECT pg_has_role(%s, 'pg_use_reserved_connections', 'USAGE')"
-        assert owner.execute(usage, [f"{empty.prefix}_{Part.INGEST}"]).fetchone() == (True,)
-        assert owner.execute(usage, [f"{empty.prefix}_enqueue"]).fetchone() == (False,)
+        if owner.info.server_version >= 160_000:
+            assert owner.execute("SHOW reserved_connections").fetchone() == ("100",)
+            usage = "SELECT pg_has_role(%s, 'pg_use_reserved_connections', 'USAGE')"
+            assert owner.execute(usage, [f"{empty.prefix}_{Part.INGEST}"]).fetchone() == (True,)
+            assert owner.execute(usage, [f"{empty.prefix}_enqueue"]).fetchone() == (False,)
     with psycopg.connect(empty.of(Part.ADMIN)) as admin:
         assert admin.execute("SHOW temp_file_limit").fetchone() == ("-1",)
     with new_application(empty) as login, psycopg.connect(login.conninfo, autocommit=True) as application:

@@ -186,7 +186,9 @@ async def test_a_client_that_freezes_keeps_no_locks(shared_access: Access, singl
     async def freeze(connection: Connection) -> None:
         backend = connection.info.backend_pid
         assert await (await connection.execute("SHOW idle_in_transaction_session_timeout")).fetchone() == ("10s",)
-        await connection.execute("SET LOCAL transaction_timeout = 0")
+        await connection.execute(
+            "SELECT set_config(name, '0', true) FROM pg_settings WHERE name = 'transaction_timeout'"
+        )
         if last == "exchange":
             await exchange(connection, [Statement(shorten)()])
         else:
@@ -225,13 +227,13 @@ class Gate:
 async def test_the_server_watches_for_a_client_that_vanishes(single: Database):
     """A Unix socket shows every TCP setting as 0, so only their source can be checked."""
 
-    async def read(connection: Connection) -> dict[str, str]:
+    async def read(connection: Connection) -> tuple[int, dict[str, str]]:
         settings = await connection.execute("SELECT name, setting FROM pg_settings WHERE source = 'session'")
-        return dict(await settings.fetchall())
+        return connection.info.server_version, dict(await settings.fetchall())
 
-    settings = await single.transact(read, tenant=None)
+    version, settings = await single.transact(read, tenant=None)
     assert {"tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout"} <= {*settings}
-    assert 0 < int(settings["transaction_timeout"]) < 15_000
+    assert (0 < int(settings.get("transaction_timeout", 0)) < 15_000) == (version >= 170_000)
 
 
 async def test_only_the_services_roles_give_up_on_a_server_within_seconds(access: Access):
