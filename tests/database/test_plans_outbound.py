@@ -44,7 +44,16 @@ from postseal.delivery.pending import (
     RESUME_WORKERS,
     SEND_NOW,
 )
-from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_CLAIMED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE
+from postseal.delivery.queue import (
+    CLAIM,
+    COUNT_LEASES,
+    EXPIRE_REPLACED,
+    FIND_CLAIMED,
+    FIND_REPLACEABLE,
+    READ_FENCES,
+    RENEW,
+    SETTLE,
+)
 from postseal.delivery.relay import (
     BLOCKED_DESTINATIONS,
     DROP_INTENTS,
@@ -162,6 +171,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("claim pull", CLAIM["pull"], claim_in("pull")),
     ("settle", SETTLE, [QUEUE, QUEUE, QUEUE, DESTINATION, DESTINATION, HEALTH, HEALTH]),
     ("read fences", READ_FENCES, [QUEUE]),
+    ("count leases", COUNT_LEASES, [("queue_push", {"tenant", "stream", "stage", "due_at"})]),
     ("find claimed", FIND_CLAIMED, [("queue_push", {"tenant", "stream", "stage"})]),
     ("renew", RENEW, [QUEUE, QUEUE]),
     ("destinations of a device", pull.DESTINATIONS, [NAME]),

@@ -237,3 +237,42 @@ def test_an_old_overload_does_not_slow_the_recovery_from_an_outage():
     for _ in range(3):
         flow.record(AttemptResult(), began_s=500.0, now_s=502.0)
     assert flow.room(502.0, 0) == 8
+
+
+def send_to_queueing_receiver(workers: int, work_s: float) -> int:
+    """Send a backlog for 20 minutes to a receiver with one thread that also serves abandoned requests.
+
+    The receiver stalls during the second minute. Return the number of successes after that.
+    """
+    in_flight = {Flow(16, 0.0): list[tuple[float, float]]() for _ in range(workers)}  # each request's start and end
+    idle_s, delivered, chance = 0.0, 0, Random(1)
+    for step in range(12_000):
+        now_s = step / 10
+        idle_s = max(idle_s, 120 if now_s > 60 else 0, now_s)
+        for flow, requests in chance.sample([*in_flight.items()], workers):
+            for began_s, ends_s in [each for each in requests if min(each[1], each[0] + 15) <= now_s]:
+                requests.remove((began_s, ends_s))
+                flow.record(AttemptResult(None if ends_s <= now_s else Code.SEND_TIMEOUT), began_s=began_s, now_s=now_s)
+                delivered += 120 < ends_s <= now_s
+            if flow.shared_limit:
+                flow.on_counted(sum(map(len, in_flight.values())), now_s)
+            for _ in range(flow.room(now_s, len(requests))):
+                requests.append((now_s, idle_s := idle_s + work_s))
+    return delivered
+
+
+@pytest.mark.parametrize(("workers", "work_s"), [(4, 0.5), (4, 0.9), (8, 0.2), (8, 0.9)])
+def test_several_workers_let_the_queue_of_a_receiver_drain(workers: int, work_s: float):
+    """Together they sent faster than the receiver worked, so every request timed out in its queue, forever."""
+    assert send_to_queueing_receiver(workers, work_s) * work_s > 0.6 * 1080
+
+
+def test_the_timeouts_of_other_workers_do_not_keep_a_worker_out():
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(), began_s=0.0, now_s=0.9)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=1.0, now_s=16.0)
+    rooms = list[int]()
+    for now_s in (17.0, 315.0, 316.0, 317.0):
+        flow.on_counted(16, now_s)
+        rooms.append(flow.room(now_s, 0))
+    assert rooms == [0, 0, 1, 0]

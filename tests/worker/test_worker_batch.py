@@ -711,3 +711,26 @@ async def test_a_refused_address_is_our_fault_for_three_days(access: Access, dat
             assert await run_batch(batch_worker(database, sender)) == expected
             fail_for_days(access)
             make_all_due(access)
+
+
+async def test_workers_share_one_limit_while_every_push_times_out(access: Access, database: Database):
+    destination, clock = make_destination(access, queued=1), StillClock()
+    answers = [(0.1, AttemptResult())] * 100 + [(15.0, AttemptResult(Code.SEND_TIMEOUT)), (0.75, AttemptResult())]
+
+    async def answer(_request: PushRequest) -> AttemptResult:
+        duration_s, result = answers.pop()
+        clock.now_s += duration_s
+        return result
+
+    async def push(count: int) -> int:
+        fill(access, destination, count)
+        clock.now_s += 100
+        return (await run_batch(limited)).claimed
+
+    limited = batch_worker(database, FakeSender(answer), clock=clock)
+    assert (await push(0), await push(1)) == (1, 1)
+    fill(access, destination, 9, due_in_s=600)
+    sql(access, "UPDATE queue SET stage = 'leased', token = gen_random_uuid() WHERE stage = 'fresh'")
+    sql(access, "UPDATE queue SET due_at = now() + interval '1 day'")
+    assert await push(16) == 10 - 9
+    assert await push(0) > 1

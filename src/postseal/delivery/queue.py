@@ -462,6 +462,20 @@ async def settle(
     )
 
 
+COUNT_LEASES: LiteralString = """
+SELECT w.stream, (
+    SELECT count(*) FROM queue q
+    WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'push' AND q.stage = 'leased' AND q.due_at > now()
+)
+FROM unnest(%(streams)s::bigint[]) AS w (stream)
+"""
+
+
+async def count_leases(connection: Connection, tenant: str, streams: Sequence[int]) -> dict[int, int]:
+    """Count the pushes that all workers have in flight, by stream."""
+    return dict(await _execute(connection, COUNT_LEASES, {"tenant": tenant, "streams": list(streams)}))
+
+
 FIND_CLAIMED: LiteralString = """
 SELECT q.stream, q.sequence, q.attempt
 FROM (SELECT DISTINCT unnest(%(streams)s::bigint[])) AS w (stream)

@@ -339,6 +339,10 @@ class Concurrency:
             self._flow_order[tenant].append(stream)
         return flow
 
+    def find_shared_flows(self, tenant: str, streams: Sequence[int]) -> dict[int, Flow]:
+        """Return the flows that have a limit for all workers together, by stream."""
+        return {stream: flow for stream in streams if (flow := self._flows.get((tenant, stream))) and flow.shared_limit}
+
     def _evict_flow(self) -> None:
         """Forget the oldest flow of the tenant that has the most flows."""
         tenant, streams = max(self._flow_order.items(), key=lambda item: len(item[1]))

@@ -354,6 +354,10 @@ class Worker:
             return dues
         self._limited_until_s.pop(tenant, None)
         streams, failing = [due.stream for due in dues], {due.stream for due in dues if due.is_failing}
+        if shared := self._concurrency.find_shared_flows(tenant, streams):
+            count = partial(queue.count_leases, tenant=tenant, streams=list(shared))
+            for stream, leased in (await self._database.transact(count, tenant=tenant)).items():
+                shared[stream].on_counted(leased, self._clock())
         permits = Counter(self._concurrency.acquire(tenant, streams, queue.MAX_CLAIMED, failing))
         if not permits:
             return dues

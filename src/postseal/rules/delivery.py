@@ -194,6 +194,11 @@ UNLIMITED_GROWTH = 50.0  # the rate limit is dropped after growing by this facto
 RATE_WINDOW_S = 10.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 DURATION_DECAY = 0.8  # each pause discounts the duration of the latest success, so probing for overload ends
+DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
+ASSUMED_DURATION_S = 0.5  # of a request, if none has succeeded yet
+ASSUMED_GROWTH_S = 150.0  # each such period of timeouts adds a second to that assumption
+RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
+LONGEST_TURN_S = 300.0  # a worker sends one request after waiting this long for the others
 CLAIM_AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
 
 
@@ -214,6 +219,8 @@ class Flow:
     * A timeout does the same only if the receiver is so slow that our concurrent requests can explain it. Otherwise
       the payload may be the cause, and probing with such payloads would block the other deliveries. A receiver whose
       speed is still unknown gets one probe.
+    * A receiver may still work on requests that have timed out. Until a request succeeds again, all workers together
+      therefore keep to `shared_limit`, which lets the receiver's queue drain.
     * After an overload, concurrency returns quickly to half its earlier level, and then grows by one in each round of
       requests, like TCP's congestion window (RFC 5681, section 3.1).
 
@@ -224,12 +231,16 @@ class Flow:
     def __init__(self, concurrency: int, now_s: float, resumes: int = 0) -> None:
         self.resumes = resumes
         self.paused_until_s = -inf
+        self.shared_limit: int | None = None
+        self._shared_room, self._counted_s = 0, -inf
+        self._timing_out_s = self._had_turn_s = inf  # the first timeout since the latest success, and the latest turn
         self._concurrency = concurrency
         self._limit: float = concurrency
         self._safe_limit: float = concurrency  # the limit doubles up to this level, and then grows slowly
         self._pauses = 0  # since the last success
         self._paused_s = self._succeeded_s = -inf  # the times of the latest pause and the latest success
         self._duration_s = 0.0  # of the latest success
+        self._decay = 1.0  # discounts that duration
         self._accepted = 0.0  # successes since `_since_s`
         self._since_s = now_s
         self._refused_s: float | None = None  # the time of the refusal, until the new rate is set
@@ -246,10 +257,20 @@ class Flow:
             return 0
         rate = self._rate_at(now_s)
         left = int(self._limit) - in_flight
+        if self.shared_limit and now_s - self._counted_s < RECOUNT_S:
+            left = min(left, self._shared_room)
         if rate is None:
             return left
         ahead_s = now_s + CLAIM_AHEAD_S - max(now_s, self._next_s)
         return min(left, 1 + int(ahead_s * rate)) if ahead_s > 0 else 0
+
+    def on_counted(self, leased: int, now_s: float) -> None:
+        """Record the number of all workers' leases. Call this before each claim while `shared_limit` is set."""
+        # The timeouts of a worker with a broken network must not keep the others out.
+        is_overdue = now_s - self._had_turn_s >= LONGEST_TURN_S
+        self._shared_room, self._counted_s = max((self.shared_limit or 0) - leased, int(is_overdue)), now_s
+        if self._shared_room:
+            self._had_turn_s = now_s
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
@@ -269,6 +290,7 @@ class Flow:
         if attempted.delivered:
             self._accept(began_s, now_s)
             return None
+        self._limit_all_workers(attempted, began_s, now_s)
         is_overloaded = attempted.code is Code.SEND_TIMEOUT and self._can_load_explain(now_s - began_s)
         is_refusal = attempted.throttled or attempted.status == HTTPStatus.SERVICE_UNAVAILABLE
         if is_refusal:
@@ -298,18 +320,25 @@ class Flow:
         self.paused_until_s = now_s + pause_s
         if not is_refusal:
             self._limit = 1
-            self._duration_s *= DURATION_DECAY
+            self._decay *= DURATION_DECAY
             return None
         self._refused_s = now_s
         if self._accepted:  # Otherwise the previous pause was too short, which says nothing about the rate.
             self._set_growth(pause_s, now_s)
         return Pause(pause_s, is_first) if attempted.throttled else None
 
+    def _limit_all_workers(self, attempted: AttemptResult, began_s: float, now_s: float) -> None:
+        """Set `shared_limit` for a receiver with one thread, if nothing succeeded during a request that timed out."""
+        if attempted.code is Code.SEND_TIMEOUT and not attempted.ours and began_s >= self._succeeded_s:
+            self._timing_out_s, self._had_turn_s = min(self._timing_out_s, now_s), now_s
+            duration_s = self._duration_s or ASSUMED_DURATION_S + (now_s - self._timing_out_s) / ASSUMED_GROWTH_S
+            self.shared_limit = max(1, int(DRAIN_LOAD * (now_s - began_s) / duration_s))
+
     def _can_load_explain(self, timeout_s: float) -> bool:
         """Return whether our concurrent requests may have caused a timeout."""
         if self._succeeded_s == -inf:
             return not self._pauses
-        return self._duration_s * self._concurrency > timeout_s
+        return self._duration_s * self._decay * self._concurrency > timeout_s
 
     def _raise_limit(self) -> None:
         self._limit = min(self._concurrency, max(min(2 * self._limit, self._safe_limit), self._limit + 1 / self._limit))
@@ -337,7 +366,8 @@ class Flow:
         return START_SHARE + ((now_s - self._resumed_s) / self._growth_s) ** 3
 
     def _accept(self, began_s: float, now_s: float) -> None:
-        self._pauses = 0
+        self._pauses, self._decay = 0, 1.0
+        self.shared_limit, self._timing_out_s = None, inf
         self._succeeded_s, self._duration_s = now_s, now_s - began_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._raise_limit()
