@@ -115,6 +115,14 @@ def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -
         assert not fault(site)
 
 
+@pytest.mark.parametrize("relation", ["audit_events", "payloads", "queue_push"])
+def test_a_missing_file_fails_readiness_before_a_request_does(site: Site, relation: str) -> None:
+    """A tablespace was not mounted."""
+    with as_owner(site.access) as owner:
+        owner.execute("UPDATE pg_class SET relfilenode = 2000000000 WHERE oid = %s::regclass", [relation])
+    assert fault(site)
+
+
 def test_row_level_security_that_hides_a_table_fails_readiness(site: Site) -> None:
     with as_owner(site.access) as owner:
         owner.execute("ALTER TABLE credentials ENABLE ROW LEVEL SECURITY")

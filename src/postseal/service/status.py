@@ -351,6 +351,9 @@ BEGIN
         BEGIN
             EXECUTE 'LOCK TABLE ' || used
                     || CASE WHEN is_written THEN ' IN ROW EXCLUSIVE MODE' ELSE ' IN ACCESS SHARE MODE' END;
+            IF has_table_privilege(used, 'SELECT') THEN  -- Planning opens the files of the table and its indexes.
+                EXECUTE 'SELECT FROM ' || used || ' LIMIT 0';
+            END IF;
             RAISE 'release the lock';
         EXCEPTION WHEN raise_exception THEN NULL;
         END;
