@@ -323,8 +323,9 @@ async def test_a_distant_receiver_with_two_addresses_needs_one_connect(
     assert len(tried) == 1
 
 
-def test_missing_route_is_our_fault():
-    result = classify_error(OSError(errno.ENETUNREACH, ""), "acme", connected=False, sent=False)
+@pytest.mark.parametrize("number", [errno.ENETUNREACH, errno.EINVAL, errno.EACCES])
+def test_missing_route_is_our_fault(number: int):
+    result = classify_error(OSError(number, ""), "acme", connected=False, sent=False)
     assert (result.code, result.ours) == (Code.CONNECT_FAILED, True)
     assert "no route" in str(result.advice)
 
