@@ -10,7 +10,7 @@ from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import destinations
-from postseal.delivery.destination_secrets import TARGET_TTL_S, Target, Targets
+from postseal.delivery.destination_secrets import TARGET_TTL_S, Target, Targets, load_key_at_start
 from postseal.delivery.push.secrets import DeploymentKey, for_receiver
 from postseal.private_files import write_private
 from postseal.registry.operation import Operator
@@ -18,6 +18,14 @@ from postseal.rules.delivery import Code
 from postseal.settings import Settings
 
 pytestmark = pytest.mark.anyio
+
+
+async def test_a_missing_grant_does_not_prevent_the_start(access: Access, database: Database, tmp_path: Path):
+    """A restarted server process crashed in a loop, so `/readyz` could not name the fault."""
+    settings = Settings(data_dir=tmp_path)
+    await load_key_at_start(settings, database)
+    sql(access, "REVOKE ALL ON deployment_key FROM postseal_delivery")
+    assert isinstance(await load_key_at_start(settings, database), DeploymentKey)
 
 
 async def test_a_secret_encrypted_with_a_lost_key_is_skipped(access: Access):

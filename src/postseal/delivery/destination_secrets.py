@@ -16,6 +16,7 @@ import psycopg
 import structlog
 from msgspec import Meta
 from psycopg import sql
+from psycopg.errors import InsufficientPrivilege
 
 from postseal.database.embedded import home_of
 from postseal.database.pool import Connection, Database
@@ -89,7 +90,7 @@ async def load_key_at_start(settings: Settings, database: Database) -> Deploymen
     """Load the deployment key, without checking its fingerprint during a database outage. Raises StartupError."""
     try:
         return deployment_key(settings, await database.transact(read_fingerprint, tenant=None))
-    except Unavailable:
+    except (Unavailable, InsufficientPrivilege):  # The process must start, so that `/readyz` can name the fault.
         return load_deployment_key(deployment_key_file(settings), make=False)
 
 
