@@ -31,8 +31,10 @@ from postseal.errors import StartupError
 from postseal.limits import Cache, read_in_slice
 from postseal.urls import split_server_url
 
-NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
-NO_ROUTE |= {errno.EINVAL, errno.EACCES}  # Linux reports these for `blackhole` and `prohibit` routes.
+NO_ROUTE = {
+    *(errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT),
+    *(errno.EINVAL, errno.EACCES),  # Linux reports these for `blackhole` and `prohibit` routes.
+}
 MAX_HEAD_BYTES = 32_768
 MAX_BODY_BYTES = 65_536
 MAX_VALUE_BYTES = 1_024
