@@ -221,6 +221,15 @@ def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine,
     assert operator("stream", "show", tenant, "apollo", "d1", "--json").document["missing"] == []
 
 
+def test_init_says_that_heartbeats_have_replaced_lost_events(device: Machine):
+    """Regression: only a successful `sync` said so."""
+    with closing(sqlite3.connect(device.home / "device.db")) as database, database:
+        database.execute("UPDATE streams SET next = next + 2")
+    command = [Path(sys.executable).with_name("postseal"), "device", "init", "--recover", "--home", device.home]
+    ran = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "events missing from both the service and this device: 2" in ran.stderr
+
+
 def test_events_from_stdin_are_queued_atomically(device: Machine):
     lines = device("send", "heartbeat", "-", "--json", stdin=f"{HEARTBEAT}\n\n{HEARTBEAT}\n").lines
     assert [sent["sequence"] for sent in lines] == [1, 2]
@@ -403,14 +412,10 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
     [
         (SyncReport(acknowledged=3, lost=2), "requeued 2 that the service had lost; sent 3; pending 0\n"),
         (SyncReport(lost=1, pending=1), "requeued 1 that the service had lost; sent 0; pending 1\n"),
-        (
-            SyncReport(acknowledged=3, filled=2),
-            "sent 3; pending 0\npostseal: events missing from both the service and this device: 2. ",
-        ),
     ],
-    ids=["again", "not yet", "gone"],
+    ids=["again", "not yet"],
 )
-def test_sync_distinguishes_recovered_from_lost_events_after_a_restore(
+def test_sync_counts_the_events_that_it_resends_after_a_restore(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, report: SyncReport, output: str
 ):
     monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(SimpleNamespace(sync=lambda **_: report)))

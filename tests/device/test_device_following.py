@@ -2,14 +2,16 @@
 
 import time
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from plane import Plane, pending, send
 
 from postseal.device import Device, sync
 from postseal.device import home as home_module
-from postseal.device.home import FileLock
+from postseal.device.home import FileLock, Home
 from postseal.errors import Busy
 
 STEP_S = 20.0
@@ -66,4 +68,28 @@ def test_receive_does_not_wait_for_the_backlog_of_another_sync(plane: Plane, dev
     send(device, *range(1, 9))
     plane.deliver("sensor")
     attempts = other_sync(lambda: acknowledge(device), 50)
-    assert (device.receive(print).handled, len(attempts)) == (1, 2)
+    assert device.receive(print).handled == 1
+    assert len(attempts) <= 3
+
+
+def test_receive_returns_once_another_sync_has_sent_its_result(
+    plane: Plane, device: Device, other_sync: Follow, caplog: pytest.LogCaptureFixture
+):
+    """Regression: it waited 30 s for the lock, while the other sync was stuck on another project."""
+    plane.deliver("sensor")
+    other_sync(lambda: device._store.write("UPDATE events SET state = 'acknowledged'"), 50)
+    assert (device.receive(print).handled, caplog.messages) == (1, [])
+
+
+def test_a_busy_application_gives_way_to_a_waiting_sync(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the application took the lock again at once, so the sync failed after 30 s."""
+    monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0)
+    monkeypatch.setattr(home_module, "GIVE_WAY_S", 600)
+    application, stop = Home(home), Mock()
+    with application.lock("syncing"):
+        application.give_way(stop)
+        assert not stop.wait.called
+        with pytest.raises(Busy):
+            device.sync()
+    application.give_way(stop)
+    assert stop.wait.called

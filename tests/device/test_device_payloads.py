@@ -4,10 +4,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from plane import Opened, Plane, send
+from hostile import answer, between, listening
+from plane import Opened, Plane, send, set_url
 
 from postseal.device import Device, Event, outbox, sync
-from postseal.errors import EventInvalid
+from postseal.errors import EventInvalid, Unreachable
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
 
@@ -46,6 +47,21 @@ def test_events_of_an_unknown_kind_wait_and_then_arrive_once_in_order(
     assert list(map(float, readings(plane, "celsius"))) == values
     assert plane.cursor("sensor") == (12, 12)
     assert device.outbox.unknown_kinds() == {"acme.later"}
+
+
+def test_a_sync_fails_if_it_cannot_send_the_events_that_it_has_requeued(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: it reported that nothing was pending."""
+    monkeypatch.setattr(sync, "KINDS_INTERVAL_S", 0)
+    device.send(KIND, {"celsius": 21.5})
+    assert device.sync().rejected == 1
+    define(plane)
+    gateway = between(plane.url, lambda request: answer("502 Bad Gateway") if b"/batch" in request else None)
+    with listening(gateway) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            device.sync(retry_for_s=0)
 
 
 def test_a_payload_above_the_service_limit_does_not_stop_the_others(plane: Plane, device: Device):

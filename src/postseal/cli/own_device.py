@@ -38,7 +38,7 @@ from postseal.device.handling import remove_markers
 from postseal.device.home import Home, condition_log, file_error
 from postseal.device.identity import read_identity
 from postseal.device.repair import can_repair
-from postseal.device.sender import EVENTS_LOST, explain_blocked, rejected_condition
+from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
 from postseal.device.system import start_timer
 from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Unreachable
@@ -274,8 +274,6 @@ def _sync(args: Namespace) -> None:
             fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
     _print(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
-    if report.filled:
-        say(EVENTS_LOST % report.filled)
     for project, reason in report.blocked.items():
         say(". ".join(explain_blocked(project, reason)))
     if report.rejected:

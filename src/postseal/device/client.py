@@ -110,11 +110,10 @@ class _Workers:
         ]
         start_upkeep = partial(upkeep.start, steps, stop)
         stop_sending = stop if needed is None else threading.Event()  # The upkeep outlasts a sync that ends early.
-        follows = waits and needed is None  # `receive` must not wait for the backlog of another sync.
         try:
             with tracing.span("sync", "CLIENT"):
                 result = syncer.sync(
-                    retry_for_s=retry_for_s, stop=stop_sending, upkeep=start_upkeep, needed=needed, follows=follows
+                    retry_for_s=retry_for_s, stop=stop_sending, upkeep=start_upkeep, needed=needed, follows=waits
                 )
                 tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
         except NotEnrolled:
@@ -252,9 +251,8 @@ class Device:
         self._workers.syncer.end_pauses()
         result = self._sync(retry_for_s, stop, needed, waits=True)
         if self._workers.upkeep.has_found_work:
-            with suppress(DeviceError):  # The next sync continues.
-                result.add(retried := self._sync(0.0, stop, needed, waits=True))
-                result.pending, result.blocked = retried.pending, retried.blocked
+            result.add(retried := self._sync(retry_for_s, stop, needed, waits=True))
+            result.pending, result.blocked = retried.pending, retried.blocked
         return result
 
     def _sync(
@@ -273,6 +271,7 @@ class Device:
 
         `handler` is a function, or a mapping from kinds to functions. Its return value, None or a dict of up to 16 KiB
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
+        A result leaves after its project's earlier events, so a backlog delays the return. `connected` does not wait.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
         stop, is_late = threading.Event(), threading.Event()
@@ -297,7 +296,10 @@ class Device:
             raise
         renew()
         with suppress(DeviceError):  # The results stay in the outbox, and the next call tries again.
-            unsent = self.outbox.projects_with_results()
+            is_syncing = FileLock(
+                self._home.root / "syncing"
+            ).is_held()  # That sync sends the results of earlier calls.
+            unsent = set[str]() if is_syncing else self.outbox.projects_with_results()
             if unsent or report.claimed > report.deferred:
                 self._sync_now(0.0, report.projects | unsent)
         return report

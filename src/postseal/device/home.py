@@ -202,6 +202,7 @@ class Home:
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.progress = self.root / "progress"  # A sync stamps this file at its start, and every few seconds.
+        self.waiting = self.root / "waiting"  # A sync stamps this file to ask another for the `syncing` lock.
         self.conditions = Conditions(self.root)
         self._gives_way_until_s = -math.inf
 
@@ -286,8 +287,11 @@ class Home:
         self._gives_way_until_s = time.monotonic() + min(held_s, GIVE_WAY_S)
 
     def give_way(self, stop: threading.Event) -> None:
-        """Wait as planned, or briefly for a caller of `pause_syncing`. A busy application leaves no gap otherwise."""
-        if FileLock(self.root / "reconfiguring").is_held():
+        """Wait as planned, or briefly for a caller that waits. A busy application leaves no gap otherwise."""
+        is_awaited = FileLock(self.root / "reconfiguring").is_held()
+        with suppress(OSError):
+            is_awaited = is_awaited or abs(read_stamp_age_s(self.waiting)) < GIVE_WAY_S
+        if is_awaited:
             stop.wait(GIVE_WAY_S)
         elif (wait_s := self._gives_way_until_s - time.monotonic()) > 0:
             stop.wait(wait_s)

@@ -29,6 +29,7 @@ from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, condition_log
 from postseal.device.http import NEW_CODE, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
+from postseal.device.logs import get_logger
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.responses import HiddenRefusal, Response, Unsigned
 from postseal.device.store import Store, retry_repaired
@@ -85,6 +86,8 @@ BLOCKED: Final = {
     "schema_version_unsupported": ("the service uses another protocol version", "Update this device or the service."),
     **{reason: (problem, NEW_CODE) for reason, problem in KEY_PROBLEMS.items()},
 }
+
+_log = get_logger("postseal.device")
 
 
 def explain_blocked(project: str, reason: str) -> tuple[str, str]:
@@ -433,14 +436,16 @@ class Sender:
             missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
             try:
                 self._outbox.requeue_repeats(project, remote.contiguous_through, remote.highest)
-                report.lost += self._outbox.requeue(project, missing)
+                if lost := self._outbox.requeue(project, missing):
+                    report.lost += lost
+                    condition_log.warning("%s: resending %d events that the service has lost", project, lost)
             except (OutboxFull, HomeUnusable):
                 if remote.contiguous_through < stream.contiguous:
                     self.gap_cause = "the service has lost events"
                 raise
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
-                condition_log.warning("%s: %s", project, EVENTS_LOST % filled)
+                _log.warning("%s: %s", project, EVENTS_LOST % filled)  # No condition or report may remain to show this.
             with suppress(OutboxFull):
                 self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
         self._reconciled_inode = self._store.inode
@@ -537,7 +542,7 @@ class Sender:
         batcher.suspects, batcher.is_probing = {}, False  # The control requests served as the probe.
         batcher.evidence[event.number] += 1
         if batcher.evidence[event.number] >= MIN_LOSSES:
-            refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
+            refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall stopped it, or the link is too slow for it")
             self._count(self._outbox.settle([(event, refused)], 0), report)
             batcher.forget([event])
             batcher.beyond_window = 0  # The filler goes next, and moves the window.

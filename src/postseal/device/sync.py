@@ -128,7 +128,7 @@ class Syncer:
         """Send the pending events unless `stop` is set. A project gives up after `retry_for_s` without progress.
 
         With `needed`, the sync sets `stop` after a round that leaves only other projects unfinished.
-        With `follows`, the wait for the lock does not time out while another sync is sending the same events.
+        With `follows`, it watches another sync that has the lock. See `_follow`.
         """
         report, locked_s, is_complete = SyncReport(), math.inf, False
 
@@ -138,7 +138,7 @@ class Syncer:
             if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
                 stop.set()
 
-        has_progressed = self._watch_progress() if follows else bool
+        has_progressed = self._follow(needed, stop) if follows else bool
         self._home.give_way(stop)
         try:
             with (
@@ -165,18 +165,27 @@ class Syncer:
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
-    def _watch_progress(self) -> Callable[[], bool]:
-        """Return a check whether another sync has sent some of the events that were pending at the first check."""
+    def _follow(self, needed: set[str] | None, stop: threading.Event) -> Callable[[], bool]:
+        """Return a check whether another sync has sent some of the events that were pending at the first check.
+
+        Each check also asks that sync to give way. With `needed`, only the results of those projects matter:
+        the check reports no progress, and sets `stop` once they have left.
+        """
         newest, left, counted_s = None, 0, -math.inf
 
         def has_progressed() -> bool:
             nonlocal newest, left, counted_s
             before = left
+            if needed is None:
+                stamp(self._home.waiting)
             if time.monotonic() - counted_s >= FOLLOW_S:
                 counted_s = time.monotonic()
                 with suppress(DeviceError):  # The other sync reports an unreadable outbox.
-                    newest = self._outbox.newest_number() if newest is None else newest
-                    left = self._outbox.count_pending(newest)
+                    if needed is None:
+                        newest = self._outbox.newest_number() if newest is None else newest
+                        left = self._outbox.count_pending(newest)
+                    elif needed.isdisjoint(self._outbox.projects_with_results()):
+                        stop.set()
             return left < before
 
         return has_progressed
