@@ -127,7 +127,8 @@ CROSS JOIN LATERAL (
 ) AS d
 """
 STILL_WAITING: LiteralString = """
-SELECT stream FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = ANY (%(streams)s) AND number = %(number)s
+SELECT w.stream FROM unnest(%(streams)s::bigint[]) AS w (stream)
+WHERE (SELECT true FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = w.stream AND number = %(number)s)
 """
 
 

@@ -106,7 +106,11 @@ SKIP_LOST: LiteralString = """
 WITH behind AS MATERIALIZED (
     SELECT tenant, stream, project, destination, highest,
            greatest(highest + 1000000, floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint) AS through
-    FROM destinations WHERE tenant = %(tenant)s AND stream = ANY (%(streams)s)
+    FROM (SELECT DISTINCT unnest(%(streams)s::bigint[])) AS w (wanted)
+    CROSS JOIN LATERAL (
+        SELECT * FROM destinations WHERE tenant = %(tenant)s AND stream BETWEEN w.wanted AND w.wanted
+        ORDER BY stream LIMIT 1
+    ) AS d
 ), audited AS (
     INSERT INTO audit_events (tenant, project, account, action, outcome, detail, correlation_id)
     SELECT tenant, project, 'controlplane', 'destination.skip', 'done',

@@ -19,7 +19,7 @@ planner only one choice, which the plan tests check:
   equality, the planner scans a whole index if the table had one row at planning time.
 * Joins never use a row range, `(q.a, q.b) BETWEEN …`. Before PostgreSQL 18, that scan continues to the end of `q.a`.
 * A list of keys is joined with `unnest`. Before PostgreSQL 17, `q.b = ANY (list)` may become a filter.
-* Lookups in a table with several unique indexes use `ORDER BY ... LIMIT 1` to select the right index.
+* Lookups in a table with several unique indexes use `c BETWEEN x AND x ORDER BY c LIMIT 1` to select the right index.
 """
 
 from collections import Counter

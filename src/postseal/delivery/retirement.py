@@ -12,10 +12,19 @@ from postseal.registry.operation import Operator, operation
 from postseal.registry.streams import COLUMNS, stream_of
 
 LOCK_DESTINATIONS: LiteralString = """
-SELECT project, stream, highest FROM destinations
-WHERE tenant = %(tenant)s AND project = ANY (%(projects)s) AND destination = %(device)s AND mode = 'pull'
-  AND disabled_reason IS DISTINCT FROM 'deleted'
-ORDER BY stream FOR NO KEY UPDATE
+SELECT d.project, d.stream, d.highest FROM (
+    SELECT (
+        SELECT stream FROM destinations WHERE tenant = %(tenant)s AND project = own.project
+          AND destination BETWEEN %(device)s AND %(device)s ORDER BY destination LIMIT 1
+    )
+    FROM (SELECT DISTINCT unnest(%(projects)s::text[])) AS own (project) ORDER BY 1
+) AS wanted (stream)
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations
+    WHERE tenant = %(tenant)s AND stream = wanted.stream AND mode = 'pull'
+      AND disabled_reason IS DISTINCT FROM 'deleted'
+    FOR NO KEY UPDATE
+) AS d
 """
 DISABLE_DESTINATION: LiteralString = """
 UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = 'retired'

@@ -76,8 +76,11 @@ WHERE tenant = %(tenant)s
   AND (rejected > 0 OR (reported_at IS NULL AND refused > 0 AND day = (now() AT TIME ZONE 'UTC')::date))
 """
 REJECTS_COMMANDS: LiteralString = """
-SELECT destination, project FROM destinations d
-WHERE tenant = %(tenant)s AND project = ANY (%(scope)s) AND mode = 'pull' AND highest > 0
+SELECT d.destination, wanted.project FROM unnest(%(scope)s::text[]) AS wanted (project)
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations WHERE tenant = %(tenant)s AND project = wanted.project ORDER BY destination
+) AS d
+WHERE mode = 'pull' AND highest > 0
   AND (SELECT true FROM settlements s
        WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.state = 'dead' AND s.code IN ('rejected', 'invalid')
        ORDER BY s.settled_at DESC LIMIT 1)
@@ -123,23 +126,27 @@ CROSS JOIN LATERAL (
 ORDER BY page.producer
 """
 
-# Restricts a query to the projects in `scope`. ORDER BY keeps the lookup on its index if the statistics are stale.
+# Restricts a query to the projects in `scope`. With `project = ANY (scope)`, each lookup might read the whole tenant.
 FIND_PAGE: LiteralString = """
 SELECT DISTINCT found.device
 FROM ({query}) AS found (device, project)
 CROSS JOIN LATERAL (
-    SELECT s.project, s.retired FROM streams s
-    WHERE s.tenant = %(tenant)s AND s.project = ANY (%(scope)s) AND s.producer = found.device
-      AND s.project = coalesce(found.project, s.project)
-    ORDER BY s.project, s.producer
+    SELECT FROM unnest(%(scope)s::text[]) AS own (project)
+    WHERE own.project = coalesce(found.project, own.project) AND (
+        SELECT %(with_retired)s OR NOT retired FROM streams
+        WHERE tenant = %(tenant)s AND project = own.project AND producer BETWEEN found.device AND found.device
+        ORDER BY producer LIMIT 1
+    )
+    LIMIT 1
 ) AS s
-WHERE found.device > %(after)s AND (%(with_retired)s OR NOT s.retired) ORDER BY found.device LIMIT %(limit)s
+WHERE found.device > %(after)s ORDER BY found.device LIMIT %(limit)s
 """
 FIND_AMONG: LiteralString = """
 SELECT wanted.device FROM unnest(%(devices)s::text[]) AS wanted (device)
 CROSS JOIN LATERAL (
     SELECT FROM ({query}) AS found (device, project)
-    WHERE found.device = wanted.device AND (found.project IS NULL OR found.project = ANY (%(scope)s)) LIMIT 1
+    WHERE found.device BETWEEN wanted.device AND wanted.device
+      AND (found.project IS NULL OR found.project = ANY (%(scope)s)) LIMIT 1
 ) AS matches
 """
 
@@ -189,10 +196,12 @@ CROSS JOIN LATERAL (
     WHERE tenant = %(tenant)s AND device = wanted.device LIMIT 1
 ) AS d
 CROSS JOIN LATERAL (
-    SELECT array_agg(project) AS projects, sum(highest - contiguous - bit_count(above))::bigint AS gaps
-    FROM (
-        SELECT * FROM streams WHERE tenant = %(tenant)s AND project = ANY (%(scope)s) AND producer = d.device
-        ORDER BY project, producer
+    SELECT array_agg(own.project ORDER BY own.project) AS projects,
+           sum(highest - contiguous - bit_count(above))::bigint AS gaps
+    FROM unnest(%(scope)s::text[]) AS scope (project)
+    CROSS JOIN LATERAL (
+        SELECT * FROM streams WHERE tenant = %(tenant)s AND project = scope.project
+          AND producer BETWEEN d.device AND d.device ORDER BY producer LIMIT 1
     ) AS own
 ) AS s
 CROSS JOIN LATERAL (
@@ -211,9 +220,13 @@ CROSS JOIN LATERAL (
                     SELECT FROM settlements WHERE tenant = t.tenant AND stream = t.stream AND state = 'dead'
                     ORDER BY settled_at LIMIT 1000
                ) AS dead)
-        FROM destinations t
-        WHERE tenant = %(tenant)s AND project = ANY (s.projects) AND destination = d.device AND mode = 'pull'
-        ORDER BY project, destination
+        FROM unnest(s.projects) AS joined (project)
+        CROSS JOIN LATERAL (
+            SELECT * FROM destinations
+            WHERE tenant = %(tenant)s AND project = joined.project
+              AND destination BETWEEN d.device AND d.device ORDER BY destination LIMIT 1
+        ) AS t
+        WHERE mode = 'pull'
     ) AS own (pending, failed)
 ) AS commands
 ORDER BY d.device

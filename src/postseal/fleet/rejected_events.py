@@ -104,22 +104,26 @@ async def retry_rejected_events(operator: Operator, request: EventsToRetry) -> S
 
 
 FIND_DUE_COMMANDS: LiteralString = """
-SELECT d.project, starts_with(v.idempotency_key, %s), q.due_at <= now() - make_interval(secs => %s)
-FROM destinations d
+SELECT d.project, starts_with(v.idempotency_key, %(prefix)s), q.due_at <= now() - make_interval(secs => %(overdue_s)s)
+FROM unnest(%(projects)s::text[]) AS own (project)
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations WHERE tenant = %(tenant)s AND project = own.project
+      AND destination BETWEEN %(device)s AND %(device)s ORDER BY destination LIMIT 1
+) AS d
 CROSS JOIN LATERAL (
     SELECT sequence, due_at FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1
 ) AS q
 JOIN deliveries v ON (v.tenant, v.stream, v.sequence) = (d.tenant, d.stream, q.sequence)
-WHERE d.tenant = %s AND d.project = ANY (%s) AND d.destination = %s AND d.mode = 'pull' AND d.disabled_at IS NULL
-  AND q.due_at <= now()
-ORDER BY d.project, d.destination
+WHERE d.mode = 'pull' AND d.disabled_at IS NULL AND q.due_at <= now()
+ORDER BY d.project
 """
 
 
 async def check_due_commands(device: VerifiedIdentity, connection: Connection) -> ReportReceipt:
     """Tell a device whether the first command in any of its queues is a retry command, or is overdue."""
     await connection.execute(f"SELECT {SET_PLANS}")
-    values = (KEY_PREFIX, OVERDUE_S, device.tenant, list(device.projects), device.device)
+    values = {"tenant": device.tenant, "projects": list(device.projects), "device": device.device}
+    values |= {"prefix": KEY_PREFIX, "overdue_s": OVERDUE_S}
     rows = await (await connection.execute(FIND_DUE_COMMANDS, values)).fetchall()
     retrying = {project for project, is_retry, _ in rows if is_retry}
     return ReportReceipt(

@@ -153,10 +153,13 @@ class OpenInvitation(Result):
 
 # A device gets its commands through the destination that has its name.
 FIND_PUSH_DESTINATION: LiteralString = """
-SELECT project FROM destinations
-WHERE tenant = %s AND project = ANY (%s) AND destination = %s AND mode = 'push'
-  AND disabled_reason IS DISTINCT FROM 'deleted'
-ORDER BY project LIMIT 1
+SELECT d.project FROM unnest(%(projects)s::text[]) AS own (project)
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations WHERE tenant = %(tenant)s AND project = own.project
+      AND destination BETWEEN %(device)s AND %(device)s ORDER BY destination LIMIT 1
+) AS d
+WHERE mode = 'push' AND disabled_reason IS DISTINCT FROM 'deleted'
+ORDER BY d.project LIMIT 1
 """
 FIND_FOREIGN_INVITATION: LiteralString = """
 SELECT FROM invitations
@@ -211,7 +214,8 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
             raise AdminError(Reason.CONFLICT, f"device {device!r} is invited to another project: choose another name")
     joined = await projects_of(operator.connection, operator.tenant, device)
     joining = [project for project in projects if project not in joined]
-    cursor = await operator.connection.execute(FIND_PUSH_DESTINATION, (operator.tenant, joining, device))
+    parameters = {"tenant": operator.tenant, "projects": joining, "device": device}
+    cursor = await operator.connection.execute(FIND_PUSH_DESTINATION, parameters)
     if clash := await cursor.fetchone():
         raise AdminError(
             Reason.CONFLICT,

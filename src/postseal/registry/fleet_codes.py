@@ -177,8 +177,12 @@ FOR NO KEY UPDATE
 IS_ENROLMENT_OVER: LiteralString = """
 SELECT
 WHERE EXISTS (SELECT FROM presence WHERE tenant = %(tenant)s AND device = %(device)s AND reported_at IS NOT NULL)
-   OR EXISTS (SELECT FROM streams
-              WHERE tenant = %(tenant)s AND project = ANY (%(projects)s) AND producer = %(device)s AND highest > 0)
+   OR EXISTS (
+       SELECT FROM unnest(%(projects)s::text[]) AS own (project)
+       WHERE (SELECT highest > 0 FROM streams
+              WHERE tenant = %(tenant)s AND project = own.project
+                AND producer BETWEEN %(device)s AND %(device)s ORDER BY producer LIMIT 1)
+   )
 """
 # A name is taken if an invitation or a destination has it: the new device would get commands meant for another. This
 # also keeps a repeated request from counting twice, because it finds its own invitation.
@@ -189,9 +193,10 @@ WITH counted AS (
       AND NOT EXISTS (SELECT FROM invitations i
                       WHERE i.tenant = f.tenant AND i.device = %(device)s
                         AND (i.keyid IS NOT NULL OR clock_timestamp() < i.expires_at))
-      AND NOT EXISTS (SELECT FROM destinations d
-                      WHERE d.tenant = f.tenant AND d.destination = %(device)s
-                        AND d.project = ANY (ARRAY(SELECT project FROM projects WHERE tenant = f.tenant)))
+      AND NOT EXISTS (SELECT FROM projects p WHERE p.tenant = f.tenant AND (
+          SELECT true FROM destinations WHERE tenant = p.tenant AND project = p.project
+            AND destination BETWEEN %(device)s AND %(device)s ORDER BY destination LIMIT 1
+      ))
     RETURNING f.*
 )
 INSERT INTO invitations (code_hash, tenant, device, account, projects, adds_key, reach, expires_at)

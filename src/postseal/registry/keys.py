@@ -200,8 +200,10 @@ LIST: LiteralString = """
 {columns}
   AND (%(device)s::text IS NULL OR k.device = %(device)s)
   AND (%(projects)s::text[] IS NULL
-       OR EXISTS (SELECT FROM streams s
-                  WHERE s.tenant = %(tenant)s AND s.producer = k.device AND s.project = ANY(%(projects)s)))
+       OR EXISTS (SELECT FROM unnest(%(projects)s::text[]) AS own (project) WHERE (
+           SELECT true FROM streams WHERE tenant = %(tenant)s AND project = own.project
+             AND producer BETWEEN k.device AND k.device ORDER BY producer LIMIT 1
+       )))
   AND (%(after)s::text IS NULL
        OR (k.device, k.registered_at, k.keyid) > (SELECT a.device, a.registered_at, a.keyid FROM keys a
                                                   WHERE a.tenant = %(tenant)s AND a.keyid = %(after)s))
