@@ -235,7 +235,7 @@ class Device:
         If requests time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
         An attempt that gets no response times out within 40 s. The call then waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
-        If another sync is running, the call waits for it, and raises Busy after 30 s in which none of the events left.
+        If another sync is running, the call waits for it, and raises Busy if it sends none of these events for 30 s.
         The report counts only the events that this call has sent.
         """
         with suppress(HomeUnusable, OutboxFull):  # The sync reports these.
@@ -296,9 +296,8 @@ class Device:
             raise
         renew()
         with suppress(DeviceError):  # The results stay in the outbox, and the next call tries again.
-            is_syncing = FileLock(
-                self._home.root / "syncing"
-            ).is_held()  # That sync sends the results of earlier calls.
+            # A running sync also sends the results of earlier calls.
+            is_syncing = FileLock(self._home.root / "syncing").is_held()
             unsent = set[str]() if is_syncing else self.outbox.projects_with_results()
             if unsent or report.claimed > report.deferred:
                 self._sync_now(0.0, report.projects | unsent)

@@ -445,7 +445,7 @@ class Sender:
                 raise
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
-                _log.warning("%s: %s", project, EVENTS_LOST % filled)  # No condition or report may remain to show this.
+                _log.warning("%s: %s", project, EVENTS_LOST % filled)  # Commands hide `condition_log`.
             with suppress(OutboxFull):
                 self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
         self._reconciled_inode = self._store.inode

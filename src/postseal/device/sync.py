@@ -148,6 +148,8 @@ class Syncer:
                 if is_locked:
                     locked_s = time.monotonic()
                     stamp(self._home.progress)
+                    with suppress(OSError):
+                        self._home.waiting.unlink()  # Other syncs that wait create it again.
                     send = partial(Sender.send, retry_for_s=retry_for_s, newest=self._outbox.newest_number())
                     self._run_jobs(send, report, stop, on_round)
                     self._record(report)
@@ -168,8 +170,8 @@ class Syncer:
     def _follow(self, needed: set[str] | None, stop: threading.Event) -> Callable[[], bool]:
         """Return a check whether another sync has sent some of the events that were pending at the first check.
 
-        Each check also asks that sync to give way. With `needed`, only the results of those projects matter:
-        the check reports no progress, and sets `stop` once they have left.
+        Without `needed`, each check also asks that sync to give way. With `needed`, the check reports no progress,
+        and sets `stop` once the results of those projects are sent.
         """
         newest, left, counted_s = None, 0, -math.inf
 
