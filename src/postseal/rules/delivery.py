@@ -195,10 +195,11 @@ RATE_WINDOW_S = 10.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 DURATION_DECAY = 0.8  # each pause discounts the duration of the latest success, so probing for overload ends
 DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
-ASSUMED_DURATION_S = 0.5  # of a request, if none has succeeded yet
-ASSUMED_GROWTH_S = 150.0  # each such period of timeouts adds a second to that assumption
+MIN_SHARED_LIMIT = 3  # a lower limit would get past a series of hanging payloads too slowly
+ASSUMED_DURATION_S = 0.5  # a request's duration is assumed until the first success
+ASSUMED_GROWTH_S = 150.0  # the assumed duration grows by one second in this time
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
-LONGEST_TURN_S = 300.0  # a worker sends one request after waiting this long for the others
+LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
 CLAIM_AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
 
 
@@ -233,7 +234,7 @@ class Flow:
         self.paused_until_s = -inf
         self.shared_limit: int | None = None
         self._shared_room, self._counted_s = 0, -inf
-        self._timing_out_s = self._had_turn_s = inf  # the first timeout since the latest success, and the latest turn
+        self._timing_out_s = self._claimed_s = inf  # the first timeout since a success, and the latest claim
         self._concurrency = concurrency
         self._limit: float = concurrency
         self._safe_limit: float = concurrency  # the limit doubles up to this level, and then grows slowly
@@ -267,10 +268,10 @@ class Flow:
     def on_counted(self, leased: int, now_s: float) -> None:
         """Record the number of all workers' leases. Call this before each claim while `shared_limit` is set."""
         # The timeouts of a worker with a broken network must not keep the others out.
-        is_overdue = now_s - self._had_turn_s >= LONGEST_TURN_S
+        is_overdue = now_s - self._claimed_s >= LONGEST_WAIT_S
         self._shared_room, self._counted_s = max((self.shared_limit or 0) - leased, int(is_overdue)), now_s
         if self._shared_room:
-            self._had_turn_s = now_s
+            self._claimed_s = now_s
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
@@ -328,11 +329,11 @@ class Flow:
         return Pause(pause_s, is_first) if attempted.throttled else None
 
     def _limit_all_workers(self, attempted: AttemptResult, began_s: float, now_s: float) -> None:
-        """Set `shared_limit` for a receiver with one thread, if nothing succeeded during a request that timed out."""
+        """Set `shared_limit` if nothing succeeded during a request that timed out. The estimate assumes one thread."""
         if attempted.code is Code.SEND_TIMEOUT and not attempted.ours and began_s >= self._succeeded_s:
-            self._timing_out_s, self._had_turn_s = min(self._timing_out_s, now_s), now_s
+            self._timing_out_s, self._claimed_s = min(self._timing_out_s, now_s), now_s
             duration_s = self._duration_s or ASSUMED_DURATION_S + (now_s - self._timing_out_s) / ASSUMED_GROWTH_S
-            self.shared_limit = max(1, int(DRAIN_LOAD * (now_s - began_s) / duration_s))
+            self.shared_limit = max(MIN_SHARED_LIMIT, int(DRAIN_LOAD * (now_s - began_s) / duration_s))
 
     def _can_load_explain(self, timeout_s: float) -> bool:
         """Return whether our concurrent requests may have caused a timeout."""
