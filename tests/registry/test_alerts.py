@@ -399,12 +399,12 @@ async def test_a_busy_tenant_logs_and_pushes_without_a_turn(watched: Watched, mo
     assert set(has_turn) == {False}
 
 
-async def test_short_turns_rest_after_the_last_rule(watched: Watched, monkeypatch: pytest.MonkeyPatch):
-    """Other tenants' load lengthens every turn, and the rests between the rules multiplied that delay."""
-    monkeypatch.setattr(alerts, "REST_FACTOR", 1e6)
-    monkeypatch.setattr(alerts, "SHORT_TURN_S", 60.0)
+async def test_a_round_of_small_tenants_never_rests(watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each tenant waited for the previous tenant's rest, so a round of 500 tenants took two minutes."""
+    for name in ("REST_FACTOR", "SHORT_TURN_S", "HEAD_START_S"):
+        monkeypatch.setattr(alerts, name, 1e6)
+    enrol(access, "sensor", tenant="globex")
     watched.is_disk_low = True
     with capture_logs() as logged:
-        async with (evaluator := watched.evaluator()).running():
-            await until_async(lambda: any(line["event"] == "alert_firing" for line in logged))
-            assert "acme" in evaluator._evaluations
+        async with watched.evaluator().running():
+            await until_async(lambda: any(line.get("tenant") == "globex" for line in logged))

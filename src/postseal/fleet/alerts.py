@@ -53,9 +53,9 @@ RESOLVE_AFTER_S: Final = 300
 MAX_CHANGES: Final = 5_000
 """Per rule and evaluation. A larger incident takes several evaluations."""
 REST_FACTOR: Final = 4
-"""A tenant's evaluation rests this many times as long as it worked."""
+"""After a long turn, a tenant's evaluation rests this many times as long as it worked."""
 SHORT_TURN_S: Final = 0.5
-"""After a shorter turn, the evaluation postpones its pause until all rules have run, so that delays do not multiply."""
+"""No rest follows a shorter turn. The next tenant would wait for it, and the pause between rounds is rest enough."""
 CONCURRENT_TURNS: Final = 2
 LOG_LINES_PER_STEP: Final = 50
 HEAD_START_S: Final = 1.0
@@ -373,7 +373,7 @@ class Evaluator:
 
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[None]:
-        """Evaluate once a minute during the block. A round does not wait for the evaluations of the previous one."""
+        """Start rounds during the block, with a minute's pause between them. Slow evaluations outlast their round."""
         try:
             async with repeating("alerts", self._start_evaluations, every_s=EVALUATE_EVERY_S):
                 yield
@@ -405,9 +405,9 @@ class Evaluator:
             del self._evaluations[tenant]
 
     async def _evaluate(self, tenant: str) -> None:
-        operator, rests_s = self._operator.for_tenant(tenant), list[float]()
+        operator = self._operator.for_tenant(tenant)
         for rule in RULES:
-            async with self._turn(rests_s, tenant=tenant, kind=rule.kind) as end_turn:
+            async with self._turn(tenant=tenant, kind=rule.kind) as end_turn:
                 changes = await operator.transact(self._apply, rule)
                 await end_turn()
                 for index, change in enumerate(changes):
@@ -420,16 +420,14 @@ class Evaluator:
                         log.info("alert_resolved")
         with logging_errors("alerts_not_evaluated", tenant=tenant):
             await self._push(operator)  # Enqueueing pauses while the tenant is busy, so it takes no turn.
-        async with self._turn(rests_s, tenant=tenant):
+        async with self._turn(tenant=tenant):
             await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES, now_s=clock.unix_time())
             await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
-        await asyncio.sleep(sum(rests_s))
 
     @asynccontextmanager
-    async def _turn(self, rests_s: list[float], **fields: str) -> AsyncGenerator[Callable[[], Awaitable[None]]]:
-        """Wait for a turn, log the block's errors with `fields`, and then rest while other tenants take theirs.
+    async def _turn(self, **fields: str) -> AsyncGenerator[Callable[[], Awaitable[None]]]:
+        """Wait for a turn, log the block's errors with `fields`, and rest if the turn was long.
 
-        A short turn adds its rest to `rests_s` instead.
         Yields a function that ends the turn early. Call it before work that pauses while the tenant is busy.
         """
         async with AsyncExitStack() as turn:
@@ -437,9 +435,7 @@ class Evaluator:
             started_s = time.monotonic()
             with logging_errors("alerts_not_evaluated", **fields):
                 yield turn.aclose
-        if (worked_s := time.monotonic() - started_s) < SHORT_TURN_S:
-            rests_s.append(worked_s * REST_FACTOR)
-        else:
+        if (worked_s := time.monotonic() - started_s) >= SHORT_TURN_S:
             await asyncio.sleep(worked_s * REST_FACTOR)
 
     async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
