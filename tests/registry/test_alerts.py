@@ -378,6 +378,17 @@ async def test_the_status_reports_alerts_that_cannot_be_signed(watched: Watched,
     assert "signing key" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
 
 
+async def test_the_status_names_the_rules_that_failed(watched: Watched, monkeypatch: pytest.MonkeyPatch):
+    times_out = "SELECT '', '', '' WHERE pg_cancel_backend(pg_backend_pid()) AND pg_sleep(60) IS NULL"
+    broken = alerts.Rule(alerts.AlertKind.DEAD_LETTERS, [times_out])
+    with monkeypatch.context() as patch:
+        patch.setattr(alerts, "RULES", (broken, alerts.RULES[0]))
+        await watched.evaluator().once()
+    assert "failed for dead_letters, so" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+    await watched.evaluator().once()
+    assert (await alerts.show_alert_status(watched.operator, Request())).problem is None
+
+
 async def test_logging_a_change_waits_for_the_tenants_turn(watched: Watched, monkeypatch: pytest.MonkeyPatch):
     turns = record_turns(monkeypatch)
     await watched.evaluator().once()

@@ -296,6 +296,9 @@ RETURNING tenant
 RELEASE_TENANT: LiteralString = """
 UPDATE alert_feeds SET evaluated_at = now() - make_interval(secs => %(every_s)s) WHERE tenant = %(tenant)s
 """
+RECORD_FAILURES: LiteralString = """
+UPDATE alert_feeds SET failed_kinds = %(kinds)s::text[] WHERE tenant = %(tenant)s AND failed_kinds <> %(kinds)s::text[]
+"""
 LOCK_FEED: LiteralString = "SELECT FROM alert_feeds WHERE tenant = %(tenant)s FOR NO KEY UPDATE"
 # Only changes are written, so a lasting problem costs no writes.
 OBSERVE: LiteralString = """
@@ -405,10 +408,11 @@ class Evaluator:
             del self._evaluations[tenant]
 
     async def _evaluate(self, tenant: str) -> None:
-        operator = self._operator.for_tenant(tenant)
+        operator, failed_kinds = self._operator.for_tenant(tenant), [rule.kind.value for rule in RULES]
         for rule in RULES:
             async with self._turn(tenant=tenant, kind=rule.kind) as end_turn:
                 changes = await operator.transact(self._apply, rule)
+                failed_kinds.remove(rule.kind)
                 await end_turn()
                 for index, change in enumerate(changes):
                     if index % LOG_LINES_PER_STEP == 0:  # A whole fleet can change at once.
@@ -421,6 +425,7 @@ class Evaluator:
         with logging_errors("alerts_not_evaluated", tenant=tenant):
             await self._push(operator)  # Enqueueing pauses while the tenant is busy, so it takes no turn.
         async with self._turn(tenant=tenant):
+            await operator.transact(Operator.execute, RECORD_FAILURES, kinds=failed_kinds)
             await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES, now_s=clock.unix_time())
             await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
 
@@ -575,7 +580,10 @@ async def read_alert_feed(operator: Operator, request: AlertFeedQuery) -> AlertF
 
 
 class AlertStatus(Result):
-    """The last evaluation, the webhook's destination, and the number of entries that are not enqueued for it yet."""
+    """When the last evaluation began, the webhook's destination, and the number of entries not yet enqueued for it.
+
+    `problem` reports a webhook that gets no alerts, or else the rules that failed in the last evaluation.
+    """
 
     evaluated_at_ms: int | None = None
     project: str | None = None
@@ -586,7 +594,9 @@ class AlertStatus(Result):
 
 SHOW_STATUS: LiteralString = """
 SELECT nullif(evaluated_at, '-infinity') AS evaluated_at, project, destination,
-       CASE WHEN destination IS NOT NULL THEN head - pushed END AS waiting
+       CASE WHEN destination IS NOT NULL THEN head - pushed END AS waiting,
+       'the last evaluation failed for ' || nullif(array_to_string(failed_kinds, ', '), '')
+       || ', so those alerts are out of date: see `alerts_not_evaluated` in the log of `serve`' AS problem
 FROM alert_feeds WHERE tenant = %(tenant)s
 """
 FIND_OVERDUE: LiteralString = """

@@ -885,9 +885,12 @@ CREATE TABLE alert_feeds (
     -- The webhook's destination, and the last position that was enqueued for it.
     project      text COLLATE "C",
     destination  text COLLATE "C",
-    pushed       bigint NOT NULL DEFAULT 0 CHECK (pushed <= head)
+    pushed       bigint NOT NULL DEFAULT 0 CHECK (pushed <= head),
+    -- The kinds whose rules failed in the last evaluation.
+    failed_kinds text[] NOT NULL DEFAULT ARRAY[]::text[]
 ) WITH (fillfactor = 50);
-GRANT SELECT, INSERT, UPDATE (head, evaluated_at, project, destination, pushed) ON alert_feeds TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (head, evaluated_at, project, destination, pushed, failed_kinds)
+    ON alert_feeds TO {prefix}_admin;
 
 -- Problems from their first observation until they are resolved. An empty project stands for the whole tenant.
 CREATE TABLE incidents (
