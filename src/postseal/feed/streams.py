@@ -13,7 +13,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 
 from postseal.database import clock
 from postseal.database.pool import Database
-from postseal.database.transaction import Connection
+from postseal.database.transaction import SET_PLANS, Connection
 from postseal.registry import streams
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.keys import ACCEPT_UNTIL_NOW, STATE_NOW
@@ -33,10 +33,12 @@ async def read_streams(
     if caller.role is Role.DEVICE:
         own = caller.device or ""
         return [await read_stream(database, caller, project, own)] if after < own else []
-    return await database.transact(
-        lambda connection: streams.page(connection, caller.tenant, project, after=after, rows=limit),
-        tenant=caller.tenant,
-    )
+
+    async def work(connection: Connection) -> list[Stream]:
+        await connection.execute(f"SELECT {SET_PLANS}")
+        return await streams.page(connection, caller.tenant, project, after=after, rows=limit)
+
+    return await database.transact(work, tenant=caller.tenant)
 
 
 async def read_stream(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> Stream:
@@ -185,6 +187,8 @@ async def read_keys(database: Database, caller: VerifiedIdentity, project: str, 
 
 
 async def _find(connection: Connection, caller: VerifiedIdentity, project: str, producer: str) -> Stream:
+    """Set the planner's options for the rest of the transaction, and return the stream."""
+    await connection.execute(f"SELECT {SET_PLANS}")
     stream = await streams.find(connection, caller.tenant, project, producer)
     if stream is None:
         raise out_of_scope()

@@ -10,6 +10,7 @@ from uuid import uuid4
 from msgspec import Meta, Struct, field, structs
 
 from postseal.database.pool import Connection
+from postseal.database.transaction import SET_PLANS
 from postseal.errors import Reason, Refused
 from postseal.feed.events import MAX_PARTITIONS, KindFilter, Position, Selection
 from postseal.registry.feed import FeedKey, read_heads
@@ -102,6 +103,7 @@ NAMED: LiteralString = " WHERE (s.tenant, s.project, s.subscription) = (%(tenant
 
 async def describe(connection: Connection, feed: FeedKey, name: str) -> Subscription:
     """Return a subscription with its lag."""
+    await connection.execute(f"SELECT {SET_PLANS}")
     cursor = await connection.execute(DESCRIBE + NAMED, feed._asdict() | {"subscription": name})
     found = await decode_rows(cursor, Subscription)
     if not found:
@@ -286,6 +288,7 @@ LIST: LiteralString = MATCHING + "ORDER BY s.project, s.subscription LIMIT %(lim
 )
 async def list_subscriptions(operator: Operator, request: SubscriptionQuery) -> SubscriptionList:
     """List subscriptions."""
+    await operator.execute(f"SELECT {SET_PLANS}")
     items = await operator.fetch(Subscription, LIST, request)
     cursor = f"{items[-1].project}:{items[-1].subscription}" if len(items) == request.limit else None
     return SubscriptionList(items, cursor)

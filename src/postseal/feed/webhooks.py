@@ -7,6 +7,7 @@ from typing import Annotated, Final, Literal, LiteralString
 
 from msgspec import Meta, field
 
+from postseal.database.transaction import SET_PLANS
 from postseal.delivery import destinations
 from postseal.delivery.destination_secrets import (
     NewSecrets,
@@ -143,6 +144,7 @@ ORDER BY project, subscription LIMIT %(limit)s
 )
 async def list_webhooks(operator: Operator, request: SubscriptionQuery) -> WebhookList:
     """List webhooks with their lag and health."""
+    await operator.execute(f"SELECT {SET_PLANS}")
     items = await operator.fetch(Webhook, LIST, request)
     cursor = f"{items[-1].project}:{items[-1].subscription}" if len(items) == request.limit else None
     return WebhookList(items, cursor)

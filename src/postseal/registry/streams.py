@@ -100,7 +100,10 @@ class Stream:
 COLUMNS: LiteralString = """
 SELECT tenant, stream, project, producer, retired, floor, contiguous, highest, above FROM streams
 """
-FIND: LiteralString = COLUMNS + "WHERE tenant = %s AND project = %s AND producer = %s"
+# The range and the order select the index by name. Without statistics, the primary key looks as cheap.
+FIND: LiteralString = f"""{COLUMNS}
+WHERE tenant = %s AND project = %s AND producer BETWEEN %s AND %s ORDER BY producer LIMIT 1
+"""
 PAGE: LiteralString = COLUMNS + "WHERE tenant = %s AND project = %s AND producer > %s ORDER BY producer LIMIT %s"
 PAGE_OF_TENANT: LiteralString = f"""{COLUMNS}
 WHERE tenant = %s AND (project, producer) > (%s, %s) ORDER BY project, producer LIMIT %s
@@ -116,13 +119,14 @@ def stream_of(row: TupleRow) -> Stream:
 
 async def find(connection: Connection, tenant: str, project: str, producer: str) -> Stream | None:
     """Read a stream without locking it."""
-    row = await (await connection.execute(FIND, (tenant, project, producer))).fetchone()
+    row = await (await connection.execute(FIND, (tenant, project, producer, producer))).fetchone()
     return stream_of(row) if row else None
 
 
 async def lock(connection: Connection, tenant: str, project: str, producer: str) -> Stream | None:
     """Read a stream and keep it from accepting envelopes until the transaction ends."""
-    row = await (await connection.execute(FIND + " FOR NO KEY UPDATE", (tenant, project, producer))).fetchone()
+    cursor = await connection.execute(FIND + " FOR NO KEY UPDATE", (tenant, project, producer, producer))
+    row = await cursor.fetchone()
     return stream_of(row) if row else None
 
 

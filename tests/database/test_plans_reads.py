@@ -1,0 +1,97 @@
+"""A read touches few rows of tables that have grown since they were analysed, or that were never analysed.
+
+The tests call the real functions on one connection, so they also cover the planner's settings and cached plans.
+"""
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.feed import streams, subscriptions, webhooks
+from postseal.feed.subscriptions import SubscriptionQuery
+from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.feed import FeedKey
+from postseal.registry.operation import Operator
+from postseal.settings import Settings
+
+pytestmark = pytest.mark.anyio
+
+TABLES = ["identities", "payloads", "feed_ranges", "keys", "key_uses", "streams"]
+GROWN_ROWS = 2000
+BEGIN = """
+INSERT INTO tenants VALUES ('acme');
+INSERT INTO projects VALUES ('acme', 'apollo');
+INSERT INTO feeds VALUES ('acme', 'apollo', 1);
+INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
+INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
+INSERT INTO webhooks VALUES ('acme', 'apollo', 'billing', 0, 'https://127.0.0.1:1/', 'json', false, 1, 1);
+"""
+# Every device has a key and a stream. The first device sends all envelopes.
+GROW = """
+CREATE TEMPORARY TABLE added ON COMMIT DROP AS
+    SELECT 'acme' AS tenant, n, 'device-' || n AS device, lpad(n::text, 43, '0') AS keyid
+    FROM generate_series({first}, {last}) AS n;
+INSERT INTO devices SELECT tenant, device, 'owner-1' FROM added;
+INSERT INTO keys (tenant, keyid, device, public_key) SELECT tenant, keyid, device, sha256('') FROM added;
+INSERT INTO streams (tenant, stream, project, producer) SELECT tenant, n, 'apollo', device FROM added;
+INSERT INTO key_uses SELECT tenant, keyid, n, now(), now() FROM added;
+INSERT INTO identities SELECT tenant, 1, n, gen_random_uuid(), gen_random_uuid(), '', '', now() FROM added;
+INSERT INTO payloads SELECT tenant, 1, n, NULL, '', '' FROM added;
+INSERT INTO feed_ranges SELECT tenant, 'apollo', n, 1, n, n, now(), false FROM added;
+UPDATE streams SET contiguous = {last}, highest = {last} WHERE stream = 1;
+"""
+COUNT_READ = """
+SELECT relname, seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes i WHERE i.relid = t.relid)
+FROM pg_stat_user_tables t WHERE relname = ANY (%s)
+"""
+
+CONSUMER = VerifiedIdentity("acme", "billing", None, Role.CONSUMER, "", frozenset({"apollo"}))
+FEED = FeedKey("acme", "apollo")
+
+
+def of_project(database: Database) -> Operator:
+    """Return an operator with a credential, whose queries also filter by project."""
+    return Operator(database, Settings(), "ada", "acme", ["apollo"])
+
+
+READS: dict[str, tuple[Part, Callable[[Database], Awaitable[object]]]] = {
+    "envelopes": (Part.INGEST, lambda pool: streams.read_page(pool, CONSUMER, "apollo", "device-1", after=0, limit=5)),
+    "streams": (Part.INGEST, lambda pool: streams.read_streams(pool, CONSUMER, "apollo", after="", limit=5)),
+    "keys of a stream": (Part.INGEST, lambda pool: streams.read_keys(pool, CONSUMER, "apollo", "device-1")),
+    "subscription": (
+        Part.INGEST,
+        lambda pool: pool.transact(lambda each: subscriptions.describe(each, FEED, "billing"), tenant="acme"),
+    ),
+    "subscriptions": (Part.ADMIN, lambda pool: subscriptions.list_subscriptions(of_project(pool), SubscriptionQuery())),
+    "webhooks": (Part.ADMIN, lambda pool: webhooks.list_webhooks(of_project(pool), SubscriptionQuery())),
+}
+
+
+async def count_rows_read(access: Access, pool: Database) -> dict[str, int]:
+    """Return how many rows and index entries have been read so far, by table."""
+    await pool.transact(lambda connection: connection.execute("SELECT pg_stat_force_next_flush()"), tenant=None)
+    with as_owner(access) as owner:
+        return dict(owner.execute(COUNT_READ, [TABLES]).fetchall())
+
+
+@pytest.mark.parametrize("is_analysed", [True, False], ids=["analysed when tiny", "never analysed"])
+@pytest.mark.parametrize("name", READS)
+async def test_a_read_touches_few_rows_after_the_tables_have_grown(access: Access, name: str, is_analysed: bool):
+    part, read = READS[name]
+    with as_owner(access) as owner:
+        for table in TABLES:
+            owner.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)".encode())
+        owner.execute(f"{BEGIN} {GROW.format(first=1, last=3)} {'ANALYZE' if is_analysed else ''}".encode())
+    async with Database(access.of(part), prepare=True, size=1) as pool:
+        for _ in range(10):  # PostgreSQL may keep a plan from the sixth execution on.
+            await read(pool)
+        with as_owner(access) as owner:
+            owner.execute(f"{GROW.format(first=4, last=GROWN_ROWS)} SELECT pg_stat_force_next_flush()".encode())
+        before = await count_rows_read(access, pool)
+        await read(pool)
+        after = await count_rows_read(access, pool)
+    rows = {table: int(after[table] - before[table]) for table in TABLES if after[table] > before[table]}
+    assert max(rows.values()) < 100, rows
