@@ -7,13 +7,14 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from fleet import as_owner
+from fleet import as_owner, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.feed import streams, subscriptions, webhooks
 from postseal.feed.subscriptions import SubscriptionQuery
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.feed import FeedKey
+from postseal.registry.keys import KeysQuery, list_keys
 from postseal.registry.operation import Operator
 from postseal.settings import Settings
 
@@ -67,6 +68,10 @@ READS: dict[str, tuple[Part, Callable[[Database], Awaitable[object]]]] = {
     ),
     "subscriptions": (Part.ADMIN, lambda pool: subscriptions.list_subscriptions(of_project(pool), SubscriptionQuery())),
     "webhooks": (Part.ADMIN, lambda pool: webhooks.list_webhooks(of_project(pool), SubscriptionQuery())),
+    "keys": (Part.ADMIN, lambda pool: list_keys(of_project(pool), KeysQuery(limit=5))),
+    "local keys": (Part.ADMIN, lambda pool: list_keys(local_operator(pool), KeysQuery(limit=5))),
+    "late keys": (Part.ADMIN, lambda pool: list_keys(of_project(pool), KeysQuery(after="98".zfill(43), limit=5))),
+    "keys of a device": (Part.ADMIN, lambda pool: list_keys(of_project(pool), KeysQuery(device="device-1"))),
 }
 
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any, LiteralString
 from msgspec import Meta
 
 from postseal.database import clock
-from postseal.database.transaction import Connection
+from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry import devices
 from postseal.registry.operation import (
@@ -242,6 +242,8 @@ def key_table(keys: Document, columns: Sequence[str] = ("device", "state", "age"
 async def list_keys(operator: Operator, request: KeysQuery) -> DeviceKeyList:
     """List devices' keys with their state and last use."""
     connection, tenant = operator.connection, operator.tenant
+    # A generic plan cannot use the optional filters as bounds of its index scan.
+    await connection.execute(f"SELECT {SET_PLANS}, set_config('plan_cache_mode', 'force_custom_plan', true)")
     if request.device:
         await devices.require_visible(operator, request.device)
     projects = None if operator.projects is None else sorted(operator.projects)
@@ -473,10 +475,13 @@ MESSAGES = {
 }
 READ_USES: LiteralString = """
 SELECT u.keyid, s.project, u.last_at, u.kept_until, octet_length(s.above) > 0
-FROM key_uses u
-JOIN streams s ON s.tenant = u.tenant AND s.stream = u.stream
-WHERE u.tenant = %(tenant)s AND u.keyid = ANY(%(keyids)s)
-  AND (%(projects)s::text[] IS NULL OR s.project = ANY(%(projects)s))
+FROM unnest(%(keyids)s::text[]) AS k (keyid)
+CROSS JOIN LATERAL (SELECT * FROM key_uses WHERE tenant = %(tenant)s AND keyid = k.keyid ORDER BY stream) AS u
+CROSS JOIN LATERAL (
+    SELECT project, above FROM streams WHERE tenant = u.tenant AND stream BETWEEN u.stream AND u.stream
+    ORDER BY stream LIMIT 1
+) AS s
+WHERE %(projects)s::text[] IS NULL OR s.project = ANY(%(projects)s)
 ORDER BY u.keyid, s.project
 """
 # `signed_at` rises with a destination's sequence, so the scan can stop at the first envelope that was signed after
