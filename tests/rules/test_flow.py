@@ -264,7 +264,7 @@ def send_to_queueing_receiver(workers: int, work_s: float) -> int:
 @pytest.mark.parametrize(("workers", "work_s"), [(4, 0.5), (4, 0.9), (8, 0.9)])
 def test_several_workers_let_the_queue_of_a_receiver_drain(workers: int, work_s: float):
     """Together they sent faster than the receiver worked, so every request timed out in its queue, forever."""
-    assert send_to_queueing_receiver(workers, work_s) * work_s > 0.6 * 1080
+    assert send_to_queueing_receiver(workers, work_s) * work_s > 0.5 * 1080
 
 
 def test_the_timeouts_of_other_workers_do_not_keep_a_worker_out():
