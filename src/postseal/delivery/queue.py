@@ -463,10 +463,11 @@ async def settle(
 
 
 COUNT_LEASES: LiteralString = """
-SELECT w.stream, (
-    SELECT count(*) FROM queue q
+SELECT w.stream, cardinality(ARRAY(
+    SELECT q.due_at FROM queue q
     WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'push' AND q.stage = 'leased' AND q.due_at > now()
-)
+    ORDER BY q.due_at
+))
 FROM unnest(%(streams)s::bigint[]) AS w (stream)
 """
 
