@@ -255,24 +255,37 @@ def send_to_queueing_receiver(workers: int, work_s: float) -> int:
                 flow.record(AttemptResult(None if ends_s <= now_s else Code.SEND_TIMEOUT), began_s=began_s, now_s=now_s)
                 delivered += 120 < ends_s <= now_s
             if flow.shared_limit:
-                flow.on_counted(sum(map(len, in_flight.values())), now_s)
+                flow.on_counted(sum(map(len, in_flight.values())), now_s, is_failing=not delivered)
             for _ in range(flow.room(now_s, len(requests))):
                 requests.append((now_s, idle_s := idle_s + work_s))
     return delivered
 
 
-@pytest.mark.parametrize(("workers", "work_s"), [(4, 0.5), (4, 0.9), (8, 0.9)])
+@pytest.mark.parametrize(("workers", "work_s"), [(4, 0.5), (4, 0.9), (8, 0.9), (4, 2.0)])
 def test_several_workers_let_the_queue_of_a_receiver_drain(workers: int, work_s: float):
     """Together they sent faster than the receiver worked, so every request timed out in its queue, forever."""
     assert send_to_queueing_receiver(workers, work_s) * work_s > 0.5 * 1080
 
 
-def test_the_timeouts_of_other_workers_do_not_keep_a_worker_out():
+def test_the_shared_limit_ends_gradually():
+    """After one success, the workers returned to their own limits and overloaded the receiver again."""
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(), began_s=0.0, now_s=4.0)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=4.0, now_s=19.0)
+    limits = list[float | None]()
+    for now_s in range(24, 1_000, 4):
+        flow.record(AttemptResult(), began_s=now_s - 4, now_s=now_s)
+        limits.append(flow.shared_limit)
+    assert (limits[:3], limits[-1]) == ([3.5, 4.0, 4.5], None)
+
+
+@pytest.mark.parametrize(("is_failing", "wait_s"), [(True, 300), (False, 30)])
+def test_other_workers_do_not_keep_a_worker_out(is_failing: bool, wait_s: float):
     flow = Flow(16, 0.0)
     flow.record(AttemptResult(), began_s=0.0, now_s=0.9)
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=1.0, now_s=16.0)
     rooms = list[int]()
-    for now_s in (17.0, 315.0, 316.0, 317.0):
-        flow.on_counted(16, now_s)
+    for now_s in (17.0, wait_s + 15, wait_s + 16, wait_s + 17):
+        flow.on_counted(16, now_s, is_failing=is_failing)
         rooms.append(flow.room(now_s, 0))
     assert rooms == [0, 0, 1, 0]

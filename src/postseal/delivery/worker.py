@@ -357,7 +357,7 @@ class Worker:
         if shared := self._concurrency.find_shared_flows(tenant, streams):
             count = partial(queue.count_leases, tenant=tenant, streams=list(shared))
             for stream, leased in (await self._database.transact(count, tenant=tenant)).items():
-                shared[stream].on_counted(leased, self._clock())
+                shared[stream].on_counted(leased, self._clock(), is_failing=stream in failing)
         permits = Counter(self._concurrency.acquire(tenant, streams, queue.MAX_CLAIMED, failing))
         if not permits:
             return dues

@@ -196,10 +196,12 @@ FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a fir
 DURATION_DECAY = 0.8  # each pause discounts the duration of the latest success, so probing for overload ends
 DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
 MIN_SHARED_LIMIT = 3  # a lower limit would get past a series of hanging payloads too slowly
-ASSUMED_DURATION_S = 0.5  # a request's duration is assumed until the first success
+MAX_SHARED_WORKERS = 4  # the shared limit ends once it allows this many workers their full concurrency
+ASSUMED_DURATION_S = 1.0  # a request's duration is assumed until the first success
 ASSUMED_GROWTH_S = 150.0  # the assumed duration grows by one second in this time
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
 LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
+REJOIN_S = 30.0  # the same once another worker has succeeded
 CLAIM_AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
 
 
@@ -220,8 +222,8 @@ class Flow:
     * A timeout does the same only if the receiver is so slow that our concurrent requests can explain it. Otherwise
       the payload may be the cause, and probing with such payloads would block the other deliveries. A receiver whose
       speed is still unknown gets one probe.
-    * A receiver may still work on requests that have timed out. Until a request succeeds again, all workers together
-      therefore keep to `shared_limit`, which lets the receiver's queue drain.
+    * A receiver may still work on requests that have timed out. If nothing succeeds, all workers together therefore
+      keep to `shared_limit`, which lets the receiver's queue drain. Successes raise that limit until it ends.
     * After an overload, concurrency returns quickly to half its earlier level, and then grows by one in each round of
       requests, like TCP's congestion window (RFC 5681, section 3.1).
 
@@ -232,8 +234,10 @@ class Flow:
     def __init__(self, concurrency: int, now_s: float, resumes: int = 0) -> None:
         self.resumes = resumes
         self.paused_until_s = -inf
-        self.shared_limit: int | None = None
+        self.shared_limit: float | None = None
         self._shared_room, self._counted_s = 0, -inf
+        self._leased = 0  # by all workers, at the latest claim
+        self._timeout_s = 0.0  # the duration of the latest request that timed out
         self._timing_out_s = self._claimed_s = inf  # the first timeout since a success, and the latest claim
         self._concurrency = concurrency
         self._limit: float = concurrency
@@ -265,13 +269,13 @@ class Flow:
         ahead_s = now_s + CLAIM_AHEAD_S - max(now_s, self._next_s)
         return min(left, 1 + int(ahead_s * rate)) if ahead_s > 0 else 0
 
-    def on_counted(self, leased: int, now_s: float) -> None:
+    def on_counted(self, leased: int, now_s: float, *, is_failing: bool) -> None:
         """Record the number of all workers' leases. Call this before each claim while `shared_limit` is set."""
         # The timeouts of a worker with a broken network must not keep the others out.
-        is_overdue = now_s - self._claimed_s >= LONGEST_WAIT_S
-        self._shared_room, self._counted_s = max((self.shared_limit or 0) - leased, int(is_overdue)), now_s
+        is_overdue = now_s - self._claimed_s >= (LONGEST_WAIT_S if is_failing else REJOIN_S)
+        self._shared_room, self._counted_s = max(int(self.shared_limit or 0) - leased, int(is_overdue)), now_s
         if self._shared_room:
-            self._claimed_s = now_s
+            self._claimed_s, self._leased = now_s, leased
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
@@ -333,7 +337,16 @@ class Flow:
         if attempted.code is Code.SEND_TIMEOUT and not attempted.ours and began_s >= self._succeeded_s:
             self._timing_out_s, self._claimed_s = min(self._timing_out_s, now_s), now_s
             duration_s = self._duration_s or ASSUMED_DURATION_S + (now_s - self._timing_out_s) / ASSUMED_GROWTH_S
-            self.shared_limit = max(MIN_SHARED_LIMIT, int(DRAIN_LOAD * (now_s - began_s) / duration_s))
+            self._timeout_s = now_s - began_s
+            self.shared_limit = max(MIN_SHARED_LIMIT, DRAIN_LOAD * self._timeout_s / duration_s)
+
+    def _raise_shared_limit(self, duration_s: float) -> None:
+        """Raise the limit gradually after a success. Ending it at once would overload the receiver again."""
+        if limit := self.shared_limit:
+            estimate = DRAIN_LOAD * self._timeout_s / duration_s if duration_s else inf
+            step = 0.5 if duration_s < self._timeout_s / 3 else 1 / limit  # A slow success may have waited in a queue.
+            limit = max(limit + step, self._leased + 1, estimate)
+            self.shared_limit = limit if limit < MAX_SHARED_WORKERS * self._concurrency else None
 
     def _can_load_explain(self, timeout_s: float) -> bool:
         """Return whether our concurrent requests may have caused a timeout."""
@@ -368,7 +381,8 @@ class Flow:
 
     def _accept(self, began_s: float, now_s: float) -> None:
         self._pauses, self._decay = 0, 1.0
-        self.shared_limit, self._timing_out_s = None, inf
+        self._timing_out_s = inf
+        self._raise_shared_limit(now_s - began_s)
         self._succeeded_s, self._duration_s = now_s, now_s - began_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._raise_limit()
