@@ -261,7 +261,7 @@ def send_to_queueing_receiver(workers: int, work_s: float) -> int:
     return delivered
 
 
-@pytest.mark.parametrize(("workers", "work_s"), [(4, 0.5), (4, 0.9), (8, 0.9), (4, 2.0)])
+@pytest.mark.parametrize(("workers", "work_s"), [(4, 0.5), (4, 0.9), (8, 0.9), (4, 2.0), (3, 3.0)])
 def test_several_workers_let_the_queue_of_a_receiver_drain(workers: int, work_s: float):
     """Together they sent faster than the receiver worked, so every request timed out in its queue, forever."""
     assert send_to_queueing_receiver(workers, work_s) * work_s > 0.5 * 1080
@@ -276,7 +276,7 @@ def test_the_shared_limit_ends_gradually():
     for now_s in range(24, 1_000, 4):
         flow.record(AttemptResult(), began_s=now_s - 4, now_s=now_s)
         limits.append(flow.shared_limit)
-    assert (limits[:3], limits[-1]) == ([3.5, 4.0, 4.5], None)
+    assert (limits[:3], limits[-1]) == ([2.375, 2.875, 3.375], None)
 
 
 @pytest.mark.parametrize(("is_failing", "wait_s"), [(True, 300), (False, 30)])

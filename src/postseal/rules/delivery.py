@@ -195,10 +195,9 @@ RATE_WINDOW_S = 10.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 DURATION_DECAY = 0.8  # each pause discounts the duration of the latest success, so probing for overload ends
 DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
-MIN_SHARED_LIMIT = 3  # a lower limit would get past a series of hanging payloads too slowly
 MAX_SHARED_WORKERS = 4  # the shared limit ends once it allows this many workers their full concurrency
 ASSUMED_DURATION_S = 1.0  # a request's duration is assumed until the first success
-ASSUMED_GROWTH_S = 150.0  # the assumed duration grows by one second in this time
+ASSUMED_GROWTH_S = 60.0  # the assumed duration grows by one second in this time
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
 LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
 REJOIN_S = 30.0  # the same once another worker has succeeded
@@ -338,7 +337,7 @@ class Flow:
             self._timing_out_s, self._claimed_s = min(self._timing_out_s, now_s), now_s
             duration_s = self._duration_s or ASSUMED_DURATION_S + (now_s - self._timing_out_s) / ASSUMED_GROWTH_S
             self._timeout_s = now_s - began_s
-            self.shared_limit = max(MIN_SHARED_LIMIT, DRAIN_LOAD * self._timeout_s / duration_s)
+            self.shared_limit = max(1, DRAIN_LOAD * self._timeout_s / duration_s)
 
     def _raise_shared_limit(self, duration_s: float) -> None:
         """Raise the limit gradually after a success. Ending it at once would overload the receiver again."""
