@@ -76,6 +76,7 @@ def test_no_lookup_reads_a_whole_tenant(access: Access, statistics: str):
         for node in plan.nodes:
             probed, filtered = columns_of(node.get("Index Cond", "")), node.get("Filter", "")
             skips_project = probed & {"producer", "destination"} and "project" not in probed
+            skips_project = skips_project and node["Index Name"] != "streams_by_device"
             filters_keys = re.search(r"(?<!OR )(?<!ANY )\((producer|destination|stream) >?= ", filtered)
             is_wide = not probed & {"stream", "producer", "destination"}
             if name.startswith("FIND_AMONG") and node.get("Relation Name") in BY_DEVICE and "device" not in probed:
@@ -83,4 +84,6 @@ def test_no_lookup_reads_a_whole_tenant(access: Access, statistics: str):
             if node.get("Relation Name") in LARGE_TABLES and (skips_project or (filters_keys and is_wide)):
                 scans.append(f"{name}: {node.get('Index Name')} by {sorted(probed)}, then {filtered[:100]}")
     assert len(plans) > 80
+    for name in ("postseal.fleet.health.DESCRIBE", "FIND_PAGE expiring 0", "ABOUT_DEVICES expiring 0"):
+        assert "streams_by_device" in [node.get("Index Name") for node in plans[name].nodes], name
     assert not scans, "\n".join(scans)

@@ -109,13 +109,9 @@ ABOUT_DEVICES: LiteralString = """
 SELECT coalesce(found.project, s.project), 'device/' || found.device, '{detail}'
 FROM ({query}) AS found (device, project)
 CROSS JOIN LATERAL (SELECT retired_at FROM devices WHERE tenant = %(tenant)s AND device = found.device LIMIT 1) AS d
-LEFT JOIN LATERAL (
-    SELECT own.project FROM unnest(CASE WHEN found.project IS NULL THEN %(scope)s::text[] END) AS own (project)
-    WHERE (SELECT true FROM streams WHERE tenant = %(tenant)s AND project = own.project
-             AND producer BETWEEN found.device AND found.device ORDER BY producer LIMIT 1)
-) AS s ON true
+LEFT JOIN LATERAL (SELECT project FROM ({own_streams}) AS own WHERE found.project IS NULL) AS s ON true
 WHERE d.retired_at IS NULL AND coalesce(found.project, s.project) IS NOT NULL
-"""
+""".replace("{own_streams}", health.OWN_STREAMS)
 
 
 def _about_devices(detail: LiteralString, *queries: LiteralString) -> LiteralString:

@@ -126,21 +126,22 @@ CROSS JOIN LATERAL (
 ORDER BY page.producer
 """
 
-# Restricts a query to the projects in `scope`. With `project = ANY (scope)`, each lookup might read the whole tenant.
+# The streams of `found.device` in `scope`. The conditions and the order allow no index but `streams_by_device`.
+OWN_STREAMS: LiteralString = """
+SELECT * FROM streams
+WHERE tenant = %(tenant)s AND producer BETWEEN found.device AND found.device AND length(producer) > 0
+  AND array_position(%(scope)s::text[], project) IS NOT NULL
+ORDER BY producer
+"""
+# Restricts a query to the projects in `scope`.
 FIND_PAGE: LiteralString = """
 SELECT DISTINCT found.device
 FROM ({query}) AS found (device, project)
-CROSS JOIN LATERAL (
-    SELECT FROM unnest(%(scope)s::text[]) AS own (project)
-    WHERE own.project = coalesce(found.project, own.project) AND (
-        SELECT %(with_retired)s OR NOT retired FROM streams
-        WHERE tenant = %(tenant)s AND project = own.project AND producer BETWEEN found.device AND found.device
-        ORDER BY producer LIMIT 1
-    )
-    LIMIT 1
-) AS s
-WHERE found.device > %(after)s ORDER BY found.device LIMIT %(limit)s
-"""
+CROSS JOIN LATERAL ({own_streams}) AS s
+WHERE found.device > %(after)s AND s.project = coalesce(found.project, s.project)
+  AND (%(with_retired)s OR NOT s.retired)
+ORDER BY found.device LIMIT %(limit)s
+""".replace("{own_streams}", OWN_STREAMS)
 FIND_AMONG: LiteralString = """
 SELECT wanted.device FROM unnest(%(devices)s::text[]) AS wanted (device)
 CROSS JOIN LATERAL (
@@ -198,11 +199,7 @@ CROSS JOIN LATERAL (
 CROSS JOIN LATERAL (
     SELECT array_agg(own.project ORDER BY own.project) AS projects,
            sum(highest - contiguous - bit_count(above))::bigint AS gaps
-    FROM unnest(%(scope)s::text[]) AS scope (project)
-    CROSS JOIN LATERAL (
-        SELECT * FROM streams WHERE tenant = %(tenant)s AND project = scope.project
-          AND producer BETWEEN d.device AND d.device ORDER BY producer LIMIT 1
-    ) AS own
+    FROM (SELECT d.device) AS found CROSS JOIN LATERAL ({own_streams}) AS own
 ) AS s
 CROSS JOIN LATERAL (
     SELECT max(last_seen_at) AS last_seen_at, max(reported_at) AS reported_at, max(client_version) AS client_version,
@@ -230,7 +227,7 @@ CROSS JOIN LATERAL (
     ) AS own (pending, failed)
 ) AS commands
 ORDER BY d.device
-""".replace("{current}", IS_CURRENT)
+""".replace("{current}", IS_CURRENT).replace("{own_streams}", OWN_STREAMS)
 
 
 async def _describe(operator: Operator, scope: list[str], names: list[str]) -> list[Device]:

@@ -272,6 +272,8 @@ CREATE TABLE streams (
     CHECK (0 <= floor AND floor <= contiguous AND contiguous <= highest AND highest <= 9007199254740991)
 ) WITH (fillfactor = 50);
 ALTER TABLE streams ADD PRIMARY KEY (tenant, stream);
+-- The condition is always true. It reserves the index for the statements that repeat it, so other plans do not change.
+CREATE INDEX streams_by_device ON streams (tenant, producer) WHERE length(producer) > 0;
 GRANT SELECT, INSERT, UPDATE (retired, floor, contiguous, highest, above) ON streams TO {prefix}_admin;
 GRANT SELECT, UPDATE (contiguous, highest, above) ON streams TO {prefix}_ingest;
 
