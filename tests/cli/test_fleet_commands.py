@@ -39,6 +39,13 @@ def test_one_command_each_finds_a_silent_a_cloned_and_a_refusing_device(on_datab
 
 
 @pytest.mark.usefixtures("troubled")
+def test_a_device_is_not_silent_in_a_project_that_it_has_left(on_database: Cli, access: Access):
+    with as_owner(access) as owner:
+        owner.execute("UPDATE devices SET left_projects = '{apollo}'")
+    assert on_database("device", "list", "acme", "--status", "silent", "--json").document["items"] == []
+
+
+@pytest.mark.usefixtures("troubled")
 def test_serve_pushes_an_alert_and_the_command_line_lists_it(
     on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

@@ -68,7 +68,10 @@ IS_SILENT: LiteralString = """
 AND last_seen_at < (SELECT now() - max_silence FROM projects j WHERE j.tenant = p.tenant AND j.project = p.project)
 """
 SEEN: LiteralString = "SELECT device, project FROM presence p WHERE tenant = %(tenant)s"
-SILENT: LiteralString = f"{SEEN} AND {IS_SILENT}"
+IS_MEMBER: LiteralString = """
+(SELECT p.project <> ALL (left_projects) FROM devices d WHERE d.tenant = p.tenant AND d.device = p.device)
+"""
+SILENT: LiteralString = f"{SEEN} AND {IS_SILENT} AND {IS_MEMBER}"
 ONLINE: LiteralString = f"{SEEN} AND ({IS_SILENT}) IS NOT TRUE"
 EVENTS_REJECTED: LiteralString = """
 SELECT device, project FROM presence
