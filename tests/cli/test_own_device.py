@@ -191,10 +191,14 @@ def test_receive_says_why_it_cannot_send_a_result(device: Machine, decide: Decid
     assert ran.err == "postseal: sending: uploads are refused. The next run retries. If this persists, ask.\n"
 
 
-def test_send_says_that_the_events_are_stored_if_it_cannot_print(device: Machine):
+@pytest.mark.parametrize("is_pipe", [False, True])
+def test_send_says_that_the_events_are_stored_if_it_cannot_print(device: Machine, is_pipe: bool):
+    reading, writing = os.pipe()
+    os.close(reading)
     command = [POSTSEAL, "device", "send", "heartbeat", HEARTBEAT, "--home", device.home]
-    with Path("/dev/full").open("wb") as full:
-        ran = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False, env={})
+    with Path("/dev/full").open("wb") as full, os.fdopen(writing, "wb") as pipe:
+        stdout = pipe if is_pipe else full
+        ran = subprocess.run(command, stdout=stdout, stderr=subprocess.PIPE, text=True, check=False, env={})
     assert (ran.returncode, ran.stderr.count("\n")) == (1, 1)
     assert "the events are queued" in ran.stderr
     assert device("status", "--json").document["streams"][0]["pending"] == 1
@@ -234,6 +238,7 @@ def test_events_from_stdin_are_queued_atomically(device: Machine):
     lines = device("send", "heartbeat", "-", "--json", stdin=f"{HEARTBEAT}\n\n{HEARTBEAT}\n").lines
     assert [sent["sequence"] for sent in lines] == [1, 2]
     assert "cannot be sent" in device("send", "heartbeat", "-", stdin=f"{HEARTBEAT}\n{{}}\n").why
+    assert "line 3" in device("send", "heartbeat", "-", stdin=f"{HEARTBEAT}\n\n[\n").why
     assert device("status", "--json").document["streams"][0]["next"] == 3
 
 

@@ -15,7 +15,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
 from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections.abc import Callable, Sequence
@@ -24,7 +23,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, Any, NoReturn
+from typing import IO, Any, NoReturn, cast
 
 from postseal import tracing
 from postseal.cli import ON_DEVICE
@@ -240,20 +239,29 @@ def _enrol(home: Home, args: Namespace, code: str) -> None:
         say(f"this home was {old.device} of {old.tenant}: pending events are sent under the new name")
 
 
+def _parse_event(text: str, place: str) -> Any:
+    with suppress(ValueError, RecursionError):
+        data: Any = json.loads(text)
+        if type(data) is dict:
+            return cast("dict[str, Any]", data)
+    raise EventInvalid(f"an event's data must be one JSON object{place}")
+
+
 def _send(args: Namespace) -> None:
-    try:
-        documents: list[Any] = list(map(json.loads, filter(str.strip, sys.stdin) if args.data == "-" else [args.data]))
-    except (ValueError, RecursionError):
-        documents = [None]
-    if not all(isinstance(data, dict) for data in documents):
-        raise EventInvalid("an event's data must be one JSON object")
+    if args.data != "-":
+        documents = [_parse_event(args.data, "")]
+    elif sys.stdin is None:
+        raise EventInvalid("stdin is closed, so no events can be read")
+    else:
+        try:
+            documents = [_parse_event(line, f" (line {n})") for n, line in enumerate(sys.stdin, 1) if line.strip()]
+        except UnicodeDecodeError:
+            raise EventInvalid("the events on stdin must be UTF-8") from None
     with Device(args.home) as device:
         queued = device.send_all([Event(args.kind, data, args.idempotency_key, args.project) for data in documents])
     try:
         for sent in queued:
             _print_sent(args, sent)
-    except BrokenPipeError:
-        raise
     except OSError as error:
         _discard_stdout()
         fail(f"the events are queued, but stdout cannot be written: {error.strerror}. Do not send them again.")
@@ -413,12 +421,12 @@ def _exit_now(number: int, _frame: object) -> NoReturn:
 
 def _stay_connected(device: Device, handler: Handler | None) -> None:
     """The first signal waits for the running handlers, and the second does not."""
-    stop, signals = threading.Event(), (signal.SIGINT, signal.SIGTERM)
+    received, signals = list[int](), (signal.SIGINT, signal.SIGTERM)  # Nested handlers would deadlock on an Event.
     for number in signals:
-        signal.signal(number, lambda _number, _frame: stop.set())
+        signal.signal(number, lambda number, _frame: received.append(number))
     with device.connected(handler):
         # A signal that the kernel delivers to another thread does not end a wait, and only this thread runs handlers.
-        while not stop.is_set():
+        while not received:
             time.sleep(0.2)
         for number in signals:
             signal.signal(number, _exit_now)
