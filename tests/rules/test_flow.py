@@ -289,3 +289,12 @@ def test_other_workers_do_not_keep_a_worker_out(is_failing: bool, wait_s: float)
         flow.on_counted(16, now_s, is_failing=is_failing)
         rooms.append(flow.room(now_s, 0))
     assert rooms == [0, 0, 1, 0]
+
+
+def test_the_shared_limit_also_ends_for_a_receiver_that_is_always_slow():
+    """The limit grew by one per round for all workers together, which took over an hour."""
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
+    for _ in range(300):
+        flow.record(AttemptResult(), began_s=20.0, now_s=32.0)
+    assert flow.shared_limit is None

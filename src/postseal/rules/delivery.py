@@ -343,7 +343,7 @@ class Flow:
         """Raise the limit gradually after a success. Ending it at once would overload the receiver again."""
         if limit := self.shared_limit:
             estimate = DRAIN_LOAD * self._timeout_s / duration_s if duration_s else inf
-            step = 0.5 if duration_s < self._timeout_s / 3 else 1 / limit  # A slow success may have waited in a queue.
+            step = 0.5 if duration_s < self._timeout_s / 3 else 0.25  # A slow success may have waited in a queue.
             limit = max(limit + step, self._leased + 1, estimate)
             self.shared_limit = limit if limit < MAX_SHARED_WORKERS * self._concurrency else None
 
