@@ -11,6 +11,7 @@ from postseal.registry.devices import DeviceName, lock_with_streams
 from postseal.registry.operation import Operator, operation
 from postseal.registry.streams import COLUMNS, stream_of
 
+# The inner ORDER BY sorts the stream ids, so the destinations are locked in that order.
 LOCK_DESTINATIONS: LiteralString = """
 SELECT d.project, d.stream, d.highest FROM (
     SELECT (

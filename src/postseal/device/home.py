@@ -30,7 +30,7 @@ GIVE_WAY_S: Final = 5 * LOCK_POLL_S  # Long enough for a waiting process to take
 STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no activity, probably hangs.
 # A successful request does not disprove these conditions, because it may not have used the key.
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
-# A successful sync disproves these causes of a failure to receive. It may not have needed any disk space.
+# A successful sync disproves these causes of a failure to receive. A sync may succeed on a full disk.
 SHARED_CODES: Final = ("unreachable", "proxy_failed", "credential_refused")
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
 # A sparse file needs no block, so on a full disk its size stores one of these codes, counted from 1. Only append.

@@ -200,7 +200,7 @@ ASSUMED_DURATION_S = 1.0  # a request's duration is assumed until the first succ
 ASSUMED_GROWTH_S = 60.0  # the assumed duration grows by one second in this time
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
 LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
-REJOIN_S = 30.0  # the same once another worker has succeeded
+REJOIN_S = 30.0  # this wait replaces LONGEST_WAIT_S once another worker has succeeded
 CLAIM_AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
 
 
