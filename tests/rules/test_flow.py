@@ -11,6 +11,14 @@ THROTTLED = AttemptResult(Code.RATE_LIMITED, 5.0)
 REFUSED = AttemptResult(Code.CONNECT_FAILED)
 
 
+def make_warm_flow() -> Flow:
+    """A flow that has reached its full concurrency."""
+    flow = Flow(16, -1.0)
+    for _ in range(12):
+        flow.record(AttemptResult(), began_s=-0.1, now_s=0.0)
+    return flow
+
+
 class Receiver:
     """Takes `rate` requests in each second, and refuses the others."""
 
@@ -89,13 +97,13 @@ def test_an_unreachable_receiver_is_probed_with_single_requests():
         now_s = flow.paused_until_s
         assert flow.room(now_s, 0) == 1
     assert pauses == [1, 2, 4, 8, 16, LONGEST_PAUSE_S, LONGEST_PAUSE_S, LONGEST_PAUSE_S]
-    for room in (2, 4, 8, 16, 16):
+    for room in (*range(2, 17), 16):
         flow.record(AttemptResult(), began_s=now_s, now_s=now_s)
         assert flow.room(now_s, 0) == room
 
 
 def test_an_isolated_timeout_causes_no_pause():
-    flow = Flow(16, 0.0)
+    flow = make_warm_flow()
     flow.record(AttemptResult(), began_s=0.0, now_s=10.0)
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
     assert flow.room(15.0, 0) == 16
@@ -103,21 +111,19 @@ def test_an_isolated_timeout_causes_no_pause():
 
 def test_deliveries_that_hang_a_quick_receiver_slow_nothing():
     """Each probe sent another hanging delivery, so the other deliveries waited for many minutes."""
-    flow = Flow(16, 0.0)
+    flow = make_warm_flow()
     flow.record(AttemptResult(), began_s=0.0, now_s=0.1)
     for now_s in range(16, 100, 15):
         flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=now_s - 15, now_s=now_s)
         assert flow.room(now_s, 0) == 16
 
 
-def test_timeouts_of_a_slow_receiver_cause_single_requests_for_a_limited_time():
-    """A receiver with one thread must work off its queue, or no later request succeeds."""
-    flow, rooms = Flow(16, 0.0), list[int]()
-    flow.record(AttemptResult(), began_s=0.0, now_s=14.0)
-    for began_s in range(15, 900, 50):
-        flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=began_s, now_s=began_s + 15)
-        rooms.append(flow.room(began_s + 49, 0))
-    assert (rooms[:10], rooms[-1]) == ([1] * 10, 8)
+def test_concurrency_starts_low_and_grows_with_each_finished_request():
+    flow, rooms = Flow(6, 0.0), list[int]()
+    for _ in range(4):
+        rooms.append(flow.room(1.0, 0))
+        flow.record(AttemptResult(), began_s=0.0, now_s=1.0)
+    assert rooms == [4, 5, 6, 6]
 
 
 @pytest.mark.parametrize("code", [Code.SEND_TIMEOUT, Code.STATUS_5XX])
@@ -133,7 +139,7 @@ def test_a_failed_probe_that_reaches_the_receiver_raises_the_concurrency(code: C
 
 def test_other_failures_pause_nothing():
     """These failures may be specific to one delivery."""
-    flow = Flow(16, 0.0)
+    flow = make_warm_flow()
     for code in (Code.STATUS_4XX, Code.STATUS_5XX, Code.GONE):
         flow.record(AttemptResult(code), began_s=0.0, now_s=1.0)
     assert flow.room(1.0, 0) == 16
@@ -177,7 +183,7 @@ def test_a_limit_that_answers_503_slows_the_destination():
 
 def test_one_delivery_that_always_gets_503_slows_nothing():
     """Even if no other request succeeds between its attempts."""
-    flow = Flow(16, 0.0)
+    flow = make_warm_flow()
     for now_s in (0.0, 4.0, 12.0, 28.0):
         flow.record(AttemptResult(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
         assert flow.room(now_s, 0) == 16
@@ -202,6 +208,8 @@ def send_to_shared_receiver(flow: Flow, work_s: float) -> tuple[int, int]:
             in_flight.remove((began_s, left_s))
             flow.record(AttemptResult(None if left_s <= 0 else Code.SEND_TIMEOUT), began_s=began_s, now_s=now_s)
             delivered, timeouts = delivered + (left_s <= 0), timeouts + (left_s > 0)
+        if flow.shared_limit:
+            flow.on_counted(len(in_flight), now_s, is_failing=False)
         in_flight += [(now_s, work_s)] * flow.room(now_s, len(in_flight))
     return delivered, timeouts
 
@@ -218,37 +226,27 @@ def test_a_backlog_does_not_keep_a_slow_receiver_overloaded(work_s: float, has_s
     assert timeouts < delivered
 
 
-def test_a_burst_of_hanging_deliveries_costs_a_new_worker_only_one_probe():
+@pytest.mark.parametrize(("duration_s", "prefers_newest"), [(None, True), (2.0, True), (0.1, False)])
+def test_the_newest_delivery_goes_first_while_timeouts_keep_the_limit_low(duration_s: float, prefers_newest: bool):
     flow = Flow(16, 0.0)
-    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
-    assert flow.room(16.0, 0) == 1
-    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=16.0, now_s=31.0)
-    assert flow.room(31.0, 0) == 8
+    if duration_s:
+        flow.record(AttemptResult(), began_s=0.0, now_s=duration_s)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=5.0, now_s=20.0)
+    assert flow.prefers_newest == prefers_newest
+    flow.record(AttemptResult(), began_s=20.0, now_s=22.0)
+    assert not flow.prefers_newest
 
 
-def test_an_old_overload_does_not_slow_the_recovery_from_an_outage():
-    flow = Flow(16, 0.0)
-    for now_s in (0.0, 100.0, 200.0):
-        flow.record(AttemptResult(), began_s=now_s, now_s=now_s + 2)
-        flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=now_s + 2, now_s=now_s + 17)
-    for _ in range(200):
-        flow.record(AttemptResult(), began_s=300.0, now_s=302.0)
-    flow.record(REFUSED, began_s=400.0, now_s=400.0)
-    for _ in range(3):
-        flow.record(AttemptResult(), began_s=500.0, now_s=502.0)
-    assert flow.room(502.0, 0) == 8
-
-
-def send_to_queueing_receiver(workers: int, work_s: float) -> int:
+def send_to_queueing_receiver(workers: int, work_s: float, *, stalls: bool) -> int:
     """Send a backlog for 20 minutes to a receiver with one thread that also serves abandoned requests.
 
-    The receiver stalls during the second minute. Return the number of successes after that.
+    If the receiver stalls, it does so during the second minute. Return the number of successes after two minutes.
     """
     in_flight = {Flow(16, 0.0): list[tuple[float, float]]() for _ in range(workers)}  # each request's start and end
     idle_s, delivered, chance = 0.0, 0, Random(1)
     for step in range(12_000):
         now_s = step / 10
-        idle_s = max(idle_s, 120 if now_s > 60 else 0, now_s)
+        idle_s = max(idle_s, 120 if stalls and now_s > 60 else 0, now_s)
         for flow, requests in chance.sample([*in_flight.items()], workers):
             for began_s, ends_s in [each for each in requests if min(each[1], each[0] + 15) <= now_s]:
                 requests.remove((began_s, ends_s))
@@ -264,7 +262,22 @@ def send_to_queueing_receiver(workers: int, work_s: float) -> int:
 @pytest.mark.parametrize(("workers", "work_s"), [(4, 0.5), (4, 0.9), (8, 0.9), (4, 2.0), (3, 3.0)])
 def test_several_workers_let_the_queue_of_a_receiver_drain(workers: int, work_s: float):
     """Together they sent faster than the receiver worked, so every request timed out in its queue, forever."""
-    assert send_to_queueing_receiver(workers, work_s) * work_s > 0.5 * 1080
+    assert send_to_queueing_receiver(workers, work_s, stalls=True) * work_s > 0.5 * 1080
+
+
+@pytest.mark.parametrize("work_s", [3.0, 6.0])
+def test_new_workers_with_a_backlog_do_not_bury_a_receiver(work_s: float):
+    """Three workers sent 48 requests at once. At 6 s per request, nothing succeeded for over ten minutes."""
+    assert send_to_queueing_receiver(3, work_s, stalls=False) * work_s > 0.6 * 1080
+
+
+def test_successes_that_waited_in_a_queue_hardly_raise_the_shared_limit():
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
+    flow.record(AttemptResult(), began_s=15.0, now_s=18.0)
+    for _ in range(10):
+        flow.record(AttemptResult(), began_s=18.0, now_s=27.0)
+    assert flow.shared_limit == pytest.approx(2.7)
 
 
 def test_the_shared_limit_ends_gradually():

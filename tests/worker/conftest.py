@@ -18,6 +18,12 @@ def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "CANCEL_TIMEOUT_S", 40.0)
 
 
+@pytest.fixture(autouse=True)
+def full_concurrency(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the slow start, so that a test can fill a destination's concurrency limit with its first batch."""
+    monkeypatch.setattr("postseal.rules.delivery.INITIAL_CONCURRENCY", 1000)
+
+
 @pytest.fixture
 async def database(access: Access) -> AsyncIterator[Database]:
     """The connection pool of the delivery role."""

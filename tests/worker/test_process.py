@@ -119,14 +119,14 @@ async def test_sigterm_finishes_in_flight_requests_and_starts_no_more(
     make_destination(access, url=receiver.url, queued=40)
     receiver.gate.clear()
     async with setting.worker() as process:
-        await until_async(lambda: len(receiver.asked) == 16)
+        await until_async(lambda: len(receiver.asked) == 4)
         process.terminate()
-        assert (await logged(process, "worker_stops"))["in_flight"] == 16
+        assert (await logged(process, "worker_stops"))["in_flight"] == 4
         receiver.gate.set()
-        assert (await logged(process, "worker_stopped"))["delivered"] == 16
+        assert (await logged(process, "worker_stopped"))["delivered"] == 4
         await ended_well(process)
-    assert stages(access) == {"delivered": 16, "fresh": 24}
-    assert receiver.asked.total() == 16
+    assert stages(access) == {"delivered": 4, "fresh": 36}
+    assert receiver.asked.total() == 4
 
 
 async def test_a_second_signal_stops_the_worker_immediately(access: Access, setting: Setting, receiver: Receiver):
@@ -174,10 +174,10 @@ async def test_once_runs_and_reports_a_single_batch(access: Access, setting: Set
     fill(access, acme, 20)
     fill(access, globex, 2)
     report = await setting.once()
-    assert stages(access, acme) == {"delivered": 16, "fresh": 4}
+    assert stages(access, acme) == {"delivered": 4, "fresh": 16}
     assert stages(access, globex) == {"fresh": 2}
     assert report.pop("seconds") > 0
-    assert report == {"tenant": "acme"} | asdict(Counts(claimed=16, delivered=16))
+    assert report == {"tenant": "acme"} | asdict(Counts(claimed=4, delivered=4))
     acme.disable()
     globex.disable()
     assert (await setting.once())["tenant"] is None

@@ -734,3 +734,30 @@ async def test_workers_share_one_limit_while_every_push_times_out(access: Access
     sql(access, "UPDATE queue SET due_at = now() + interval '1 day'")
     assert await push(16) == 10 - 9
     assert await push(0) > 1
+
+
+async def test_a_new_worker_starts_with_a_few_requests(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.rules.delivery.INITIAL_CONCURRENCY", 4)
+    make_destination(access, queued=100)
+    worker = batch_worker(database, at_once(), destination_concurrency=16)
+    assert [(await run_batch(worker)).claimed for _ in range(3)] == [4, 8, 16]
+
+
+async def test_hanging_payloads_do_not_keep_a_newer_delivery_waiting(access: Access, database: Database):
+    """The worker took their timeouts for overload, and sent them one at a time before any other delivery."""
+    destination, clock = make_destination(access, queued=100), StillClock()
+    sql(access, "UPDATE queue SET due_at = due_at - interval '1 minute'")
+    fill(access, destination, 1)
+
+    async def answer(request: PushRequest) -> AttemptResult:
+        if request.delivery == healthy:
+            return AttemptResult()
+        clock.now_s += 15
+        return AttemptResult(Code.SEND_TIMEOUT)
+
+    [(healthy,)] = sql(access, "SELECT delivery FROM payloads WHERE sequence = 101")
+    worker = batch_worker(database, FakeSender(answer), clock=clock, destination_concurrency=2, backoff=Backoff(600))
+    assert await run_batch(worker) == Counts(claimed=2, retried=2)
+    assert await run_batch(worker) == Counts(claimed=1, delivered=1)

@@ -467,14 +467,18 @@ SELECT w.stream, cardinality(ARRAY(
     SELECT q.due_at FROM queue q
     WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'push' AND q.stage = 'leased' AND q.due_at > now()
     ORDER BY q.due_at
-))
+)), coalesce((
+    SELECT floor(date_part('epoch', q.due_at) * 1000)::bigint FROM queue q
+    WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'push' AND q.stage = 'fresh' AND q.due_at <= now()
+    ORDER BY q.due_at DESC LIMIT 1
+), 0)
 FROM unnest(%(streams)s::bigint[]) AS w (stream)
 """
 
 
-async def count_leases(connection: Connection, tenant: str, streams: Sequence[int]) -> dict[int, int]:
-    """Count the pushes that all workers have in flight, by stream."""
-    return dict(await _execute(connection, COUNT_LEASES, {"tenant": tenant, "streams": list(streams)}))
+async def count_leases(connection: Connection, tenant: str, streams: Sequence[int]) -> list[tuple[int, int, int]]:
+    """Return each stream, its pushes in flight in all workers, and the scan position of its newest first attempt."""
+    return await _execute(connection, COUNT_LEASES, {"tenant": tenant, "streams": list(streams)})
 
 
 FIND_CLAIMED: LiteralString = """

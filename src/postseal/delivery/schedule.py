@@ -281,6 +281,7 @@ class Concurrency:
         self._by_tenant = {pool: Counter[str]() for pool in self._sizes}  # Only tenants that have permits.
         self._by_destination: Counter[Position] = Counter()
         self._flows: dict[Position, Flow] = {}
+        self._untried = Flow(per_destination, clock())  # Stands in for destinations without a flow, and never changes.
         self._flow_order = defaultdict[str, deque[int]](deque)  # Each tenant's streams that have a flow, oldest first.
         self._slowness: dict[Position, int] = {}
 
@@ -378,8 +379,7 @@ class Concurrency:
             del self._by_destination[tenant, stream]
 
     def _room(self, destination: Position, in_flight: int) -> int:
-        flow = self._flows.get(destination)
-        return self._per_destination - in_flight if flow is None else flow.room(self._clock(), in_flight)
+        return self._flows.get(destination, self._untried).room(self._clock(), in_flight)
 
     def _available(self, tenant: str, stream: int, is_failing: bool) -> int:
         """Return how many more permits make the tenant's own permits equal to the free ones, in the tightest pool."""

@@ -355,9 +355,7 @@ class Worker:
         self._limited_until_s.pop(tenant, None)
         streams, failing = [due.stream for due in dues], {due.stream for due in dues if due.is_failing}
         if shared := self._concurrency.find_shared_flows(tenant, streams):
-            count = partial(queue.count_leases, tenant=tenant, streams=list(shared))
-            for stream, leased in (await self._database.transact(count, tenant=tenant)).items():
-                shared[stream].on_counted(leased, self._clock(), is_failing=stream in failing)
+            dues = await self._apply_shared_limits(tenant, dues, shared)
         permits = Counter(self._concurrency.acquire(tenant, streams, queue.MAX_CLAIMED, failing))
         if not permits:
             return dues
@@ -379,6 +377,16 @@ class Worker:
         batch.counts.claimed, batch.counts.ended = len(claimed.leases), claimed.ended
         self._reports.add_ended(tenant, claimed)
         return _find_still_due(dues, limits, claimed)
+
+    async def _apply_shared_limits(self, tenant: str, dues: Sequence[Due], flows: Mapping[int, Flow]) -> Sequence[Due]:
+        """Tell `flows` how many pushes all workers have in flight. Returns `dues` with the scan positions to use."""
+        by_stream = {due.stream: due for due in dues}
+        count = partial(queue.count_leases, tenant=tenant, streams=list(flows))
+        for stream, leased, newest_ms in await self._database.transact(count, tenant=tenant):
+            flows[stream].on_counted(leased, self._clock(), is_failing=by_stream[stream].is_failing)
+            if flows[stream].prefers_newest:
+                by_stream[stream] = msgspec.structs.replace(by_stream[stream], fresh_from_ms=newest_ms)
+        return list(by_stream.values())
 
     async def _release_claim(
         self, tenant: str, streams: Sequence[int], token: UUID, failed_s: float, connection: Connection

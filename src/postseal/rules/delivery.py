@@ -193,11 +193,12 @@ SLOWEST_GROWTH_S = 300.0
 UNLIMITED_GROWTH = 50.0  # the rate limit is dropped after growing by this factor
 RATE_WINDOW_S = 10.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
-DURATION_DECAY = 0.8  # each pause discounts the duration of the latest success, so probing for overload ends
+INITIAL_CONCURRENCY = 4  # a new worker does not know how many requests the receiver can take
 DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
 MAX_SHARED_WORKERS = 4  # the shared limit ends once it allows this many workers their full concurrency
-ASSUMED_DURATION_S = 1.0  # a request's duration is assumed until the first success
-ASSUMED_GROWTH_S = 60.0  # the assumed duration grows by one second in this time
+STEP = 0.5  # a success raises the shared limit by this much
+QUEUED_FACTOR = 1.5  # a success that takes this much longer than the quickest has probably waited in a queue
+QUEUED_STEP = 0.02  # replaces STEP for such a success
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
 LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
 REJOIN_S = 30.0  # this wait replaces LONGEST_WAIT_S once another worker has succeeded
@@ -218,13 +219,10 @@ class Flow:
       accepted rate. The rate recovers within seconds at first, and slowly once a second refusal confirms a limit.
     * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
     * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
-    * A timeout does the same only if the receiver is so slow that our concurrent requests can explain it. Otherwise
-      the payload may be the cause, and probing with such payloads would block the other deliveries. A receiver whose
-      speed is still unknown gets one probe.
+    * Concurrency starts low, and each finished request raises it by one, as in TCP's slow start (RFC 5681, 3.1).
     * A receiver may still work on requests that have timed out. If nothing succeeds, all workers together therefore
       keep to `shared_limit`, which lets the receiver's queue drain. Successes raise that limit until it ends.
-    * After an overload, concurrency returns quickly to half its earlier level, and then grows by one in each round of
-      requests, like TCP's congestion window (RFC 5681, section 3.1).
+    * Payloads that hang the receiver look like overload. A low limit therefore lets the newest delivery go first.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
@@ -237,14 +235,14 @@ class Flow:
         self._shared_room, self._counted_s = 0, -inf
         self._leased = 0  # by all workers, at the latest claim
         self._timeout_s = 0.0  # the duration of the latest request that timed out
-        self._timing_out_s = self._claimed_s = inf  # the first timeout since a success, and the latest claim
+        self._claimed_s = inf  # the latest claim under the shared limit
+        self._is_timing_out = False  # whether a request has timed out since the latest success
         self._concurrency = concurrency
-        self._limit: float = concurrency
-        self._safe_limit: float = concurrency  # the limit doubles up to this level, and then grows slowly
+        self._limit = min(INITIAL_CONCURRENCY, concurrency)
         self._pauses = 0  # since the last success
         self._paused_s = self._succeeded_s = -inf  # the times of the latest pause and the latest success
-        self._duration_s = 0.0  # of the latest success
-        self._decay = 1.0  # discounts that duration
+        self._duration_s = inf  # of the latest success
+        self._shortest_s = inf  # the shortest duration of a success under the shared limit
         self._accepted = 0.0  # successes since `_since_s`
         self._since_s = now_s
         self._refused_s: float | None = None  # the time of the refusal, until the new rate is set
@@ -260,7 +258,7 @@ class Flow:
         if self.is_paused(now_s):
             return 0
         rate = self._rate_at(now_s)
-        left = int(self._limit) - in_flight
+        left = self._limit - in_flight
         if self.shared_limit and now_s - self._counted_s < RECOUNT_S:
             left = min(left, self._shared_room)
         if rate is None:
@@ -275,6 +273,11 @@ class Flow:
         self._shared_room, self._counted_s = max(int(self.shared_limit or 0) - leased, int(is_overdue)), now_s
         if self._shared_room:
             self._claimed_s, self._leased = now_s, leased
+
+    @property
+    def prefers_newest(self) -> bool:
+        """Whether to send the newest delivery next, because the oldest payloads may be the cause of timeouts."""
+        return self._is_timing_out and (self.shared_limit or inf) < self._concurrency
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
@@ -295,18 +298,15 @@ class Flow:
             self._accept(began_s, now_s)
             return None
         self._limit_all_workers(attempted, began_s, now_s)
-        is_overloaded = attempted.code is Code.SEND_TIMEOUT and self._can_load_explain(now_s - began_s)
         is_refusal = attempted.throttled or attempted.status == HTTPStatus.SERVICE_UNAVAILABLE
         if is_refusal:
             is_ignored = attempted.retry_after_s is None and self._tolerate(attempted, now_s)
-        elif attempted.ours or attempted.code in UNREACHABLE or is_overloaded:
+        elif attempted.ours or attempted.code in UNREACHABLE:
             is_ignored = began_s < self._succeeded_s
         else:
             is_ignored = True
             if began_s > self._paused_s:  # The probe has reached the receiver.
                 self._raise_limit()
-                if attempted.code is Code.SEND_TIMEOUT and self._succeeded_s == -inf:  # Load was not the cause.
-                    self._limit = max(self._limit, self._safe_limit)
         if is_ignored:
             return None
         requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
@@ -317,14 +317,11 @@ class Flow:
         if is_refusal and not attempted.throttled:
             pause_s = FIRST_PAUSE_S  # A bare 503 may concern some deliveries only, and the others must not wait long.
         is_first = now_s - self._paused_s > FORGET_PAUSE_S
-        if is_overloaded and not self._pauses:
-            self._safe_limit = self._limit // 2
         self._pauses += 1
         self._paused_s = now_s
         self.paused_until_s = now_s + pause_s
         if not is_refusal:
             self._limit = 1
-            self._decay *= DURATION_DECAY
             return None
         self._refused_s = now_s
         if self._accepted:  # Otherwise the previous pause was too short, which says nothing about the rate.
@@ -332,30 +329,31 @@ class Flow:
         return Pause(pause_s, is_first) if attempted.throttled else None
 
     def _limit_all_workers(self, attempted: AttemptResult, began_s: float, now_s: float) -> None:
-        """Set `shared_limit` if nothing succeeded during a request that timed out. The estimate assumes one thread."""
+        """Set `shared_limit` if nothing succeeded during a request that timed out."""
         if attempted.code is Code.SEND_TIMEOUT and not attempted.ours and began_s >= self._succeeded_s:
-            self._timing_out_s, self._claimed_s = min(self._timing_out_s, now_s), now_s
-            duration_s = self._duration_s or ASSUMED_DURATION_S + (now_s - self._timing_out_s) / ASSUMED_GROWTH_S
-            self._timeout_s = now_s - began_s
-            self.shared_limit = max(1, DRAIN_LOAD * self._timeout_s / duration_s)
+            self._is_timing_out, self._claimed_s, self._timeout_s = True, now_s, now_s - began_s
+            self.shared_limit = max(1, self._estimate_limit(self._duration_s))
+
+    def _estimate_limit(self, duration_s: float) -> float:
+        """Return how many requests per timeout keep a receiver with one thread busy for DRAIN_LOAD of its time."""
+        return DRAIN_LOAD * self._timeout_s / max(duration_s, 0.001)
 
     def _raise_shared_limit(self, duration_s: float) -> None:
         """Raise the limit gradually after a success. Ending it at once would overload the receiver again."""
-        if limit := self.shared_limit:
-            estimate = DRAIN_LOAD * self._timeout_s / duration_s if duration_s else inf
-            step = 0.5 if duration_s < self._timeout_s / 3 else 0.25  # A slow success may have waited in a queue.
-            limit = max(limit + step, self._leased + 1, estimate)
-            self.shared_limit = limit if limit < MAX_SHARED_WORKERS * self._concurrency else None
-
-    def _can_load_explain(self, timeout_s: float) -> bool:
-        """Return whether our concurrent requests may have caused a timeout."""
-        if self._succeeded_s == -inf:
-            return not self._pauses
-        return self._duration_s * self._decay * self._concurrency > timeout_s
+        if self.shared_limit is None:
+            return
+        self._shortest_s = min(self._shortest_s, duration_s)
+        if duration_s > QUEUED_FACTOR * self._shortest_s:
+            limit = self.shared_limit + QUEUED_STEP
+        else:
+            limit = max(self.shared_limit + STEP, self._leased + 1, self._estimate_limit(duration_s))
+        if limit < MAX_SHARED_WORKERS * self._concurrency:
+            self.shared_limit = limit
+        else:
+            self.shared_limit, self._shortest_s = None, inf
 
     def _raise_limit(self) -> None:
-        self._limit = min(self._concurrency, max(min(2 * self._limit, self._safe_limit), self._limit + 1 / self._limit))
-        self._safe_limit = max(self._safe_limit, self._limit // 2)
+        self._limit = min(self._concurrency, self._limit + 1)
 
     def _set_growth(self, pause_s: float, now_s: float) -> None:
         """Decide whether a refusal confirms a limit. It does not if it is the first, or slowing down does not help."""
@@ -379,8 +377,7 @@ class Flow:
         return START_SHARE + ((now_s - self._resumed_s) / self._growth_s) ** 3
 
     def _accept(self, began_s: float, now_s: float) -> None:
-        self._pauses, self._decay = 0, 1.0
-        self._timing_out_s = inf
+        self._pauses, self._is_timing_out = 0, False
         self._raise_shared_limit(now_s - began_s)
         self._succeeded_s, self._duration_s = now_s, now_s - began_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
