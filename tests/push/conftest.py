@@ -1,9 +1,10 @@
-"""The service's event loop, and DNS for the domain `example`."""
+"""The service's event loop, DNS for the domain `example`, and a certificate authority."""
 
 import socket
 
 import pytest
 
+from certificates import Authority, make_authority
 from postseal.delivery.push import addresses
 
 
@@ -32,3 +33,8 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str] | Exception]:
 def no_system_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
     """Loading the system's certificates would take longer than most tests."""
     monkeypatch.setenv("SSL_CERT_FILE", "/dev/null")
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    return make_authority(tmp_path_factory.mktemp("authority"))

@@ -3,7 +3,7 @@
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_network
 from typing import Any, NamedTuple
@@ -132,3 +132,19 @@ async def push(url: str, **options: Any) -> AttemptResult:
 async def attempt(script: Script, **options: Any) -> AttemptResult:
     async with receiving(script) as receiver:
         return await push(receiver.url, **options)
+
+
+def tunnel(port: int) -> Script:
+    """A proxy that connects every CONNECT request to one local port."""
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            while (data := await reader.read(65_536)) and not writer.is_closing():
+                writer.write(data)
+
+    async def script(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        await asyncio.gather(copy(reader, upstream_writer), copy(upstream_reader, writer))
+
+    return script
