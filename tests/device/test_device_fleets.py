@@ -1,6 +1,8 @@
 """Fleet codes, and the recovery of an expired credential with the device's key."""
 
 import shutil
+import socket
+import threading
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
@@ -10,7 +12,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from plane import PROJECT, Opened, Plane, running_plane, send
+from plane import PROJECT, Opened, Plane, pending, running_plane, send
 
 from fleet import as_owner
 from outgoing import new_destination
@@ -47,6 +49,7 @@ from postseal.registry.operation import Operator, Request
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 from postseal.wire.identity import generate_credential, recovery_code
+from until import WAIT_LIMIT_S
 
 RECOVERY, REFUSED = "/v1/device/recovery", "enrolment_refused"
 Change = Callable[[Plane], object]
@@ -127,6 +130,41 @@ def test_an_installer_can_repeat_after_a_lost_response_and_after_success(plane: 
         enrol(Home(tmp_path / "other"), url=plane.url, tenant=plane.tenant, device="", code=code)
 
 
+def boot_command(plane: Plane, home: Path) -> Callable[[], None]:
+    """Enrol `home` with a fleet code, and return a function that repeats the command."""
+    words = ["init", plane.tenant, "kiosk", "--url", plane.url, "--code", new_code(plane, 1), "--home", str(home)]
+    args = own_device.parser().parse_args(words)
+    args.handler(args)
+    return partial(args.handler, args)
+
+
+def test_a_boot_command_leaves_the_backlog_to_the_application(plane: Plane, tmp_path: Path, opened: Opened):
+    """Regression: the upload outlasted systemd's start timeout, so the application never started."""
+    boot, device = boot_command(plane, tmp_path / "home"), opened(tmp_path / "home")
+    send(device, 1)
+    boot()
+    assert pending(device) == [1]
+
+
+@pytest.mark.parametrize("has_failed_attempt", [False, True])
+def test_a_boot_command_does_not_wait_for_a_network_that_hangs(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_failed_attempt: bool
+):
+    """A lookup has no timeout, and cannot be aborted."""
+    boot, may_end = boot_command(plane, tmp_path / "home"), threading.Event()
+    if has_failed_attempt:
+        with losing_responses("/v1/enrolments"), pytest.raises(Unreachable):
+            plane.enrol(tmp_path / "home", "kiosk", adds_key=True)
+    monkeypatch.setattr("postseal.device.enrolment.CHECK_WAIT_S", 0.05)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: may_end.wait() and socket.inet_aton("no address"))
+    with ThreadPoolExecutor() as pool:
+        try:
+            pool.submit(boot).result(WAIT_LIMIT_S)
+        finally:
+            may_end.set()
+    assert Home(tmp_path / "home").enrolling.exists() == has_failed_attempt
+
+
 @pytest.mark.parametrize("change", ["url", "name", "tenant"])
 def test_a_boot_command_succeeds_on_a_full_disk_and_undoes_no_change(
     plane: Plane,
@@ -139,9 +177,9 @@ def test_a_boot_command_succeeds_on_a_full_disk_and_undoes_no_change(
     home = tmp_path / "home"
     words = ["init", plane.tenant, "kiosk", "--url", plane.url, "--code", new_code(plane, 9), "--home", str(home)]
     args = own_device.parser().parse_args(words)
-    args.handler(args)
     with monkeypatch.context() as patched:
         patched.setattr(Device, "sync", Mock(side_effect=OutboxFull("the disk is full")))
+        args.handler(args)
         args.handler(args)
     if change == "url":
         plane.enrol(home, "kiosk", adds_key=True, url=plane.url.replace("127.0.0.1", "localhost"))

@@ -200,21 +200,24 @@ def _between(low: int, high: int) -> Callable[[str], int]:
 
 
 def _init(args: Namespace) -> None:
+    is_repeat = False  # A boot script repeats a fleet code, and the application starts only after this command.
     if args.recover and args.restored:
         args.usage_error("use --recover after a restore of this device, or --restored after a restore of the service")
     elif args.recover:
         with Device(args.home) as device:
             device.recover()
     elif code := args.code or os.environ.get(CODE_VARIABLE):
-        _enrol(Home(args.home), args, code.strip())  # A code from a file may end with a line break.
+        is_repeat = _enrol(Home(args.home), args, code.strip())  # A code from a file may end with a line break.
     else:
         args.usage_error(f"a code from `postseal device invite` is required: use --code or {CODE_VARIABLE}")
-    with suppress(DeviceError), Device(args.home) as device:  # The sync is optional. The status shows its problem.
-        device.sync(retry_for_s=0)
+    if not is_repeat:
+        with suppress(DeviceError), Device(args.home) as device:  # The sync is optional. The status shows its problem.
+            device.sync(retry_for_s=0)
     _status(args)
 
 
-def _enrol(home: Home, args: Namespace, code: str) -> None:
+def _enrol(home: Home, args: Namespace, code: str) -> bool:
+    """Return whether this is a boot script's repeat: a fleet code for an enrolled home, without --restored."""
     old = None
     if can_repair(home.database):
         with suppress(NotEnrolled), closing(Store(home.database)) as store:
@@ -237,6 +240,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> None:
         raise
     if old and not is_fleet_code and (old.tenant, old.device) != (target["tenant"], target["device"]):
         say(f"this home was {old.device} of {old.tenant}: pending events are sent under the new name")
+    return old is not None and is_fleet_code and not args.restored
 
 
 def _parse_event(text: str, place: str) -> Any:

@@ -5,6 +5,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable, Collection, Generator
+from concurrent.futures import Future, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -39,6 +40,7 @@ from postseal.device.sender import explain_blocked, read_stream
 from postseal.device.settlements import confirm_settlements
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import Syncer
+from postseal.device.system import start_timer
 from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
@@ -46,6 +48,7 @@ from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
 RATE_LIMIT_WAIT_S = 300.0
+CHECK_WAIT_S = 10.0  # The longest wait for a request that only checks an enrolled home. A boot may wait for it.
 READ_REPEATS = 5
 READ_REPEATS_S = 10.0  # A read that still fails after this long is not repeated.
 MAX_UNREAD_STREAMS = 3  # After this many failures, the known streams are skipped, so that timeouts do not add up.
@@ -203,10 +206,27 @@ def _dismiss_failed_attempts(home: Home, store: Store) -> None:
     with suppress(DeviceError), home.lock("renewing", waits=False):
         identity, keys = read_identity(store), KeyStore(home)
         unused = set(_read_attempts(home).values()) - {identity.keyid, *earlier_keyids(store)}
-        with closing(HttpClient(StoredSession(store, keys, identity))) as http:
-            if not any(_is_key_known(http, keys.find(keyid)) for keyid in unused):
-                store.finish_enrolment()  # An attempt may have failed after its commit.
-                home.enrolling.unlink(missing_ok=True)
+        session = StoredSession(store, keys, identity)
+        if not _ask_briefly(session, lambda http: any(_is_key_known(http, keys.find(keyid)) for keyid in unused)):
+            store.finish_enrolment()  # An attempt may have failed after its commit.
+            home.enrolling.unlink(missing_ok=True)
+
+
+def _ask_briefly(session: Session, ask: Callable[[HttpClient], T]) -> T:
+    """Raise Unreachable if `ask` takes more than CHECK_WAIT_S. It runs in a thread, because a lookup has no timeout."""
+    result = Future[T]()
+
+    def run(http: HttpClient) -> None:
+        try:
+            result.set_result(ask(http))
+        except Exception as error:  # noqa: BLE001 - the waiting thread raises it
+            result.set_exception(error)
+
+    with closing(HttpClient(session)) as http:
+        start_timer(0, run, http)
+        if not wait([result], CHECK_WAIT_S).done:
+            raise Unreachable("the service did not respond in time")
+    return result.result()
 
 
 def _find_identity(store: Store) -> Identity | None:
@@ -233,9 +253,9 @@ def _is_enrolled(home: Home, store: Store, url: str, tenant: str, device: str, c
             advice += " If the service was restored at the new URL, add --restored."
         _log.warning("%s. %s", problem, advice)
         return True
-    with closing(HttpClient(StoredSession(store, KeyStore(home), identity))) as http, suppress(Unreachable):
+    with suppress(Unreachable):
         try:
-            http.get("/v1/device/kinds")
+            _ask_briefly(StoredSession(store, KeyStore(home), identity), lambda http: http.get("/v1/device/kinds"))
         except NotEnrolled:
             return False
     return True
