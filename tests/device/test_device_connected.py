@@ -19,6 +19,7 @@ from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, b
 from postseal.device.http import Backoff
 from postseal.device.receive import Receiver
 from postseal.errors import HomeUnusable, NotEnrolled
+from postseal.wire.identity import generate_credential
 from until import until
 
 
@@ -255,6 +256,26 @@ def test_a_new_event_ends_the_pause_after_a_full_disk(plane: Plane, device: Devi
         until(lambda: not faults)
         send(device, 1)
         arrived(plane, 1)
+
+
+@pytest.mark.parametrize("fault", ["credential refused", "old address"])
+def test_an_enrolment_ends_the_pauses_of_sending_and_receiving(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, fault: str
+):
+    """Regression: the application waited for up to a minute, although the new credential was on disk."""
+    for name, value in (("ERROR_PAUSE_S", 3_600.0), ("IDLE_SYNC_S", 3_600.0), ("POLL_S", 0.02)):
+        monkeypatch.setattr(client, name, value)
+    monkeypatch.setattr(Backoff, "pause_s", lambda *_: 3_600.0)
+    if fault == "old address":
+        set_url(device, "http://127.0.0.1:1")
+    else:
+        device._store.write("UPDATE device SET credential = ?", generate_credential().reveal())
+    send(device, 1)
+    plane.deliver("sensor")
+    with device.connected(lambda _: None):
+        until(lambda: all(map(device._home.conditions.get, ("sending", "receiving"))))
+        plane.enrol(home, "sensor", adds_key=True)
+        until(lambda: plane.numbers("sensor") == [1] and plane.states("sensor") == ["delivered"])
 
 
 def test_backoff_grows_within_bounds():

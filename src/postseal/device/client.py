@@ -317,7 +317,7 @@ class Device:
 
     def _connect(self, handler: Handlers | None) -> Callable[[], None]:
         """Start the threads, and return the function that ends them."""
-        background, receiver = _Background(self._wakeup), None
+        background, receiver = _Background(self._wakeup, self._store), None
 
         def disconnect() -> None:
             self._store.is_stopping = True
@@ -467,8 +467,9 @@ class _Upkeep:
 class _Background:
     """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
 
-    def __init__(self, wakeup: threading.Lock) -> None:
-        self._wakeup, self._disk_backoff = wakeup, Backoff()
+    def __init__(self, wakeup: threading.Lock, store: Store) -> None:
+        self._wakeup, self._store, self._disk_backoff = wakeup, store, Backoff()
+        self._sending_keyid: str | None = None  # The key at the start of the latest sync.
         self.draining = threading.Event()  # Start no new work.
         self.flushing = threading.Event()  # No handler is running, so no more results follow.
         self.aborting = threading.Event()  # Abandon the work in flight.
@@ -478,9 +479,16 @@ class _Background:
         thread.name = "postseal"
         return thread
 
+    def _read_keyid(self) -> str | None:
+        """Each enrolment has a new key, and ends the pauses. A refused credential would change at every attempt."""
+        with suppress(Exception):  # The step reports it.
+            return read_identity(self._store).keyid
+        return None
+
     def _run(self, step: Callable[[], bool]) -> None:
         backoff, failures, has_work = Backoff(), 0, True
         while not self.aborting.is_set() and (has_work or not self.draining.is_set()):
+            keyid = self._read_keyid()
             try:
                 has_work = step()
                 backoff, failures = Backoff(), 0
@@ -488,7 +496,11 @@ class _Background:
                 if self.draining.is_set():
                     return
                 has_work, failures = False, failures + 1
-                self.draining.wait(_pause_after(error, backoff, failures))
+                until_s = time.monotonic() + _pause_after(error, backoff, failures)
+                while (left_s := until_s - time.monotonic()) > 0 and not self.draining.wait(min(left_s, POLL_S)):
+                    if self._read_keyid() not in (keyid, None):
+                        backoff, failures = Backoff(), 0
+                        break
 
     def send(
         self, sync: Callable[[float, threading.Event], object], syncer: Callable[[], Syncer], outbox: Outbox
@@ -496,6 +508,10 @@ class _Background:
         newest, is_unwritable, may_retry, is_last = 0, False, False, self.flushing.is_set()
         with suppress(DeviceError):  # The sync reports it.
             newest = outbox.newest_number()
+        keyid = self._read_keyid() or self._sending_keyid
+        if self._sending_keyid not in (keyid, None):
+            syncer().end_pauses()
+        self._sending_keyid = keyid
 
         def has_work() -> bool:  # A new event shows that the disk is writable again.
             with suppress(DeviceError):
@@ -513,6 +529,8 @@ class _Background:
         self._disk_backoff = self._disk_backoff if is_unwritable else Backoff()
         until_s = time.monotonic() + (self._disk_backoff.pause_s(None) if is_unwritable else IDLE_SYNC_S)
         while not (self.flushing.is_set() or has_work() or time.monotonic() > until_s):
+            if self._read_keyid() not in (keyid, None):
+                break
             self._wakeup.acquire(timeout=POLL_S if is_unwritable else min(POLL_S, syncer().pause_left_s()))
         if may_retry and self.flushing.is_set():
             syncer().end_pauses()  # Try once more at shutdown.
