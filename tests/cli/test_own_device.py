@@ -36,6 +36,7 @@ from postseal.device.outbox import Stream
 from postseal.device.repair import NO_CHECKSUM
 from postseal.device.sender import SyncReport
 from postseal.errors import RETRIES
+from postseal.wire.identity import generate_credential
 from until import until
 
 Decide = Callable[..., dict[str, Any]]
@@ -423,7 +424,8 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
 def test_sync_counts_the_events_that_it_resends_after_a_restore(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, report: SyncReport, output: str
 ):
-    monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(SimpleNamespace(sync=lambda **_: report)))
+    opened = SimpleNamespace(sync=lambda **_: report, status=lambda: Status(None, [], 0, []))
+    monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(opened))
     ran = machine("sync")
     assert (ran.out + ran.err).startswith(output)
 
@@ -484,6 +486,58 @@ def test_enrolling_as_another_device_names_the_old_one_and_keeps_its_keys(device
     ran = device("init", tenant, "d2", "--code", code)
     assert ran.err == f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n"
     assert ran.out.startswith(f"d2 of {tenant}, at ")
+
+
+def lock_out(device: Machine, operator: Cli, tenant: str, faults: str) -> None:
+    """Apply each of the faults that the text names."""
+    keyid = device("status", "--json").document["keyid"]
+    if "revoked key" in faults:
+        assert operator("key", "revoke", tenant, keyid).code == 0
+    if "lost key" in faults:
+        (device.home / "keys" / f"{keyid}.pem").unlink()
+    if "refused credential" in faults:
+        with client.Device(device.home) as opened:
+            opened._store.write("UPDATE device SET credential = ?", generate_credential().reveal())
+    if "retired" in faults:
+        assert operator("device", "retire", tenant, "d1").code == 0
+
+
+@pytest.mark.parametrize(
+    ("fault", "problem"),
+    [
+        ("retired", "was retired"),
+        ("revoked key", "key was revoked"),
+        ("lost key", "cannot be read"),
+        ("refused credential", "does not accept"),
+    ],
+)
+def test_sync_without_pending_events_fails_if_the_device_cannot_send(
+    device: Machine, operator: Cli, tenant: str, fault: str, problem: str
+):
+    lock_out(device, operator, tenant, fault)
+    ran = device("sync")
+    assert ran.code == 1
+    assert re.fullmatch(f"postseal: .*{problem}.*postseal device init.*\n", ran.err)
+
+
+@pytest.mark.parametrize("fault", ["retired", "revoked key"])
+def test_an_outage_does_not_hide_that_the_device_cannot_send(device: Machine, operator: Cli, tenant: str, fault: str):
+    lock_out(device, operator, tenant, fault)
+    device("sync")
+    [known] = device("status", "--json").document["conditions"]
+    with client.Device(device.home) as opened:
+        opened._store.write("UPDATE device SET url = 'http://127.0.0.1:1'")
+    assert device("sync", "--retry-for", 0).code == 1
+    assert known in device("status", "--json").document["conditions"]
+
+
+def test_a_failed_report_does_not_hide_a_revoked_key(
+    device: Machine, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
+):
+    lock_out(device, operator, tenant, "revoked key")
+    device("sync")
+    monkeypatch.setattr(client.HttpClient, "post", Mock(side_effect=Unreachable("lost")))
+    assert "key was revoked" in device("sync").err
 
 
 ALONE = """

@@ -284,13 +284,17 @@ def _sync(args: Namespace) -> None:
             pending = sum(stream.pending for stream in device.outbox.streams())
             advice = error.advice.replace(RETRIES, "Sync again. If this persists,")
             fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
+        # Pending events are already signed, so a sync works without the private key.
+        problems = [each for each in device.status().conditions if each.subject == "key"]
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
     _print(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
     for project, reason in report.blocked.items():
         say(". ".join(explain_blocked(project, reason)))
     if report.rejected:
-        say(str(rejected_condition(report.rejected)))
-    if report.blocked or report.rejected:
+        problems.append(rejected_condition(report.rejected))
+    for problem in problems:
+        say(str(problem))
+    if report.blocked or problems:
         sys.exit(1)
 
 

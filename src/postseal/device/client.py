@@ -30,7 +30,7 @@ from postseal.device.receive import Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
 from postseal.device.report import Reporter, read_version
 from postseal.device.results import Results
-from postseal.device.sender import SyncReport, rejected_condition
+from postseal.device.sender import BLOCKED, SyncReport, rejected_condition
 from postseal.device.store import RESERVE_BYTES, Store
 from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
@@ -52,6 +52,7 @@ INTERRUPTED_ADVICE: Final = (
 )
 MAX_SKEW_S: Final = 10
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
+REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}
 
 T = TypeVar("T")
 
@@ -237,14 +238,19 @@ class Device:
         A large event that timed out gets another attempt of up to 10 minutes.
         If another sync is running, the call waits for it, and raises Busy if it sends none of these events for 30 s.
         The report counts only the events that this call has sent.
+        If the device is known to be retired or its key is refused, `blocked` also has the projects without events.
         """
         with suppress(HomeUnusable, OutboxFull):  # The sync reports these.
             read_identity(self._store)  # After a failed enrolment, the home has no projects that would show this.
         try:
-            return self._sync_now(retry_for_s)
+            report = self._sync_now(retry_for_s)
         except (KeyboardInterrupt, SystemExit):
             self._report_interruption()
             raise
+        for condition in map(self._home.conditions.get, ("device", "reporting")):  # Idle streams get no verdicts.
+            if condition and condition.code in BLOCKED:
+                report.blocked = {stream.project: condition.code for stream in self.outbox.streams()} | report.blocked
+        return report
 
     def _sync_now(self, retry_for_s: float, needed: set[str] | None = None) -> SyncReport:
         stop = threading.Event()
@@ -608,8 +614,8 @@ def _status(
     conditions = [each for each in stored if _is_current(each, home, streams, has_room=has_room)]
     sending = next((each for each in conditions if each.subject == "sending"), None)
     conditions += [*hangs, *home.find_stuck(pending_age_s)]
-    codes = {each.code for each in conditions if each.subject != "reporting"}
-    if sending or codes & {*KEY_PROBLEMS, "credential_refused"}:  # An outage or a refusal needs only one line.
+    refused = {each.subject for each in conditions if each.code in REFUSALS}
+    if refused - {"reporting"} or (sending and not refused):  # An outage or a refusal needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
     if sending:
         conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]

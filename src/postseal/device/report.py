@@ -17,7 +17,7 @@ from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import Renewer
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.store import Store
-from postseal.errors import DeviceError, NotEnrolled, Unreachable
+from postseal.errors import DeviceError, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
 from postseal.wire import report
 from postseal.wire.envelope import MAX_INTEGER
@@ -58,7 +58,9 @@ class Reporter:
                     return None
                 except Unreachable as error:
                     self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
-                    if not stop.is_set() and not self._home.conditions.get("sending"):  # It would outlast an outage.
+                    is_revoked = (known := self._home.conditions.get("reporting")) and known.code == Reason.KEY_REVOKED
+                    # The failure would outlast an outage, and must not replace a revocation, which is permanent.
+                    if not (stop.is_set() or is_revoked or self._home.conditions.get("sending")):
                         text = f"the device's status report fails: {error.problem}"
                         self._home.conditions.report("reporting", "report_failed", text, error.advice)
                     return None
