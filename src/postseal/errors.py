@@ -227,7 +227,7 @@ class KeyUnusable(HomeUnusable):
             problem,
             advice
             or "Restore it, or ask an operator for a code (`postseal device invite --add-key`) and run "
-            "`postseal device init`. Pending events are kept.",
+            "`postseal device init --code CODE`. Pending events are kept.",
         )
 
 

@@ -540,6 +540,26 @@ def test_a_failed_report_does_not_hide_a_revoked_key(
     assert "key was revoked" in device("sync").err
 
 
+@pytest.mark.parametrize("command", ["sync", "rotate-key", "init --recover"])
+@pytest.mark.parametrize("faults", ["retired", "revoked key", "retired, revoked key", "retired, refused credential"])
+def test_the_advice_for_a_locked_out_device_works_as_written(
+    device: Machine, operator: Cli, tenant: str, faults: str, command: str
+):
+    device("send", "heartbeat", HEARTBEAT)
+    lock_out(device, operator, tenant, faults)
+    advice, is_retired = device(*command.split()).err, "retired" in faults
+    [line] = [each for each in re.findall("`postseal device (init.*?)`", advice) if ("NEW-NAME" in each) == is_retired]
+    invited = ["d2"] if is_retired else ["d1", "--add-key"]
+    code = operator("device", "invite", tenant, *invited, "--project", "apollo", "--json").document["code"]
+    words = [{"TENANT": tenant, "NEW-NAME": "d2", "CODE": code}.get(word, word) for word in line.split()]
+    if "credential" in faults:
+        assert "add --skip-sync" in device(*words).why
+        words.append("--skip-sync")
+    assert device(*words).code == 0
+    status = device("status", "--json").document
+    assert (status["conditions"], status["streams"][0]["highest"]) == ([], 1)
+
+
 ALONE = """
 import sys
 for missing in ("typer", "psycopg", "structlog", "starlette"):

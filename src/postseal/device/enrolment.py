@@ -18,7 +18,7 @@ import msgspec
 from postseal.device.database import create
 from postseal.device.events import readdress
 from postseal.device.home import Home, read_file, translate_disk_errors
-from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
+from postseal.device.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     EARLIER_KEYS,
     KEY_PROBLEMS,
@@ -329,7 +329,7 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
     if store.query("SELECT 1 FROM streams WHERE blocked = ? AND pending > 0", Reason.SEQUENCE_CONFLICT):
         raise DeviceError(
             f"{problem}: it was cloned, or restored from a backup",
-            f"Run `postseal device init --recover` first. {advice}",
+            f"Run `postseal device init --recover` first, unless the device is retired or its key revoked. {advice}",
         )
     if rows := store.query("SELECT project FROM streams WHERE blocked = ?", RESTORED):
         cause, fix = explain_blocked(rows[0][0], RESTORED)
@@ -485,13 +485,15 @@ def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) 
     if not code.startswith(FLEET_CODE_PREFIX):
         return NotEnrolled(
             "the code is wrong, expired, already used, or not for this tenant and device:"
-            " ask an operator for a new one. If that fails too, the device may be retired or have too many keys"
+            " ask an operator for a new one. If that fails too, the device may be retired or have too many keys",
+            NEW_NAME,
         )
     if is_own_name:
         return NotEnrolled(
             f"this home is already enrolled as {device}, and a fleet code cannot replace its credential",
             f"Ask an operator to run `postseal device invite {tenant} {device} --project PROJECT --add-key`, and use"
-            " that code. If the service should not know this device yet, check `postseal fleet-code list`.",
+            " that code. If the service should not know this device yet, check `postseal fleet-code list`."
+            f" {NEW_NAME}",
         )
     return NotEnrolled(
         f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",

@@ -45,7 +45,13 @@ SHORT_PAUSE_S: Final = 2.0
 FAILOVER_S: Final = 20.0  # A database failover takes about this long, and devices should return promptly after it.
 SLOW_UPKEEP_S: Final = 5.0
 UPKEEP_PAUSE_S: Final = 2 * RESPONSE_TIMEOUT_S
-NEW_CODE: Final = "Ask an operator for a code, and run `postseal device init`."
+NEW_NAME: Final = (
+    "A retired device needs an invitation for a new name, and `postseal device init TENANT NEW-NAME --code CODE`."
+)
+# A refusal of the credential or the key does not show whether the device is also retired.
+NEW_CODE: Final = (
+    f"Ask an operator for a code from `postseal device invite`, and run `postseal device init --code CODE`. {NEW_NAME}"
+)
 
 
 class Backoff:

@@ -27,7 +27,7 @@ from postseal.device.batches import Batcher, Pause, Verdict, post_batch
 from postseal.device.database import Inode, Unrepairable
 from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, condition_log
-from postseal.device.http import NEW_CODE, Backoff, HttpClient
+from postseal.device.http import NEW_CODE, NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import RESTORED, Outbox, Stream
@@ -67,7 +67,7 @@ BLOCKED: Final = {
     ),
     "stream_retired": (
         "this device was retired",
-        "Ask for a code for a new device, and run `postseal device init TENANT NEW-NAME`. Pending events are kept.",
+        f"{NEW_NAME} Pending events are kept.",
     ),
     "route_mismatch": (
         "this device's credential is not for this project",
