@@ -18,7 +18,7 @@ from plane import PROJECT, Opened, Plane, beat, send, set_url
 
 from certificates import make_authority
 from fleet import issue
-from postseal.consumer import Commands, Feed, Refused
+from postseal.consumer import Commands, Feed, Refused, Unavailable
 from postseal.consumer.transport import Transport
 from postseal.device import Device, Unreachable, failover, http
 from postseal.device.claims import Claims, Download
@@ -601,6 +601,35 @@ def test_a_control_plane_passes_two_wrong_servers(plane: Plane, device: Device, 
     ):
         commands.send("sensor", "heartbeat", beat(1))
     assert device.receive(lambda _: None).handled == 1
+
+
+@pytest.mark.usefixtures("two_addresses")
+@pytest.mark.parametrize("fault", ["no body", "half a body", "stalled body", "reset"])
+def test_a_control_plane_leaves_a_gateway_that_drops_bodies(plane: Plane, device: Device, fault: str):
+    """Regression: the service's 400 or 408 made the address count as working."""
+    url, roles = f"http://two.example:{port_of(plane)}", ("sender", "consumer")
+    sender, consumer = (issue(plane.access, plane.tenant, None, [PROJECT], role).reveal() for role in roles)
+    timeout = echoing(answer("408 No", problem("request_timeout", retryable=True)))
+    send(device, 1)
+    device.sync()
+    with listening(
+        timeout if fault == "stalled body" else failing_posts(plane, fault), at=("127.0.0.2", port_of(plane))
+    ):
+        with Commands(url, sender, PROJECT, retry_for_s=5, allow_http=True) as commands:
+            commands.send("sensor", "heartbeat", beat(1))
+        with Feed(url, consumer, project=PROJECT, subscription="s", retry_for_s=5, allow_http=True) as feed:
+            assert next(feed).sequence == 1
+    assert plane.states("sensor") == ["pending"]
+
+
+def test_a_body_that_the_only_gateway_drops_is_not_the_callers_mistake(plane: Plane):
+    credential = issue(plane.access, plane.tenant, None, [PROJECT], "sender").reveal()
+    with (
+        listening(failing_posts(plane, "no body")) as port,
+        Commands(f"http://127.0.0.1:{port}", credential, PROJECT, retry_for_s=0) as commands,
+        pytest.raises(Unavailable, match="proxy that drops"),
+    ):
+        commands.send("sensor", "heartbeat", beat(1))
 
 
 @pytest.mark.usefixtures("two_addresses")

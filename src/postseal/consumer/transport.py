@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextvars import ContextVar, copy_context
+from dataclasses import replace
 from http import HTTPStatus
 from http.client import HTTPMessage
 from typing import Final, TypeVar
@@ -21,7 +22,7 @@ from postseal.device.failover import MAX_ADDRESSES, LastResponse
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.logs import get_logger
 from postseal.device.responses import Response
-from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unavailable, Unreachable
+from postseal.errors import INVALID_JSON, RETRIES, Reason, Refused, RequestLost, Unavailable, Unreachable
 from postseal.wire.payload import ID
 
 T = TypeVar("T")
@@ -29,7 +30,9 @@ MIN_SCALE: Final = 0.001
 QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run into a timeout.
 QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses are blamed on the size.
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
-ADDRESS_REFUSALS: Final = (Reason.UNAUTHENTICATED, Reason.UNSUPPORTED_MEDIA_TYPE)
+BODY_DAMAGED: Final = f"{Reason.REQUEST_INVALID} for a valid body"  # Unlike the caller's mistakes, this may pass.
+BODY_FAULTS: Final = (BODY_DAMAGED, Reason.REQUEST_TIMEOUT)
+ADDRESS_REFUSALS: Final = (Reason.UNAUTHENTICATED, Reason.UNSUPPORTED_MEDIA_TYPE, *BODY_FAULTS)
 log: Final = get_logger("postseal.consumer")
 cancellation: Final = ContextVar[threading.Event | None]("cancellation", default=None)
 """If a thread serves an asyncio call, this event is set when that call is cancelled."""
@@ -63,6 +66,8 @@ class _Client(HttpClient):
         if "postseal-nonce" not in headers and response.reason != Reason.UNAVAILABLE:
             advice = f"{RETRIES} look for a gateway or proxy that responds itself or removes the Postseal-Nonce header."
             raise RequestLost(f"the response is not from the service (status {status})", advice=advice)
+        if (problem := response.problem) and problem.detail == f"the body {INVALID_JSON}":  # The client encodes it.
+            return replace(response, problem=msgspec.structs.replace(problem, reason=BODY_DAMAGED, retryable=True))
         return response
 
 
@@ -155,7 +160,9 @@ class Transport:
                 if not (problem.retryable or is_temporary) or problem.reason == Reason.DESTINATION_FULL:
                     raise _refusal(problem.reason, problem.detail, doubt)
                 reason, detail = problem.reason, problem.detail and f" ({problem.detail.rstrip('.')})"
-                raise Unreachable(f"the service responded with {reason}{detail}", response.retry_after_s)
+                advice = f"{RETRIES} look for a slow link, or a proxy that drops request bodies."
+                advice = advice if reason in BODY_FAULTS else ""
+                raise Unreachable(f"the service responded with {reason}{detail}", response.retry_after_s, advice)
             except Unreachable as error:
                 if isinstance(error, RequestLost) or reason == Reason.UNAVAILABLE:
                     doubt = if_unknown

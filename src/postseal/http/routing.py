@@ -17,7 +17,7 @@ from msgspec.inspect import IntType, ListType
 from starlette.datastructures import Headers, QueryParams
 
 from postseal.database.pool import Database
-from postseal.errors import Reason, Refused, broken_rule
+from postseal.errors import INVALID_JSON, Reason, Refused, broken_rule
 from postseal.http.request import Request
 from postseal.http.responses import NO_STORE, Response, from_content
 from postseal.limits import share_of
@@ -304,7 +304,7 @@ def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
     except msgspec.ValidationError as error:
         raise Refused(Reason.REQUEST_INVALID, broken_rule(error, name)) from None
     except (ValueError, RecursionError):
-        raise Refused(Reason.REQUEST_INVALID, f"{name} is not valid JSON") from None
+        raise Refused(Reason.REQUEST_INVALID, f"{name} {INVALID_JSON}") from None
 
 
 def check_raw_data(raw: bytes, max_payload_bytes: int) -> None:
