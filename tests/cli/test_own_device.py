@@ -284,6 +284,36 @@ def test_receive_follow_sends_and_receives_until_sigterm(device: Machine, decide
         assert (out.rest(), err.rest()) == ([], [])
 
 
+NESTED_SIGNALS = """
+import signal, sys
+from contextlib import contextmanager
+from types import SimpleNamespace
+from postseal.cli import own_device
+
+def interrupt(frame, event, argument):
+    signal.raise_signal(signal.SIGINT)  # The handler runs before this call returns, and is not traced.
+    print("nested")
+    return interrupt
+
+@contextmanager
+def connected(handler):
+    sys.settrace(interrupt)
+    signal.raise_signal(signal.SIGTERM)
+    sys.settrace(None)
+    yield
+    print("disconnected")
+
+own_device._stay_connected(SimpleNamespace(connected=connected), None)
+"""
+
+
+def test_follow_stops_if_a_second_signal_interrupts_each_line_of_the_signal_handler():
+    """Regression: the nested handler waited forever for the lock of an Event, which the first handler held."""
+    command = [sys.executable, "-c", NESTED_SIGNALS]
+    ran = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
+    assert ran.stdout.split()[-2:] == ["nested", "disconnected"]
+
+
 def test_commands_wait_for_a_program_that_outlives_its_receiver_but_not_for_its_daemon(
     device: Machine, decide: Decide, shared_access: Access, tenant: str
 ):
