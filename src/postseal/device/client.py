@@ -111,10 +111,13 @@ class _Workers:
         ]
         start_upkeep = partial(upkeep.start, steps, stop)
         stop_sending = stop if needed is None else threading.Event()  # The upkeep outlasts a sync that ends early.
+        follower = None
+        if waits:
+            follower = syncer.follow_events(stop) if needed is None else syncer.follow_results(needed, stop_sending)
         try:
             with tracing.span("sync", "CLIENT"):
                 result = syncer.sync(
-                    retry_for_s=retry_for_s, stop=stop_sending, upkeep=start_upkeep, needed=needed, follows=waits
+                    retry_for_s=retry_for_s, stop=stop_sending, upkeep=start_upkeep, needed=needed, follower=follower
                 )
                 tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
         except NotEnrolled:

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
 from queue import Empty, SimpleQueue
@@ -84,6 +85,33 @@ def _check_hangs(jobs: dict[Sender, Job]) -> None:
             raise error
 
 
+@dataclass(slots=True)
+class Follower:
+    """Watches a sync's unsent work while another sync has the lock. Sets `stop` once that sync has done the work."""
+
+    home: Home
+    count_unsent: Callable[[], int]
+    stop: threading.Event
+    linger_s: float = 0.0  # How long the sync still tries to take the lock after its work is done.
+    _unsent: int = -1  # Unknown before the first count.
+    _counted_s: float = -math.inf
+    _changed_s: float = math.inf
+
+    def poll(self) -> bool:
+        """Ask the other sync to give way, and return whether it has made progress since the last call."""
+        stamp(self.home.waiting)
+        before, now_s = self._unsent, time.monotonic()
+        if now_s - self._counted_s >= FOLLOW_S:
+            self._counted_s = now_s
+            with suppress(DeviceError):  # The other sync reports an unreadable outbox.
+                self._unsent = self.count_unsent()
+        if self._unsent != before:
+            self._changed_s = now_s
+        if self._unsent == 0 and now_s - self._changed_s >= self.linger_s:
+            self.stop.set()
+        return self._unsent < before
+
+
 class Syncer:
     """Runs the senders of one device. Its methods raise Unreachable and NotEnrolled."""
 
@@ -123,12 +151,12 @@ class Syncer:
         stop: threading.Event,
         upkeep: Callable[[], object],
         needed: set[str] | None = None,
-        follows: bool = False,
+        follower: Follower | None = None,
     ) -> SyncReport:
         """Send the pending events unless `stop` is set. A project gives up after `retry_for_s` without progress.
 
         With `needed`, the sync sets `stop` after a round that leaves only other projects unfinished.
-        With `follows`, it watches another sync that has the lock. See `_follow`.
+        With `follower`, the wait for the lock continues while another sync makes progress.
         """
         report, locked_s, is_complete = SyncReport(), math.inf, False
 
@@ -138,7 +166,7 @@ class Syncer:
             if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
                 stop.set()
 
-        has_progressed = self._follow(needed, stop) if follows else bool
+        has_progressed = follower.poll if follower else bool
         self._home.give_way(stop)
         try:
             with (
@@ -167,30 +195,16 @@ class Syncer:
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
-    def _follow(self, needed: set[str] | None, stop: threading.Event) -> Callable[[], bool]:
-        """Return a check whether another sync has sent some of the events that were pending at the first check.
+    def follow_events(self, stop: threading.Event) -> Follower:
+        """Return a follower for the events that are pending now."""
+        newest = MAX_INTEGER
+        with suppress(DeviceError):  # The sync reports an unreadable outbox.
+            newest = self._outbox.newest_number()
+        return Follower(self._home, partial(self._outbox.count_pending, newest), stop, linger_s=math.inf)
 
-        Without `needed`, each check also asks that sync to give way. With `needed`, the check reports no progress,
-        and sets `stop` once the results of those projects are sent.
-        """
-        newest, left, counted_s = None, 0, -math.inf
-
-        def has_progressed() -> bool:
-            nonlocal newest, left, counted_s
-            before = left
-            if needed is None:
-                stamp(self._home.waiting)
-            if time.monotonic() - counted_s >= FOLLOW_S:
-                counted_s = time.monotonic()
-                with suppress(DeviceError):  # The other sync reports an unreadable outbox.
-                    if needed is None:
-                        newest = self._outbox.newest_number() if newest is None else newest
-                        left = self._outbox.count_pending(newest)
-                    elif needed.isdisjoint(self._outbox.projects_with_results()):
-                        stop.set()
-            return left < before
-
-        return has_progressed
+    def follow_results(self, projects: set[str], stop: threading.Event) -> Follower:
+        """Return a follower for the results of commands in these projects."""
+        return Follower(self._home, lambda: len(projects & self._outbox.projects_with_results()), stop)
 
     def _send_unrecorded(self, error: DeviceError, retry_for_s: float, stop: threading.Event) -> DeviceError:
         """Send from an unwritable outbox. Return the disk's `error`, extended by the result and by other problems."""
