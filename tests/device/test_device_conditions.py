@@ -181,7 +181,8 @@ def test_the_status_promises_no_retry_of_a_process_that_has_exited(home: Path, d
 
 
 def test_hung_process_is_a_condition_but_a_busy_one_is_not(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("postseal.device.sync.MIN_LOCK_WAIT_S", 0.01)
+    send(device, 1)
     command = program(home, "with Device(home)._home.lock('syncing'): print(flush=True); sys.stdin.read()")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None
@@ -363,6 +364,8 @@ def test_a_stopped_process_with_a_lock_is_shown_at_once(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, activity: str, subject: str
 ):
     monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("postseal.device.sync.MIN_LOCK_WAIT_S", 0.0)
+    send(device, 1)
     command = program(home, f"with Device(home)._home.lock({activity!r}): os.kill(os.getpid(), signal.SIGSTOP)")
     with subprocess.Popen(command) as other:
         try:

@@ -64,6 +64,50 @@ def test_a_sync_gives_up_if_another_sends_only_later_events(device: Device, othe
     assert len(attempts) == 2
 
 
+@pytest.mark.parametrize("count", [0, 3], ids=["sent before its start", "sent while it waits"])
+def test_a_sync_succeeds_without_the_lock_once_others_have_sent_its_events(
+    device: Device, other_sync: Follow, count: int
+):
+    """Regression: of 20 parallel syncs, those that did not get the lock within 30 s failed with nothing pending."""
+    send(device, *range(1, count + 1))
+
+    def step() -> None:
+        send(device, 100)
+        if pending(device)[0] != 100:
+            acknowledge(device)
+
+    attempts = other_sync(step, 50)
+    report = device.sync(retry_for_s=30)
+    assert (len(attempts), report.acknowledged, report.pending) == (max(count, 1) + 1, 0, len(attempts))
+
+
+def test_a_sync_without_the_lock_reports_blocked_projects_and_keeps_the_conditions(device: Device, other_sync: Follow):
+    device.outbox.block("apollo", "sequence_conflict")
+    device._home.conditions.report("sending", "unreachable", "the other sync fails")
+    other_sync(bool, 50)
+    assert device.sync().blocked == {"apollo": "sequence_conflict"}
+    assert device._home.conditions.get("sending")
+
+
+def test_a_sync_takes_a_lock_that_becomes_free_soon_after_its_events_are_sent(device: Device, other_sync: Follow):
+    """Only the holder of the lock compares the streams, and so notices a restore of the service."""
+    send(device, 1)
+    other_sync(lambda: acknowledge(device), 1)
+    device.sync(retry_for_s=0)
+    assert device._workers.syncer._senders["apollo"].is_reconciled
+
+
+@pytest.mark.parametrize(("retry_for_s", "expected"), [(0, 1), (10, 1), (110, 6)])
+def test_a_sync_waits_for_the_lock_for_its_retry_time(
+    device: Device, other_sync: Follow, retry_for_s: int, expected: int
+):
+    send(device, 1)
+    attempts = other_sync(bool, 50)
+    with pytest.raises(Busy):
+        device.sync(retry_for_s=retry_for_s)
+    assert len(attempts) == expected
+
+
 def test_receive_does_not_wait_for_the_backlog_of_another_sync(plane: Plane, device: Device, other_sync: Follow):
     send(device, *range(1, 9))
     plane.deliver("sensor")
@@ -83,13 +127,14 @@ def test_receive_returns_once_another_sync_has_sent_its_result(
 
 def test_a_busy_application_gives_way_to_a_waiting_sync(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: the application took the lock again at once, so the sync failed after 30 s."""
-    monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0)
+    monkeypatch.setattr(sync, "MIN_LOCK_WAIT_S", 0)
     monkeypatch.setattr(home_module, "GIVE_WAY_S", 600)
+    send(device, 1)
     application, stop = Home(home), Mock()
     with application.lock("syncing"):
         application.give_way(stop)
         assert not stop.wait.called
         with pytest.raises(Busy):
-            device.sync()
+            device.sync(retry_for_s=0)
     application.give_way(stop)
     assert stop.wait.called

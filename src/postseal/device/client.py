@@ -110,10 +110,13 @@ class _Workers:
             partial(self._check_streams, stop),
         ]
         start_upkeep = partial(upkeep.start, steps, stop)
-        stop_sending = stop if needed is None else threading.Event()  # The upkeep outlasts a sync that ends early.
-        follower = None
+        stop_sending, follower = stop, None
         if waits:
-            follower = syncer.follow_events(stop) if needed is None else syncer.follow_results(needed, stop_sending)
+            stop_sending = threading.Event()  # The upkeep outlasts a sync that ends early.
+            if needed is None:
+                follower = syncer.follow_events(retry_for_s, stop_sending)
+            else:
+                follower = syncer.follow_results(needed, stop_sending)
         try:
             with tracing.span("sync", "CLIENT"):
                 result = syncer.sync(
@@ -239,7 +242,8 @@ class Device:
         If requests time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
         An attempt that gets no response times out within 40 s. The call then waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
-        If another sync is running, the call waits for it, and raises Busy if it sends none of these events for 30 s.
+        If another sync is running, the call succeeds once either has sent these events. It raises Busy if the other
+        sync sends none of them for `retry_for_s`, or for 5 s if that is longer.
         The report counts only the events that this call has sent.
         If the device is known to be retired or its key is refused, `blocked` also has the projects without events.
         """

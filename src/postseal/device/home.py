@@ -259,11 +259,12 @@ class Home:
         stop: threading.Event | None = None,
         *,
         waits: bool = True,
+        timeout_s: float | None = None,
         has_progressed: Callable[[], bool] = bool,
     ) -> AbstractContextManager[bool]:
         """Hold the activity's lock, or yield False if `stop` is set first. Raises Unreachable and HomeUnusable.
 
-        The timeout restarts whenever `has_progressed` returns True.
+        The timeout is LOCK_TIMEOUT_S by default, and restarts whenever `has_progressed` returns True.
         """
 
         def explain(error: OSError) -> DeviceError:
@@ -274,7 +275,8 @@ class Home:
             return self._explain_holder(lock, activity, may_hang=activity != "syncing" or self._is_sync_idle()) or busy
 
         lock = FileLock(self.root / activity, explain, records_holder=True)
-        return lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop, has_progressed=has_progressed)
+        timeout_s = LOCK_TIMEOUT_S if timeout_s is None else timeout_s
+        return lock.hold(timeout_s if waits else 0, LOCK_POLL_S, stop, has_progressed=has_progressed)
 
     @interruptible
     def pause_syncing(self) -> Generator[None]:

@@ -5,6 +5,7 @@ project. At most MAX_JOBS jobs run at a time. Projects whose own batches time ou
 sharing a slow link.
 
 One process syncs at a time. A sync waits for the events that were pending at its start, and also sends later events.
+If another process sends those events and the lock stays busy, the sync succeeds without the lock.
 """
 
 import math
@@ -40,6 +41,7 @@ from postseal.wire.envelope import MAX_INTEGER
 POLL_S: Final = 0.2  # How long a project waits for a slow job of another project before it starts its own.
 ROUND_S: Final = 2.0  # How often a long sync updates the status and starts the upkeep.
 FOLLOW_S: Final = 1.0  # How often a sync that waits for another counts its events. There may be a million.
+MIN_LOCK_WAIT_S: Final = 5.0  # Long enough for a healthy sync to show progress, or to give way.
 HANG_S: Final = 300.0  # A job hangs if it is inactive for this long beyond its pause or its request's deadline.
 RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
@@ -92,13 +94,14 @@ class Follower:
     home: Home
     count_unsent: Callable[[], int]
     stop: threading.Event
+    timeout_s: float | None = None  # How long the other sync may make no progress. None selects the lock's default.
     linger_s: float = 0.0  # How long the sync still tries to take the lock after its work is done.
     _unsent: int = -1  # Unknown before the first count.
     _counted_s: float = -math.inf
     _changed_s: float = math.inf
 
     def poll(self) -> bool:
-        """Ask the other sync to give way, and return whether it has made progress since the last call."""
+        """Ask the other sync to give way, and return whether it has made progress or has done all the work."""
         stamp(self.home.waiting)
         before, now_s = self._unsent, time.monotonic()
         if now_s - self._counted_s >= FOLLOW_S:
@@ -109,7 +112,7 @@ class Follower:
             self._changed_s = now_s
         if self._unsent == 0 and now_s - self._changed_s >= self.linger_s:
             self.stop.set()
-        return self._unsent < before
+        return self._unsent < before or self._unsent == 0
 
 
 class Syncer:
@@ -166,12 +169,12 @@ class Syncer:
             if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
                 stop.set()
 
-        has_progressed = follower.poll if follower else bool
+        timeout_s, has_progressed = (follower.timeout_s, follower.poll) if follower else (None, bool)
         self._home.give_way(stop)
         try:
             with (
                 self._home.conditions.watch("sending", stop),
-                self._home.lock("syncing", stop, has_progressed=has_progressed) as is_locked,
+                self._home.lock("syncing", stop, timeout_s=timeout_s, has_progressed=has_progressed) as is_locked,
             ):
                 if is_locked:
                     locked_s = time.monotonic()
@@ -188,6 +191,10 @@ class Syncer:
                     if error := self._find_error():
                         raise error
                     is_complete = not stop.is_set()
+                elif follower:
+                    streams = self._outbox.streams(with_retained=True)
+                    report.pending = sum(stream.pending for stream in streams)
+                    report.blocked = {stream.project: stream.blocked for stream in streams if stream.blocked}
         except (OutboxFull, HomeUnusable) as error:
             raise self._send_unrecorded(error, retry_for_s, stop) from None
         finally:
@@ -195,12 +202,16 @@ class Syncer:
                 self._home.plan_to_give_way(time.monotonic() - locked_s)
         return report
 
-    def follow_events(self, stop: threading.Event) -> Follower:
-        """Return a follower for the events that are pending now."""
+    def follow_events(self, retry_for_s: float, stop: threading.Event) -> Follower:
+        """Return a follower for the events that are pending now.
+
+        The follower lingers, because only the holder of the lock compares the streams and notices a restored service.
+        """
         newest = MAX_INTEGER
         with suppress(DeviceError):  # The sync reports an unreadable outbox.
             newest = self._outbox.newest_number()
-        return Follower(self._home, partial(self._outbox.count_pending, newest), stop, linger_s=math.inf)
+        count, timeout_s = partial(self._outbox.count_pending, newest), max(retry_for_s, MIN_LOCK_WAIT_S)
+        return Follower(self._home, count, stop, timeout_s, linger_s=MIN_LOCK_WAIT_S)
 
     def follow_results(self, projects: set[str], stop: threading.Event) -> Follower:
         """Return a follower for the results of commands in these projects."""
