@@ -9,9 +9,12 @@ import shutil
 import socket
 import threading
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, forward, listening, problem, read_request
@@ -33,7 +36,7 @@ from postseal.device import (
 from postseal.device.home import GIVE_WAY_S, FileLock
 from postseal.device.system import uptime_s
 from postseal.wire.envelope import unwrap
-from until import until
+from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "hermes", "mars", "venus", "zeus")
 FORBIDDEN = answer("403 Forbidden", b"<html>")
@@ -768,6 +771,70 @@ def test_receive_does_not_wait_for_the_upload_of_another_project(
             may_end.set()
     assert (timeouts, plane.cursor("sensor", "zeus")) == ([], (1, 1))
     assert [condition.subject for condition in device.status().conditions] == ["sending"]
+
+
+@pytest.fixture
+def hanging_upload(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
+    """Give apollo a command, and hold back its uploads until `may_end` is set. Meanwhile, zeus gets a command."""
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(client, "UPLOAD_POLL_S", 0.02)
+    upload = SimpleNamespace(may_end=threading.Event(), has_started=False, has_ended=False, lost_claims=0)
+
+    def hang(request: bytes) -> bytes | None:
+        if upload.has_started and upload.lost_claims and b"/claim" in request:
+            upload.lost_claims -= 1
+            return b""
+        if "apollo" in projects_in(request) and not upload.has_started:
+            upload.has_started = True
+            plane.deliver("sensor", project="zeus")
+            upload.may_end.wait(WAIT_LIMIT_S)
+            upload.has_ended = True
+        return None
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        yield upload
+        upload.may_end.set()
+
+
+@pytest.mark.parametrize("lost_claims", [0, 3])
+def test_receive_serves_other_projects_during_an_upload(
+    plane: Plane, device: Device, hanging_upload: SimpleNamespace, lost_claims: int
+):
+    """Regression: no command ran until the upload of a result, and of the backlog before it, had ended."""
+    hanging_upload.lost_claims, handled = lost_claims, list[tuple[str, threading.Thread]]()
+
+    def release() -> None:
+        until(lambda: plane.cursor("sensor", "zeus") == (1, 1))
+        hanging_upload.may_end.set()
+
+    with ThreadPoolExecutor() as pool:
+        released = pool.submit(release)
+        report = device.receive(lambda command: handled.append((command.project, threading.current_thread())))
+    assert handled == [(project, threading.current_thread()) for project in ("apollo", "zeus")]
+    released.result()
+    assert (report.handled, plane.cursor("sensor"), device.status().conditions) == (2, (1, 1), [])
+
+
+def test_receive_uploads_the_result_of_a_command_that_outlasts_the_upload(
+    plane: Plane, device: Device, hanging_upload: SimpleNamespace
+):
+    def handle(command: Command) -> None:
+        if command.project == "zeus":
+            hanging_upload.may_end.set()
+            until(lambda: not FileLock(device._home.root / "syncing").is_held())
+
+    assert (device.receive(handle).handled, plane.cursor("sensor", "zeus")) == (2, (1, 1))
+
+
+def test_an_interrupted_receive_ends_its_upload(
+    device: Device, hanging_upload: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    with pytest.raises(KeyboardInterrupt):
+        device.receive(Mock(side_effect=[None, KeyboardInterrupt]))
+    assert (hanging_upload.has_ended, FileLock(device._home.root / "syncing").is_held()) == (False, False)
 
 
 def test_the_status_names_every_stuck_project(plane: Plane, device: Device):

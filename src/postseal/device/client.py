@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
+from contextvars import copy_context
 from dataclasses import dataclass, fields
 from functools import partial
 from pathlib import Path
@@ -44,6 +45,9 @@ ERROR_PAUSE_S: Final = 60.0  # The longest pause after an error that may need a 
 DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
 SHUTDOWN_GRACE_S: Final = 3.0
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
+UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `receive` uploads.
+MAX_CLAIM_SHARE: Final = 0.25  # The share of the time that these claims may take, because the link may be slow.
+MAX_UPLOADS: Final = 3  # Per `receive`. Commands can arrive during each upload, and the call must end.
 MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
 UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
@@ -65,6 +69,17 @@ class Status:
     streams: Sequence[Stream]
     rejected: int
     conditions: Sequence[Condition]
+
+
+class _NestedStop(threading.Event):
+    """Also counts as set once `outer` is set. Only its own `set` ends a `wait` early."""
+
+    def __init__(self, outer: threading.Event) -> None:
+        super().__init__()
+        self._outer = outer
+
+    def is_set(self) -> bool:
+        return super().is_set() or self._outer.is_set()
 
 
 class _Workers:
@@ -112,7 +127,7 @@ class _Workers:
         start_upkeep = partial(upkeep.start, steps, stop)
         stop_sending, follower = stop, None
         if waits:
-            stop_sending = threading.Event()  # The upkeep outlasts a sync that ends early.
+            stop_sending = _NestedStop(stop)  # The upkeep outlasts a sync that ends early.
             if needed is None:
                 follower = syncer.follow_events(retry_for_s, stop_sending)
             else:
@@ -250,7 +265,7 @@ class Device:
         with suppress(HomeUnusable, OutboxFull):  # The sync reports these.
             read_identity(self._store)  # After a failed enrolment, the home has no projects that would show this.
         try:
-            report = self._sync_now(retry_for_s)
+            report = self._sync_now(retry_for_s, threading.Event())
         except (KeyboardInterrupt, SystemExit):
             self._report_interruption()
             raise
@@ -259,11 +274,10 @@ class Device:
                 report.blocked = {stream.project: condition.code for stream in self.outbox.streams()} | report.blocked
         return report
 
-    def _sync_now(self, retry_for_s: float, needed: set[str] | None = None) -> SyncReport:
-        stop = threading.Event()
+    def _sync_now(self, retry_for_s: float, stop: threading.Event, needed: set[str] | None = None) -> SyncReport:
         self._workers.syncer.end_pauses()
         result = self._sync(retry_for_s, stop, needed, waits=True)
-        if self._workers.upkeep.has_found_work:
+        if self._workers.upkeep.has_found_work and not stop.is_set():
             result.add(retried := self._sync(retry_for_s, stop, needed, waits=True))
             result.pending, result.blocked = retried.pending, retried.blocked
         return result
@@ -284,7 +298,8 @@ class Device:
 
         `handler` is a function, or a mapping from kinds to functions. Its return value, None or a dict of up to 16 KiB
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
-        A result leaves after its project's earlier events, so a backlog delays the return. `connected` does not wait.
+        A result leaves after its project's earlier events, so a backlog delays the return. Commands that arrive during
+        the upload are handled meanwhile. A result that cannot be sent stays in the outbox, and `status` shows why.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
         stop, is_late = threading.Event(), threading.Event()
@@ -313,7 +328,49 @@ class Device:
             is_syncing = FileLock(self._home.root / "syncing").is_held()
             unsent = set[str]() if is_syncing else self.outbox.projects_with_results()
             if unsent or report.claimed > report.deferred:
-                self._sync_now(0.0, report.projects | unsent)
+                projects = report.projects | unsent
+                for _ in range(MAX_UPLOADS):
+                    report.add(later := self._upload_while_receiving(projects, handler))
+                    if not later.claimed or not (projects := later.projects & self.outbox.projects_with_results()):
+                        break
+        return report
+
+    def _upload_while_receiving(self, projects: set[str], handler: Handlers) -> ReceiveReport:
+        """Sync the projects' results in another thread. Handle commands until it ends, because an upload may hang.
+
+        The sync and the claims report their failures as conditions, so this raises neither.
+        """
+        report, stop, errors = ReceiveReport(), threading.Event(), list[BaseException]()
+
+        def upload() -> None:
+            try:
+                with suppress(DeviceError):
+                    self._sync_now(0.0, stop, projects)
+            except BaseException as error:  # noqa: BLE001 - the calling thread raises it
+                errors.append(error)
+            has_ended.set()
+
+        has_ended, pause_s, backoff = threading.Event(), UPLOAD_POLL_S, Backoff()
+        try:
+            start_timer(0, copy_context().run, upload)  # The context holds the current span.
+            while not has_ended.wait(pause_s):
+                started_s, pause_s = time.monotonic(), UPLOAD_POLL_S
+                if FileLock(self._home.root / "receiving").is_held():
+                    continue  # Another receiver serves the commands.
+                try:
+                    # With `upload`, crashed commands still go last. The running sync does the uploading.
+                    report.add(later := self._receive(handler, wait_s=0, stop=stop, upload=lambda: None))
+                except DeviceError as error:
+                    pause_s += _pause_after(error, backoff, 1)
+                else:
+                    claim_s, backoff = time.monotonic() - started_s, Backoff()
+                    pause_s = 0 if later.claimed else max(pause_s, claim_s / MAX_CLAIM_SHARE - claim_s)
+        except BaseException:
+            stop.set()
+            has_ended.wait(SHUTDOWN_GRACE_S)  # The sync ends at once, but its thread may still wait for the upkeep.
+            raise
+        if errors:
+            raise errors[0]
         return report
 
     def connected(self, handler: Handlers | None = None) -> AbstractContextManager[object]:

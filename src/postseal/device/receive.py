@@ -80,6 +80,15 @@ class ReceiveReport:
         """The total."""
         return self.handled + self.duplicates + self.deferred + self.rejected
 
+    def add(self, other: "ReceiveReport") -> None:
+        """Add the commands of `other`."""
+        self.handled += other.handled
+        self.duplicates += other.duplicates
+        self.deferred += other.deferred
+        self.rejected += other.rejected
+        self.released += other.released
+        self.projects |= other.projects
+
 
 def _own_subject(attempt: Attempt) -> str:
     return f"failed command {attempt.delivery} in {attempt.project}"
