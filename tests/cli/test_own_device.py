@@ -35,7 +35,7 @@ from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
 from postseal.device.repair import NO_CHECKSUM
 from postseal.device.sender import SyncReport
-from postseal.errors import RETRIES
+from postseal.errors import RETRIES, OutboxFull
 from postseal.wire.identity import generate_credential
 from until import until
 
@@ -183,13 +183,53 @@ def test_receive_fails_while_the_destination_is_disabled(device: Machine, operat
     assert ran.err.count("Ask an operator to enable the destination") == 1
 
 
-def test_receive_says_why_it_cannot_send_a_result(device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch):
-    """Regression: the command printed nothing, so a device that cron drives looked healthy."""
+def test_receive_fails_until_it_can_send_a_result(device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the command exited with 0, so a device that cron drives looked healthy."""
     refusal = Unreachable("uploads are refused", advice=f"{RETRIES} ask.")
-    monkeypatch.setattr("postseal.device.sender.post_batch", Mock(side_effect=refusal))
+    decide()
+    with monkeypatch.context() as patch:
+        patch.setattr("postseal.device.sender.post_batch", Mock(side_effect=refusal))
+        for _ in range(2):
+            ran = device("receive", "--exec", "true")
+            assert (ran.code, *ran.err.splitlines()) == (
+                1,
+                "postseal: sending: uploads are refused. The next run retries. If this persists, ask.",
+                (
+                    "postseal: results of commands are stored, but still pending in apollo"
+                    " (sending: uploads are refused). The next `receive` or `sync` tries again."
+                ),
+            )
+        patch.setattr("postseal.device.claims.Claims.claim", Mock(side_effect=Unreachable("an outage")))
+        assert re.fullmatch(".* still pending in apollo .*\npostseal: an outage\n", device("receive").err)
+    assert device("receive", "--exec", "false").code == 0
+
+
+def test_receive_fails_if_a_result_waits_in_a_blocked_project(
+    device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.sender.fetch_stream", Mock(return_value=None))
     decide()
     ran = device("receive", "--exec", "true")
-    assert ran.err == "postseal: sending: uploads are refused. The next run retries. If this persists, ask.\n"
+    assert (ran.code, "still pending in apollo (apollo is blocked: " in ran.err) == (1, True)
+
+
+def test_receive_fails_if_a_result_waits_outside_the_outbox(
+    device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.results.Results._insert", Mock(side_effect=OutboxFull("the disk is full")))
+    decide()
+    ran = device("receive", "--exec", "true")
+    assert (ran.code, ran.err.count("results of commands wait outside the outbox: the disk is full")) == (1, 1)
+
+
+def test_receive_succeeds_if_a_running_sync_has_yet_to_send_a_result(
+    device: Machine, decide: Decide, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.home.LOCK_TIMEOUT_S", 0)
+    decide()
+    with own_device.Home(device.home).lock("syncing"):
+        ran = device("receive", "--exec", "true")
+    assert (ran.code, "still pending in apollo. Another process is sending them." in ran.err) == (0, True)
 
 
 @pytest.mark.parametrize("is_pipe", [False, True])

@@ -34,11 +34,12 @@ from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
 from postseal.device.enrolment import enrol
 from postseal.device.handling import remove_markers
-from postseal.device.home import Home, condition_log, file_error
+from postseal.device.home import FileLock, Home, condition_log, file_error
 from postseal.device.identity import read_identity
 from postseal.device.repair import can_repair
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
+from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
 from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Unreachable
 from postseal.private_files import open_private
@@ -50,7 +51,7 @@ MEMORY_FOLDER = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
-RECEIVE_SUBJECTS = ("signing keys", "destination", "commands of ", "failed command ", "program in ")
+RECEIVE_SUBJECTS = ("signing keys", "destination", "commands of ", "failed command ", "program in ", "results")
 LOG_WAIT_S = 0.1
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
 
@@ -308,20 +309,38 @@ def _receive(args: Namespace) -> None:
             _stay_connected(device, handler)
             return
         signal.signal(signal.SIGTERM, _exit_now)
-        report, deferred = device.receive(handler, wait_s=args.wait), 0
-        while report.claimed:
-            deferred += report.deferred - report.released
-            if report.released:
-                time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
-            report = device.receive(handler)
+        try:
+            report, deferred = device.receive(handler, wait_s=args.wait), 0
+            while report.claimed:
+                deferred += report.deferred - report.released
+                if report.released:
+                    time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
+                report = device.receive(handler)
+        except Unreachable:
+            _report_pending_results(device, Home(args.home))
+            raise
+        has_stuck_results = _report_pending_results(device, Home(args.home))
     conditions = [each for each in Home(args.home).conditions.current() if each.subject.startswith(RECEIVE_SUBJECTS)]
     problems = [each for each in conditions if each.code != "handler_failed"]  # A failed handler has printed its error.
     for problem in problems:
         say(str(problem))
     if deferred:
         fail(f"commands to be retried later: {deferred}")
-    if any(problem.pid == os.getpid() for problem in problems):
+    if has_stuck_results or any(problem.pid == os.getpid() for problem in problems):
         sys.exit(1)
+
+
+def _report_pending_results(device: Device, home: Home) -> bool:
+    """Say which results are not uploaded, and why. Return whether that is a failure: a healthy sync may be at work."""
+    is_syncing = FileLock(home.root / "syncing").is_held()  # Check this first, because that sync may end now.
+    if not (projects := device.outbox.projects_with_results(with_blocked=True)):
+        return False
+    subjects = {"sending", *(f"project {project}" for project in projects)}
+    cause = next((f" ({each.text})" for each in device.status().conditions if each.subject in subjects), "")
+    is_stuck = bool(cause) or not is_syncing
+    advice = "The next `receive` or `sync` tries again." if is_stuck else "Another process is sending them."
+    say(f"results of commands are stored, but still pending in {name_projects(projects)}{cause}. {advice}")
+    return is_stuck
 
 
 def _print_received(args: Namespace, event: Command) -> None:

@@ -460,13 +460,13 @@ class Outbox:
         return self._store.query("SELECT coalesce(max(id), 0) FROM events")[0][0]
 
     @retry_repaired
-    def projects_with_results(self) -> set[str]:
-        """Return the unblocked projects in which the result of a command is pending."""
+    def projects_with_results(self, *, with_blocked: bool = False) -> set[str]:
+        """Return the projects in which the result of a command is pending. By default, omit the blocked ones."""
         select = """
-            SELECT project FROM streams s WHERE pending AND blocked IS NULL AND EXISTS (
+            SELECT project FROM streams s WHERE pending AND (? OR blocked IS NULL) AND EXISTS (
                 SELECT 1 FROM events WHERE project = s.project AND state = 'pending' AND idempotency_key GLOB 'result:*'
             )"""
-        return {project for [project] in self._store.query(select)}
+        return {project for [project] in self._store.query(select, with_blocked)}
 
     def has_pending(self, project: str, newest: int) -> bool:
         """Whether a filler, or an event with a number up to `newest`, is pending."""
