@@ -12,6 +12,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -103,6 +104,21 @@ async def test_an_unresponsive_first_host_does_not_delay_connecting(
         monkeypatch.setattr(session, "NEXT_HOST_S", 60)
         async with asyncio.timeout(30), await connect(conninfo, prepare=True) as connection:
             assert connection.info.host == parameters["host"]
+
+
+@pytest.mark.parametrize(("valid_s", "comparisons"), [(600, 1), (0, 3)])
+async def test_a_silent_host_is_not_waited_for_at_each_connection(
+    shared_access: Access, monkeypatch: pytest.MonkeyPatch, valid_s: float, comparisons: int
+):
+    """A command opens five connections, and each waited one second. The host may be the primary, so it is retried."""
+    monkeypatch.setattr(session, "COMPARE_EVERY_S", valid_s)
+    monkeypatch.setattr(session.Session, "_compare", compare := AsyncMock(return_value=False))
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        parameters = conninfo_to_dict(shared_access.of(Part.DELIVERY))
+        hosts = {"host": f"127.0.0.1,{parameters['host']}", "port": f"{silent.getsockname()[1]},{parameters['port']}"}
+        for _ in range(3):
+            await (await connect(make_conninfo("", **{**parameters, **hosts}), prepare=True)).close()
+    assert compare.await_count == comparisons
 
 
 async def test_the_pool_keeps_connecting_while_a_request_waits(shared_access: Access, monkeypatch: pytest.MonkeyPatch):

@@ -7,6 +7,7 @@ server with an earlier one, because the new primary would lack that server's com
 import asyncio
 import math
 import os
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -142,7 +143,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     _last_endpoint: ClassVar[Endpoint] = ("", "", "")
     _by_loop: ClassVar = WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet["Session"]]()
     _newest_timelines: ClassVar = dict[Cluster, int]()
-    _compared: ClassVar = set[frozenset[Endpoint]]()
+    _compared_until_s: ClassVar = dict[frozenset[Endpoint], float]()  # When the hosts must be compared again.
     _followed: ClassVar = set[tuple[asyncio.AbstractEventLoop, frozenset[Endpoint]]]()
     _endpoint: Endpoint
     _cluster: Cluster = Cluster()  # On a standby, `_cluster` and `_timeline` keep their defaults.
@@ -169,7 +170,10 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             if len(hosts) == 1:
                 hosts = await _resolve(hosts[0])
             hosts.sort(key=lambda host: (host[:2] != last[:2], host != last))
-            is_compared = len(hosts) == 1 or listed in cls._compared or await cls._compare(hosts, conninfo)
+            until_s = cls._compared_until_s.get(listed, -math.inf)
+            if len(hosts) > 1 and time.monotonic() >= until_s:
+                # A command opens several connections in a row, and a silent host must not delay each of them.
+                until_s = math.inf if await cls._compare(hosts, conninfo) else time.monotonic() + COMPARE_EVERY_S
             connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
         except psycopg.OperationalError as error:
             cls.last_failures[conninfo] = cause = explain_connect_error(conninfo, error)
@@ -177,8 +181,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         finally:
             slow.cancel()
         cls.last_failures.pop(conninfo, None)
-        if is_compared or (loop, listed) in cls._followed:  # `follow_promotions` keeps trying the silent hosts.
-            cls._compared.add(listed)
+        is_settled = len(hosts) == 1 or (loop, listed) in cls._followed  # `follow_promotions` tries the silent hosts.
+        cls._compared_until_s[listed] = math.inf if is_settled else until_s
         return connection
 
     @classmethod
