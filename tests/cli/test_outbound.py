@@ -448,14 +448,13 @@ def test_a_deletion_leaves_senders_no_time_to_add_more(outbound: Cli, access: Ac
     assert cancelled == deleted
 
 
-@pytest.mark.parametrize("words", ["destination enable acme apollo orders", "delivery send-now --all"])
-def test_the_end_of_a_pause_is_audited(outbound: Cli, access: Access, destination: Destination, words: str) -> None:
+def test_the_end_of_a_pause_is_audited(outbound: Cli, access: Access, destination: Destination) -> None:
     """The command changes nothing else here."""
     enqueued(outbound, "--data", data())
     with as_owner(access) as owner:
         owner.execute("UPDATE destination_health SET paused_until = now() + interval '1 hour'")
-    assert outbound(*words.split()).code == 0
-    assert ".".join(words.split()[:2]) in dict(audit_log(access))
+    assert outbound("delivery", "send-now", "--all").code == 0
+    assert "delivery.send-now" in dict(audit_log(access))
 
 
 def test_a_skip_of_all_destinations_is_audited(outbound: Cli, access: Access) -> None:

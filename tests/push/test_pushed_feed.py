@@ -238,6 +238,18 @@ async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Pr
     assert audited(project.access)[-1][:2] == ("ada", "subscription.seek")
 
 
+async def test_a_change_to_the_same_settings_keeps_the_pause(project: Project):
+    """A tool that applied its configuration every minute overrode the receiver's Retry-After."""
+    async with receiving(response(429, "Retry-After: 2000")) as receiver:
+        await project.create(receiver)
+        assert await project.pusher.once() == 1
+        webhook = await project.status()
+        await project.run(webhooks.change_webhook, url=webhook.url, max_items=webhook.max_items)
+        assert await project.pusher.once() == 0
+        await project.run(webhooks.change_webhook, url=webhook.url, max_items=1)
+        assert await project.pusher.once() == 1
+
+
 @pytest.mark.parametrize("has_new_url", [False, True])
 async def test_send_now_and_a_new_url_restart_the_backoff(project: Project, has_new_url: bool):
     async with receiving(response(502)) as receiver:

@@ -255,7 +255,6 @@ def test_operator_actions_end_a_pause(publisher: Publisher, operator: str) -> No
     publisher.destination.end(2, "dead", "status_5xx")
     one = f"{DESTINATIONS}/orders"
     for act, body in (
-        (f"{one}/enable", None),
         (f"{one}/change", {"url": "https://receiver.example.net/"}),
         (f"/v1/admin/projects/apollo/deliveries/{identity}/send-now", None),
         (f"{DEAD_LETTERS}/redrive", {}),

@@ -11,7 +11,7 @@ from fleet import local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import pending, queue
-from postseal.delivery.destinations import DestinationChange, change_destination
+from postseal.delivery.destinations import DestinationChange, DestinationName, change_destination, enable_destination
 from postseal.delivery.pending import PendingDeliveries, send_all_now
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.schedule import Due
@@ -51,6 +51,38 @@ async def test_the_old_url_does_not_delay_the_new_one(
         await change_destination(operator, MOVE)
     clock.now_s += 0.5
     assert await run_batch(one) == Counts(claimed=1, delivered=1)
+
+
+@pytest.mark.parametrize(
+    ("operation", "unchanged"),
+    [
+        (enable_destination, DestinationName("apollo", "erp")),
+        (change_destination, DestinationChange("apollo", "erp", url=NOWHERE)),
+    ],
+    ids=["enable", "change"],
+)
+async def test_a_call_that_changes_nothing_keeps_the_pause(
+    access: Access, database: Database, operator: Operator, operation: Any, unchanged: Any
+):
+    """A tool that applied its configuration every minute overrode the receiver's Retry-After."""
+    make_destination(access, queued=1)
+    clock = StillClock()
+    one = batch_worker(database, answering(THROTTLED), clock=clock)
+    await run_batch(one)
+    schedule = "SELECT paused_until, resumes, due_at, attempt_limit FROM destination_health NATURAL JOIN queue"
+    before = sql(access, schedule)
+    await operation(operator, unchanged)
+    clock.now_s += 0.5
+    assert await one.run_once() is None
+    assert sql(access, schedule) == before
+
+
+async def test_enabling_a_disabled_destination_ends_the_pause(access: Access, database: Database, operator: Operator):
+    make_destination(access, queued=1)
+    await run_batch(batch_worker(database, answering(THROTTLED)))
+    sql(access, "UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator'")
+    await enable_destination(operator, DestinationName("apollo", "erp"))
+    assert sql(access, "SELECT paused_until, resumes FROM destination_health") == [(None, 1)]
 
 
 async def test_a_url_change_between_claim_and_push_leaves_no_pause(

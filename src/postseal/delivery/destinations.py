@@ -370,6 +370,9 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s
 FORGET_FAILURE: LiteralString = """
 UPDATE destination_health SET last_failure_at = NULL WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
+HAS_NOT_FAILED: LiteralString = """
+SELECT FROM destination_health WHERE tenant = %(tenant)s AND stream = %(stream)s AND last_failure_at IS NULL
+"""
 
 
 @operation(
@@ -381,9 +384,10 @@ UPDATE destination_health SET last_failure_at = NULL WHERE tenant = %(tenant)s A
     show=_summary,
 )
 async def change_destination(operator: Operator, request: DestinationChange) -> Destination:
-    """Change a destination's URL, order or limit. Setting the URL ends a pause and makes all retries due.
+    """Change a destination's URL, order or limit. A new URL ends a pause and makes all retries due.
 
-    A new URL enables a destination that HTTP 410 disabled. An interrupted call can be repeated.
+    A new URL also enables a destination that HTTP 410 disabled. An interrupted call can be repeated until a push to
+    the new URL fails. After that, use `send-now`.
     """
     if request.url:
         require_valid_url(operator, request.url)
@@ -406,17 +410,19 @@ async def _change(operator: Operator, request: DestinationChange) -> tuple[Desti
         await operator.execute(FIND + "FOR UPDATE", request)
     row, after = await _find(operator, request, lock=True, push_only=bool(request.url)), None
     await operator.execute(CHANGE, request, stream=row.stream)
-    if request.url:
+    has_new_url = request.url not in (None, row.url)
+    # Until the current URL has failed, any backoff is from an earlier URL whose change was interrupted.
+    if has_new_url or (request.url and await operator.execute(HAS_NOT_FAILED, stream=row.stream)):
         after = await _send_batch(operator, row, 0)
+    if has_new_url:
         await resume(operator.connection, operator.tenant, row.stream)  # Also if no delivery is waiting.
-        if request.url != row.url:
-            await operator.execute(FORGET_FAILURE, stream=row.stream)
-            if row.disabled_reason == "gone":
-                await operator.execute(ENABLE, stream=row.stream)
-                await _audit(operator, "destination.enable", request)
+        await operator.execute(FORGET_FAILURE, stream=row.stream)
+        if row.disabled_reason == "gone":
+            await operator.execute(ENABLE, stream=row.stream)
+            await _audit(operator, "destination.enable", request)
     changed = await _describe(operator, row.stream)
     # A URL can contain a token, so the audit event only says whether it changed.
-    detail = {"newUrl": changed.url != row.url, "maxPending": changed.max_pending} | _order_detail(request.unordered)
+    detail = {"newUrl": has_new_url, "maxPending": changed.max_pending} | _order_detail(request.unordered)
     await _audit(operator, "destination.change", request, **detail)
     return changed, row, after
 
@@ -468,15 +474,15 @@ async def enable(connection: Connection, tenant: str, stream: int) -> bool:
     show="destination {destination} is enabled",
 )
 async def enable_destination(operator: Operator, request: DestinationName) -> None:
-    """Enable a destination and send its paused deliveries."""
+    """Enable a destination and send its paused deliveries. This has no effect on an enabled destination."""
     row = await _find(operator, request, lock=True)
     if row.disabled_reason == "retired":
         raise AdminError(
             Reason.CONFLICT,
             f"device {request.destination!r} is retired: enrol a new device, and delete this destination",
         )
-    was_paused = await resume(operator.connection, operator.tenant, row.stream)
-    if await enable(operator.connection, operator.tenant, row.stream) or was_paused:
+    if await enable(operator.connection, operator.tenant, row.stream):
+        await resume(operator.connection, operator.tenant, row.stream)
         await _audit(operator, "destination.enable", request)
 
 

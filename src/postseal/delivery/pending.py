@@ -312,11 +312,9 @@ SEND_NOW: LiteralString = """{found}, changed AS (
 )
 SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
 """.replace("{found}", _FOUND.format(matches=IS_WAITING))
-# The subquery sees the row before the update.
 RESUME: LiteralString = """
 UPDATE destination_health SET paused_until = NULL, resumes = resumes + 1
 WHERE tenant = %(tenant)s AND stream = %(stream)s
-RETURNING (SELECT paused_until IS NOT NULL FROM destination_health WHERE tenant = %(tenant)s AND stream = %(stream)s)
 """
 # A worker keeps some pauses only in memory, so no stored value shows which push destinations need this.
 RESUME_WORKERS: LiteralString = """
@@ -334,9 +332,9 @@ async def _resume_workers(operator: Operator, streams: list[int]) -> None:
     await execute_indexed(operator.connection, RESUME_WORKERS, listed_keys(operator.tenant, [(s, 0) for s in streams]))
 
 
-async def resume(connection: Connection, tenant: str, stream: int) -> bool:
-    """End a destination's pause and return whether one was stored. Lock no other destination's rows afterwards."""
-    return await (await connection.execute(RESUME, {"tenant": tenant, "stream": stream})).fetchone() == (True,)
+async def resume(connection: Connection, tenant: str, stream: int) -> None:
+    """End a destination's pause. Lock no other destination's rows afterwards."""
+    await connection.execute(RESUME, {"tenant": tenant, "stream": stream})
 
 
 async def send_now(

@@ -167,6 +167,7 @@ SET url = coalesce(%(url)s::text, url), max_items = coalesce(%(max_items)s::inte
     batch_items = coalesce(%(max_items)s::integer, batch_items), retry_at = NULL, failures = 0, slowness = 0
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
+IF_DIFFERENT: LiteralString = "AND (url <> %(url)s::text OR max_items <> %(max_items)s::integer)"
 
 
 @operation(
@@ -176,10 +177,10 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s
     show="webhook {subscription} is changed",
 )
 async def change_webhook(operator: Operator, request: WebhookChange) -> None:
-    """Change a webhook's URL or batch size, and retry it now."""
+    """Change a webhook's URL or batch size. If a value differs, the webhook is retried now."""
     if request.url:
         destinations.require_valid_url(operator, request.url)
-    await operator.execute(CHANGE, request, stream=await _lock(operator, request))
+    await operator.execute(CHANGE + IF_DIFFERENT, request, stream=await _lock(operator, request))
     detail = {"subscription": request.subscription, "newUrl": bool(request.url), "maxItems": request.max_items}
     await operator.audit("webhook.change", request.project, **detail)
 
