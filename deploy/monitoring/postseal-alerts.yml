@@ -22,6 +22,13 @@ groups:
         annotations:
           summary: The backlog queries fail or time out. Check the database.
 
+      - alert: PostsealWorkerWithoutConnection
+        expr: rate(postseal_pool_timeouts_total{pool="worker"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The worker gets no database connection, so its pushes wait. See `database_failed` in the log.
+
       - alert: PostsealFailoverUnsafe
         expr: postseal_failover_unsafe == 1
         for: 5m

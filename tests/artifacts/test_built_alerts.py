@@ -14,6 +14,7 @@ CASES = {
     "Down": ('up{job="postseal"}', "1+0", "0+0"),
     "Unavailable": ('postseal_refusals_total{reason="unavailable"}', "7+0", "0+1"),
     "DatabaseUnreadable": ("postseal_backlog_read_timestamp_seconds", "0+60", "0+0"),
+    "WorkerWithoutConnection": ('postseal_pool_timeouts_total{pool="worker"}', "7+0", "0+1"),
     "FailoverUnsafe": ("postseal_failover_unsafe", "0+0", "1+0"),
     "NotAccepting": ("postseal_accepting", "1+0", "0+0"),
     "Restarting": ("postseal_process_start_time_seconds", "7+0", "0+60"),

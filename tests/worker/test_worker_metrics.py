@@ -5,7 +5,9 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import psycopg
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 from queueing import LONG_S, answering, at_once, blocked, fill, make_destination, sql
 from structlog.testing import capture_logs
 from worker_process import make_key
@@ -126,3 +128,28 @@ async def test_failing_claims_make_the_process_unready(access: Access, tmp_path:
             with pytest.raises(Unavailable, match="UndefinedColumn"):
                 await service.readiness.require()
     assert [line["event"] for line in logs].count("batch_failed") == 1
+
+
+async def test_a_worker_without_connections_is_reported_but_the_process_stays_ready(
+    access: Access, cluster: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Requests still work. A connection limit affects all processes, so failing the probe would stop ingest too."""
+    monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 60.0)
+    monkeypatch.setattr("postseal.service.status.PROBE_CACHE_S", 0.0)
+    make_destination(access, queued=1)
+    settings = Settings(deployment_key_file=str(make_key(tmp_path)), signing_keys_dir=str(tmp_path), poll_s=0.02)
+    async with running_service(settings, access) as service:
+        await service.readiness.require()  # Each pool of the service now has a connection.
+        with psycopg.connect(cluster.owner, autocommit=True) as owner:
+            name = conninfo_to_dict(access.owner)["dbname"]
+            owner.execute(f'ALTER DATABASE "{name}" CONNECTION LIMIT 0'.encode())
+        with monkeypatch.context() as patch, capture_logs() as logs:
+            patch.setattr("postseal.database.pool.POOL_WAIT_S", 0.1)
+            async with running_worker(settings, access, sender=at_once()) as delivery:
+                service.sampler.watch(delivery.worker, delivery.database)
+                service.readiness.watch(delivery.database)
+                patch.setattr("postseal.database.pool.LOG_EVERY_S", 0.0)
+                await until_async(lambda: (shown(service, "pool_timeouts_total", pool="worker") or 0) > 3)
+                await until_async(lambda: any("too many connections" in str(line.get("why")) for line in logs))
+        await service.readiness.require()
+    assert delivery.worker.totals.delivered == 0

@@ -412,7 +412,10 @@ class Readiness:
         self._fault: str | None = None
 
     def watch(self, database: Database) -> None:
-        """Also report a worker pool's repeated failures. It is not probed, because a backlog may keep it busy."""
+        """Also report a worker pool's repeated failures.
+
+        The pool is not probed. A backlog or a connection limit can leave it without a connection while requests work.
+        """
         self._watched.append(database)
 
     async def require(self) -> None:
