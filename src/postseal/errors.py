@@ -136,7 +136,14 @@ class Refused(PostsealError):
 
 
 class Unavailable(PostsealError):
-    """The outcome is unknown. The same request can be retried."""
+    """The outcome is unknown. The same request can be retried.
+
+    `for_log` replaces the message in the log, where advice for the caller does not help.
+    """
+
+    def __init__(self, *args: object, for_log: str | None = None) -> None:
+        super().__init__(*args)
+        self.for_log = for_log
 
 
 class TenantFenced(Unavailable):

@@ -16,7 +16,7 @@ from typing import TextIO
 import structlog
 from structlog.typing import EventDict
 
-from postseal.errors import PostsealError
+from postseal.errors import PostsealError, Unavailable
 
 _PRE_CHAIN: tuple[structlog.typing.Processor, ...] = (
     structlog.contextvars.merge_contextvars,
@@ -123,7 +123,8 @@ def logging_errors(event: str, **context: object) -> Generator[None]:
 def cause_of(error: BaseException) -> dict[str, object]:
     """Describe an error as log fields. Only our own errors give their message: others may quote a row or a request."""
     if isinstance(error, PostsealError):
-        return {"error": type(error).__name__, "why": str(error)}
+        for_log = error.for_log if isinstance(error, Unavailable) else None
+        return {"error": type(error).__name__, "why": for_log or str(error)}
     why = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else None
     return {"error": type(error).__name__, "sqlstate": getattr(error, "sqlstate", None), "why": why, "at": where(error)}
 

@@ -381,9 +381,11 @@ async def test_the_status_reports_alerts_that_cannot_be_signed(watched: Watched,
 async def test_the_status_names_the_rules_that_failed(watched: Watched, monkeypatch: pytest.MonkeyPatch):
     times_out = "SELECT '', '', '' WHERE pg_cancel_backend(pg_backend_pid()) AND pg_sleep(60) IS NULL"
     broken = alerts.Rule(alerts.AlertKind.DEAD_LETTERS, [times_out])
-    with monkeypatch.context() as patch:
+    with monkeypatch.context() as patch, capture_logs() as logged:
         patch.setattr(alerts, "RULES", (broken, alerts.RULES[0]))
         await watched.evaluator().once()
+    [why] = [line["why"] for line in logged if line["event"] == "alerts_not_evaluated"]
+    assert "check the database's load" in why  # Not the advice for a client, which is to retry.
     assert "failed for dead_letters, so" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
     await watched.evaluator().once()
     assert (await alerts.show_alert_status(watched.operator, Request())).problem is None

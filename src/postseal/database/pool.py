@@ -76,6 +76,11 @@ LOG_EVERY_S = 10.0
 UNUSABLE = "the database cannot be used at the moment: retry, and see `database_failed` in the service's log"
 BUSY = "the request timed out because the database is busy with other work: retry it"
 SHARE_USED = "the tenant is using its full share of the service: send fewer requests at once"
+TIMEOUTS = {
+    psycopg.errors.LockNotAvailable.sqlstate: "a statement timed out waiting for a lock: find its holder in pg_locks",
+    psycopg.errors.QueryCanceled.sqlstate: "a statement timed out: check the database's load, and run ANALYZE",
+}
+"""What the log says instead of BUSY, by SQLSTATE."""
 NO_SUCH_STATEMENT = ("26000", "42P05")
 """A prepared statement is missing or already exists, so a pooler shares the session between clients."""
 POOLER_ADVICE = (
@@ -389,8 +394,8 @@ class Database:
             self._log_failure(error, kind)
             # With this cause, a command reports that it has not begun.
             cause = NotConnected(self.connect_failure) if self.connect_failure and not self._was_used else None
-            is_busy = isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.QueryCanceled)
-            raise Unavailable(BUSY if is_busy else UNUSABLE) from cause
+            for_log = TIMEOUTS.get(error.sqlstate, "the database cannot be used: see `database_failed`")
+            raise Unavailable(BUSY if error.sqlstate in TIMEOUTS else UNUSABLE, for_log=for_log) from cause
 
     @asynccontextmanager
     async def _borrow(self, wait_s: float) -> AsyncGenerator[Session]:
