@@ -4,6 +4,7 @@ import errno
 import json
 import shutil
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +13,10 @@ from hostile import between, forward, listening
 from plane import PROJECT, Opened, Plane, running_plane, send, set_url
 
 from postseal.database.pool import Database, Part
+from postseal.delivery.commands import OneCommand, show_command
+from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.device import Device, Reject, client, report
-from postseal.errors import AdminError
+from postseal.errors import AdminError, DeviceError
 from postseal.fleet import health
 from postseal.fleet.health import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
 from postseal.fleet.rejected_events import (
@@ -306,7 +309,7 @@ def test_reports_are_bounded_and_signed(plane: Plane, device: Device, monkeypatc
     assert device._workers.down.post(REPORT_PATH, REPORT, seed=bytes(32)).reason == "key_unknown"
     assert shown(plane).reported_at_ms is None
     # The statement fails if a repeated project reaches it, with another copy of the rejected events.
-    guarded = presence.WRITE_REPORT + "AND 1 / (2 - jsonb_array_length(%(outboxes)s::jsonb)) = 1"
+    guarded = presence.WRITE_REPORT + "AND 1 / (3 - jsonb_array_length(%(outboxes)s::jsonb)) = 1"
     monkeypatch.setattr(presence, "WRITE_REPORT", guarded)
     outboxes = [OUTBOX | {"oldestAgeS": 2**31 - 1}] * 2 + [OUTBOX | {"project": "foreign"}]
     assert not device._workers.down.post(REPORT_PATH, REPORT | {"outboxes": outboxes}).reason
@@ -358,3 +361,46 @@ def test_figures_of_a_project_end_when_the_device_leaves_it(plane: Plane, opened
     plane.enrol(home, "sensor", adds_key=True)
     device.sync()
     assert having(plane, "refusing") == []
+
+
+def test_a_project_sees_that_a_device_has_left_with_events_and_commands(plane: Plane, opened: Opened, tmp_path: Path):
+    """The device looked online or silent, its backlog was hidden, and its commands waited without a reason."""
+    plane, home = plane.with_tenant(PROJECT, "gemini"), tmp_path / "home"
+    plane.enrol(home, "sensor", PROJECT, "gemini")
+    send(device := opened(home), 1, 2, project="gemini")
+    plane.enrol(home, "sensor", adds_key=True)
+    command = str(plane.deliver("sensor", project="gemini")[0].delivery)
+    with suppress(DeviceError):
+        device.sync()
+
+    def listed(project: str | None, status: DeviceStatus | None = None) -> list[Any]:
+        devices = plane.operate(list_devices, DeviceQuery(project, status)).items
+        return [(each.status, each.statuses, each.waiting_events) for each in devices]
+
+    assert listed("gemini") == [("left", ["left"], 2)]
+    assert listed("gemini", DeviceStatus.LEFT) == listed("gemini")
+    assert listed(PROJECT) == [("online", ["online"], 0)]
+    assert listed(None) == [("online", ["online"], 2)]
+    assert listed(None, DeviceStatus.LEFT) == listed("gemini", DeviceStatus.ONLINE) == []
+    assert shown(plane).left_projects == ["gemini"]
+    assert plane.operate(list_devices, DeviceQuery(PROJECT)).items[0].left_projects == []
+    assert plane.operate(show_command, OneCommand("gemini", command)).code == "device_left"
+    assert "has left" in str(plane.operate(show_delivery, TenantDelivery(command)).why)
+
+    plane.enrol(home, "sensor", PROJECT, "gemini", adds_key=True)
+    opened(home).sync()
+    assert listed("gemini") == [("online", ["online"], 0)]
+    assert plane.operate(show_command, OneCommand("gemini", command)).code is None
+
+
+def test_a_device_reports_only_its_backlog_to_a_project_that_it_has_left(plane: Plane, opened: Opened, tmp_path: Path):
+    plane, home = plane.with_tenant(PROJECT, "gemini", "zeus"), tmp_path / "home"
+    plane.enrol(home, "sensor", PROJECT, "gemini")
+    plane.enrol(home, "sensor", adds_key=True)
+    select = "SELECT project, waiting, rejected, blocked, rejected_events FROM presence WHERE tenant = %s ORDER BY 1"
+    for waiting, expected in ((3, ("gemini", 3, 0, None, [])), (0, ("gemini", None, None, None, None))):
+        forged = OUTBOX | {"waiting": waiting, "blocked": "sequence_conflict"}
+        outboxes = [forged | {"project": project} for project in ("gemini", "zeus")]
+        document = REPORT | {"outboxes": outboxes, "rejectedEvents": [EVENT | {"project": "gemini"}]}
+        assert not opened(home)._workers.down.post(REPORT_PATH, document).reason
+        assert plane.query(select)[1:] == [expected]

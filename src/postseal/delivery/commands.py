@@ -59,9 +59,10 @@ class Command(Result):
     """A command and its result. `done` is false while the command or its result is on the way.
 
     `value` is the handler's return value. `code` and `text` come from the device's result. Without a result, `code` is
-    the cause of the last failed attempt, or `device_retired` if that ended the wait. `kind` and the result disappear
-    with their payloads, after the retention. `mayHaveRun` is true once the device has claimed the command: a handler
-    can outlast its lease, and neither expiry nor cancellation stops it.
+    the cause of the last failed attempt, `device_retired` if that ended the wait, or `device_left` while the command is
+    pending for a device that has left the project. `kind` and the result disappear with their payloads, after the
+    retention. `mayHaveRun` is true once the device has claimed the command: a handler can outlast its lease, and
+    neither expiry nor cancellation stops it.
     """
 
     command: str
@@ -85,6 +86,7 @@ class _Row(Command):
     is_replaced: bool = False
     is_result_overdue: bool = False
     is_ended_by_retirement: bool = False
+    has_device_left: bool = False
 
 
 class _StoredResult(Struct):
@@ -117,12 +119,9 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.stream, v.seque
            ORDER BY n.replace_key, n.sequence LIMIT 1
        ) IS TRUE AS is_replaced,
        abs(extract(epoch FROM statement_timestamp() - s.settled_at)) > 10 IS TRUE AS is_result_overdue,
-       (
-           SELECT r.retired_at IS NOT NULL AND s.state = 'delivered'
-                  OR r.retired_at <= s.settled_at AND s.state = 'cancelled'
-           FROM devices r
-           WHERE r.tenant = d.tenant AND r.device BETWEEN d.destination AND d.destination ORDER BY r.device LIMIT 1
-       ) IS TRUE AS is_ended_by_retirement
+       (r.retired_at IS NOT NULL AND s.state = 'delivered' OR r.retired_at <= s.settled_at AND s.state = 'cancelled')
+           IS TRUE AS is_ended_by_retirement,
+       (d.project = ANY (r.left_projects)) IS TRUE AS has_device_left
 FROM unnest(%(commands)s::uuid[]) AS w (command)
 CROSS JOIN LATERAL (
     SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN w.command AND w.command
@@ -134,6 +133,10 @@ CROSS JOIN LATERAL (
 ) AS d
 LEFT JOIN queue q ON q.tenant = ANY (ARRAY[v.tenant]) AND q.stream = v.stream AND q.sequence = v.sequence
 LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[v.tenant]) AND s.stream = v.stream AND s.sequence = v.sequence
+LEFT JOIN LATERAL (
+    SELECT retired_at, left_projects FROM devices r
+    WHERE r.tenant = d.tenant AND r.device BETWEEN d.destination AND d.destination ORDER BY r.device LIMIT 1
+) AS r ON true
 CROSS JOIN LATERAL read_command(v.tenant, d.project, d.destination, v.stream, v.sequence, v.event_identity) AS c
 WHERE d.project = %(project)s AND (d.mode = 'pull' OR v.signed_at < d.created_at)
 ORDER BY d.destination, v.sequence
@@ -159,6 +162,8 @@ def _describe(row: _Row) -> Command:
         command.state = "rejected"
     if row.is_ended_by_retirement and row.answered_at_ms is None:  # The service refuses a retired device's results.
         command.done, command.code = True, "device_retired"
+    if row.has_device_left and row.state == "pending" and not command.done:
+        command.code = "device_left"
     if row.result is not None:
         with suppress(ValueError):  # A device can use the key for an event of another kind.
             result = msgspec.json.decode(row.result, type=_ResultEvent).data

@@ -283,6 +283,7 @@ class DeliveryDetails(Delivery):
     destination_last_code: str | None = None
     destination_paused_until_ms: int | None = None
     behind_sequence: int | None = None
+    has_device_left: bool | None = None
 
 
 STATEMENT_STATE: LiteralString = STATE.replace("clock_timestamp()", "statement_timestamp()")
@@ -301,7 +302,12 @@ SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v
        d.disabled_at AS destination_disabled_at, d.disabled_reason AS destination_disabled_reason,
        h.failing_since AS destination_failing_since, h.last_code AS destination_last_code,
        CASE WHEN h.paused_until > statement_timestamp() THEN h.paused_until END AS destination_paused_until,
-       (SELECT sequence FROM ({head}) AS head WHERE head.sequence < q.sequence) AS behind_sequence
+       (SELECT sequence FROM ({head}) AS head WHERE head.sequence < q.sequence) AS behind_sequence,
+       (
+           SELECT d.project = ANY (r.left_projects) FROM devices r
+           WHERE d.mode = 'pull' AND r.tenant = d.tenant AND r.device BETWEEN d.destination AND d.destination
+           ORDER BY r.device LIMIT 1
+       ) AS has_device_left
 FROM {named} AS v
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
@@ -359,6 +365,9 @@ def _explain(delivery: DeliveryDetails) -> Why | None:
     if delivery.destination_disabled_at_ms is not None:
         cause = _DISABLED[delivery.destination_disabled_reason or "operator"]
         return Why(Wait.DESTINATION_DISABLED, f"The destination was disabled {cause}.")
+    if delivery.has_device_left:
+        advice = "Invite it to the project again, or cancel the delivery."
+        return Why(Wait.WAITS_FOR_DEVICE, f"The device has left this project. {advice}")
     if delivery.behind_sequence:
         return Why(Wait.WAITS_FOR_EARLIER, f"Waiting until sequence {delivery.behind_sequence} is settled.")
     if delay := _explain_delay(delivery):

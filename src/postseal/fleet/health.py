@@ -32,6 +32,7 @@ class DeviceStatus(StrEnum):
     """The statuses of a device, most important first. Several can apply at once."""
 
     RETIRED = "retired"
+    LEFT = "left"
     CLONED = "cloned"
     BLOCKED = "blocked"
     SILENT = "silent"
@@ -43,6 +44,13 @@ class DeviceStatus(StrEnum):
 # Each of these queries returns a device and a project. A null project stands for all projects of the device.
 
 RETIRED: LiteralString = "SELECT device, NULL FROM devices WHERE tenant = %(tenant)s AND retired_at IS NOT NULL"
+# A device that is still in one of the projects in `scope` has not left.
+LEFT: LiteralString = """
+SELECT device, NULL FROM devices d
+WHERE tenant = %(tenant)s AND left_projects && %(scope)s::text[]
+  AND (SELECT bool_and(p.project = ANY (d.left_projects)) FROM presence p
+       WHERE p.tenant = d.tenant AND p.device = d.device AND array_position(%(scope)s::text[], p.project) IS NOT NULL)
+"""
 CLONED: LiteralString = """
 SELECT device, project FROM presence p
 WHERE tenant = %(tenant)s AND cloned_at > now() - interval '1 day'
@@ -72,7 +80,7 @@ IS_MEMBER: LiteralString = """
 (SELECT p.project <> ALL (left_projects) FROM devices d WHERE d.tenant = p.tenant AND d.device = p.device)
 """
 SILENT: LiteralString = f"{SEEN} AND {IS_SILENT} AND {IS_MEMBER}"
-ONLINE: LiteralString = f"{SEEN} AND ({IS_SILENT}) IS NOT TRUE"
+ONLINE: LiteralString = f"{SEEN} AND ({IS_SILENT}) IS NOT TRUE AND {IS_MEMBER}"
 EVENTS_REJECTED: LiteralString = """
 SELECT device, project FROM presence
 WHERE tenant = %(tenant)s
@@ -112,6 +120,7 @@ WHERE tenant = %(tenant)s AND device IS NOT NULL AND {soon}
 
 QUERIES: Final[dict[DeviceStatus, tuple[LiteralString, ...]]] = {
     DeviceStatus.RETIRED: (RETIRED,),
+    DeviceStatus.LEFT: (LEFT,),
     DeviceStatus.CLONED: (CLONED,),
     DeviceStatus.BLOCKED: (REPORTS_BLOCKED, WITHOUT_KEY, WITHOUT_CREDENTIAL),
     DeviceStatus.SILENT: (SILENT,),
@@ -162,8 +171,9 @@ class _Found(Struct):
 class Device(Result):
     """A device, with totals over the operator's projects. `status` is the most important of `statuses`.
 
-    `gaps` counts missing sequences, and `failedCommands` counts up to 1,000 dead letters per project. The members
-    after `reportedAtMs` are the device's own claims, and are null until its first report.
+    `leftProjects` are those of `projects` that the device has left. `gaps` counts missing sequences, and
+    `failedCommands` counts up to 1,000 dead letters per project. The members after `reportedAtMs` are the device's own
+    claims, and are null until its first report.
     """
 
     device: str
@@ -171,6 +181,7 @@ class Device(Result):
     statuses: list[DeviceStatus]
     account: str
     projects: list[str]
+    left_projects: list[str]
     created_at_ms: int
     retired_at_ms: int | None
     last_seen_at_ms: int | None
@@ -190,17 +201,20 @@ class Device(Result):
 
 
 DESCRIBE: LiteralString = """
-SELECT d.*, NULL AS status, '{}'::text[] AS statuses, s.*, p.*, commands.*,
+SELECT d.device, d.account, d.created_at, d.retired_at, NULL AS status, '{}'::text[] AS statuses,
+       s.*, p.*, commands.*,
        (SELECT CASE WHEN {current} THEN c.expires_at END FROM credentials c
         WHERE c.tenant = %(tenant)s AND c.device = d.device AND c.revoked_at IS NULL
         ORDER BY c.expires_at DESC LIMIT 1) AS credential_expires_at
 FROM unnest(%(devices)s::text[]) AS wanted (device)
 CROSS JOIN LATERAL (
-    SELECT device, account, created_at, retired_at FROM devices
+    SELECT device, account, created_at, retired_at, left_projects FROM devices
     WHERE tenant = %(tenant)s AND device = wanted.device LIMIT 1
 ) AS d
 CROSS JOIN LATERAL (
     SELECT array_agg(own.project ORDER BY own.project) AS projects,
+           coalesce(array_agg(own.project ORDER BY own.project) FILTER (WHERE own.project = ANY (d.left_projects)),
+                    '{}') AS left_projects,
            sum(highest - contiguous - bit_count(above))::bigint AS gaps
     FROM (SELECT d.device) AS found CROSS JOIN LATERAL ({own_streams}) AS own
 ) AS s

@@ -9,7 +9,7 @@ decision about an event or a delivery depends on them.
 import time
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Final, LiteralString
+from typing import Any, Final, LiteralString
 
 import msgspec
 import psycopg
@@ -62,17 +62,17 @@ WHERE p.tenant = a.tenant AND p.device = a.device AND (SELECT true FROM fences W
 
 # `instances` has the newest first. A reboot adds an instance, but only a second copy brings an earlier one back.
 # Changing a key is the remedy for a clone, so it discards the history. A change dated in the future does not count.
-# A device no longer reports a project that it has left. The last figures would keep its alerts firing.
+# The figures of a project that is no longer reported are erased, because they would keep its alerts firing.
 WRITE_REPORT: LiteralString = """
-WITH unreported AS (
+WITH allowed (projects) AS (
+    SELECT %(own_projects)s::text[]
+           || (SELECT left_projects FROM devices WHERE tenant = %(tenant)s AND device = %(device)s)
+), unreported AS (
     UPDATE presence
     SET client_version = NULL, disk_free_bytes = NULL, waiting = NULL, rejected = NULL, rejected_events = DEFAULT,
         blocked = NULL, oldest_waiting_at = NULL
     WHERE tenant = %(tenant)s AND device = %(device)s AND project <> ALL (%(projects)s::text[]) AND waiting IS NOT NULL
-      AND project = ANY (
-          %(own_projects)s::text[]
-          || (SELECT left_projects FROM devices WHERE tenant = %(tenant)s AND device = %(device)s)
-      )
+      AND project = ANY ((TABLE allowed)::text[])
 )
 UPDATE presence p
 SET reported_at = now(), client_version = %(version)s, disk_free_bytes = %(disk)s,
@@ -88,6 +88,7 @@ FROM jsonb_to_recordset(%(outboxes)s::jsonb)
      (SELECT coalesce(max(changed_at), '-infinity') AS changed_at FROM keys
       WHERE tenant = %(tenant)s AND device = %(device)s AND changed_at <= clock_timestamp()) AS k
 WHERE p.tenant = %(tenant)s AND p.device = %(device)s AND p.project = o.project
+  AND o.project = ANY ((TABLE allowed)::text[])
 """
 
 
@@ -119,17 +120,21 @@ class Presence:
             activity.has_conflict |= verdict.reason is Reason.SEQUENCE_CONFLICT
 
     async def store_report(self, caller: VerifiedIdentity, report: DeviceReport) -> None:
-        """Write a device's report with its activity, only in the projects of its credential. Raises Unavailable."""
+        """Write a device's report with its activity, in the projects of its credential. Raises Unavailable.
+
+        A project that the device has left gets only the backlog that the device still holds for it.
+        """
         self.on_seen(caller)
         activity = self._unwritten.pop((caller.tenant, caller.device or ""))
         activity.has_conflict = False  # The report says whether the device could resolve it.
-        outboxes = [
-            msgspec.structs.asdict(outbox)
-            | {"events": [event for event in report.rejected_events if event.project == outbox.project]}
-            # Each repeat of a project would copy its rejected events.
-            for outbox in {each.project: each for each in report.outboxes}.values()
-            if outbox.project in caller.projects
-        ]
+        outboxes: list[dict[str, Any]] = []
+        # Each repeat of a project would copy its rejected events.
+        for outbox in {each.project: each for each in report.outboxes}.values():
+            if outbox.project in caller.projects:
+                events = [event for event in report.rejected_events if event.project == outbox.project]
+                outboxes.append(msgspec.structs.asdict(outbox) | {"events": events})
+            elif outbox.waiting:
+                outboxes.append(msgspec.structs.asdict(outbox) | {"events": [], "rejected": 0, "blocked": None})
         parameters = {
             "tenant": caller.tenant,
             "device": caller.device,
