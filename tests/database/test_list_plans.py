@@ -39,8 +39,9 @@ def find_statements() -> dict[str, str]:
         if isinstance(text, str) and name.isupper() and re.search(r"ANY|unnest", text)
     }
     for status, queries in health.QUERIES.items():
-        for module, name in ((health, "FIND_PAGE"), (health, "FIND_AMONG"), (alerts, "ABOUT_DEVICES")):
-            for number, query in enumerate(queries):
+        for number, query in enumerate(queries):
+            found[health.find_among(query)] = f"FIND_AMONG {status} {number}"
+            for module, name in ((health, "FIND_PAGE"), (alerts, "ABOUT_DEVICES")):
                 found[getattr(module, name).replace("{query}", query)] = f"{name} {status} {number}"
     return {name: text for text, name in found.items()}
 

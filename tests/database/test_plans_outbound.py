@@ -159,6 +159,8 @@ def claim_in(mode: str) -> list[tuple[str, set[str]]]:
 
 REDRIVEN = [PAYLOAD, DESTINATION, SETTLEMENT, PAYLOAD, DELIVERY, REPLACED, HEALTH, HEALTH]
 DEAD = ("settlements_dead", {"tenant", "project", "settled_at", "stream", "sequence"})
+DEAD_BY_CODE = "settlements_dead_by_code"
+DEAD_IN_PERIOD = {"tenant", "project", "settled_at"}
 DEAD_OF_ONE = ("settlements_dead_by_stream", {"tenant", "stream", "settled_at", "sequence"})
 NEXT_STREAM = {"tenant", "stream"}
 FOUND_IN = [HEALTH, NAME, DELIVERY, QUEUE, SETTLEMENT]
@@ -199,16 +201,23 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("blocked", BLOCKED_DESTINATIONS, [("intents_blocking", NAME[1])]),
     ("drop intents", DROP_INTENTS, [INTENT]),
     ("refuse intents", REFUSE_INTENTS, [INTENT]),
-    ("page", PAGE[False], [DEAD, DELIVERY, DESTINATION]),
-    ("page of one", PAGE[True], [NAME, DEAD_OF_ONE, DELIVERY, DESTINATION]),
-    ("count", COUNT, [("destinations_pkey", {"tenant"}), (DEAD_OF_ONE[0], {"tenant", "stream", "settled_at"})]),
+    ("page", PAGE["project"], [DEAD, DELIVERY, DESTINATION]),
+    ("page of one", PAGE["destination"], [NAME, DEAD_OF_ONE, DELIVERY, DESTINATION]),
+    ("page by code", PAGE["code"], [(DEAD_BY_CODE, {*DEAD[1], "code"}), DELIVERY, DESTINATION]),
+    ("count", COUNT["project"], [("projects_pkey", {"tenant"}), (DEAD[0], DEAD_IN_PERIOD)]),
+    ("count by code", COUNT["code"], [("projects_pkey", {"tenant"}), (DEAD_BY_CODE, {*DEAD_IN_PERIOD, "code"})]),
+    (
+        "count of one",
+        COUNT["destination"],
+        [("destinations_pkey", {"tenant"}), (DEAD_OF_ONE[0], {"tenant", "stream", "settled_at"})],
+    ),
     ("lock for one", LOCK_ONE, [ID, SETTLEMENT, PAYLOAD, DESTINATION]),
     ("lock for a redrive", LOCK_LISTED, [PAYLOAD, DESTINATION]),
     ("redrive one", REDRIVE_ONE, [ID, SETTLEMENT, *REDRIVEN]),
     ("redrive", REDRIVE_LISTED, REDRIVEN),
     ("newest dead letter", NEWEST, [(DEAD[0], {"tenant", "project"})]),
-    ("scan", SCAN[False], [DEAD, PAYLOAD]),
-    ("scan of one", SCAN[True], [NAME, DEAD_OF_ONE, PAYLOAD]),
+    ("scan", SCAN["project"], [DEAD, PAYLOAD]),
+    ("scan of one", SCAN["destination"], [NAME, DEAD_OF_ONE, PAYLOAD]),
     ("scan of the queue", LAST_SCANNED, [QUEUE]),
     ("scan of intents", SCAN_INTENTS, [INTENT]),
     ("found", FOUND, [("deliveries_pkey", BEHIND), *FOUND_IN]),

@@ -4,18 +4,21 @@ The tests call the real functions on one connection, so they also cover the plan
 """
 
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 
 from fleet import as_owner, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.delivery.dead_letters import DeadLettersQuery, list_dead_letters
 from postseal.feed import streams, subscriptions, webhooks
 from postseal.feed.subscriptions import SubscriptionQuery
+from postseal.fleet.health import DeviceQuery, list_devices
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.feed import FeedKey
 from postseal.registry.keys import KeysQuery, list_keys
-from postseal.registry.operation import Operator
+from postseal.registry.operation import Operation, Operator
 from postseal.settings import Settings
 
 pytestmark = pytest.mark.anyio
@@ -100,3 +103,37 @@ async def test_a_read_touches_few_rows_after_the_tables_have_grown(access: Acces
         after = await count_rows_read(access, pool)
     rows = {table: int(after[table] - before[table]) for table in TABLES if after[table] > before[table]}
     assert max(rows.values()) < 100, rows
+
+
+MANY_PROJECTS = """
+INSERT INTO tenants VALUES ('acme');
+INSERT INTO projects SELECT 'acme', 'project-' || n FROM generate_series(0, 49) AS n;
+INSERT INTO devices SELECT 'acme', 'device-' || n, 'owner-1' FROM generate_series(1, 2000) AS n;
+INSERT INTO streams (tenant, project, producer)
+    SELECT 'acme', 'project-' || n % 50, 'device-' || n FROM generate_series(1, 2000) AS n;
+INSERT INTO presence SELECT tenant, producer, project FROM streams;
+INSERT INTO destinations (tenant, project, destination, mode, max_pending, highest)
+    SELECT tenant, project, producer, 'pull', 1, 1 FROM streams;
+ANALYZE;
+SELECT pg_stat_force_next_flush();
+"""
+COUNT_PROBES = "SELECT sum(idx_scan) FROM pg_stat_user_tables WHERE relname IN ('destinations', 'settlements')"
+
+
+async def count_probes(access: Access, operation: Operation[Any, Any], request: Any) -> int:
+    """Return how often an operation probes `destinations` and `settlements` in a tenant with 50 projects."""
+    with as_owner(access) as owner:
+        owner.execute(MANY_PROJECTS)
+        async with Database(access.of(Part.ADMIN), prepare=True, size=1) as pool:
+            await operation(local_operator(pool), request)
+            await pool.transact(lambda connection: connection.execute("SELECT pg_stat_force_next_flush()"), tenant=None)
+        [[probes]] = owner.execute(COUNT_PROBES)
+    return probes
+
+
+async def test_a_page_of_devices_does_not_probe_every_project_for_each_device(access: Access):
+    assert await count_probes(access, list_devices, DeviceQuery(limit=20)) < 200
+
+
+async def test_a_page_of_dead_letters_does_not_probe_every_destination(access: Access):
+    assert await count_probes(access, list_dead_letters, DeadLettersQuery()) < 200

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Annotated, Any, LiteralString
+from typing import Annotated, Any, Literal, LiteralString
 from uuid import UUID
 
 from msgspec import Meta
@@ -64,6 +64,8 @@ Budget = Annotated[
     Annotated[int, Meta(ge=1, le=MAX_ATTEMPTS)] | None,
     doc("Additional attempts. Default: as many as a new delivery has."),
 ]
+Index = Literal["project", "code", "destination"]
+"""A statement that filters dead letters has a variant for each index, because a generic plan cannot choose."""
 
 
 class DeadFilter(Request):
@@ -81,48 +83,61 @@ class DeadFilter(Request):
         start = {"settled_at": EPOCH, "stream": 0, "sequence": 0}
         return {"destination": self.destination, "code": self.code} | times | start | others
 
+    @property
+    def index(self) -> Index:
+        """The index that narrows the search most."""
+        return "destination" if self.destination else "code" if self.code else "project"
+
 
 async def _fetch_count(connection: Connection, statement: LiteralString, parameters: dict[str, Any]) -> int:
     [[count, *_]] = await (await execute_indexed(connection, statement, parameters)).fetchall()
     return count
 
 
-# Each destination costs one index probe, however many dead letters other destinations have.
-_IN_SCOPE: LiteralString = """
+_IN_PERIOD: LiteralString = """
+    s.settled_at >= coalesce(%(since)s::timestamptz, '-infinity')
+    AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
+"""
+_MATCHES: LiteralString = f"s.state = 'dead' AND {_IN_PERIOD} AND (%(code)s::text IS NULL OR s.code = %(code)s)"
+# Only dead letters have a code. Without the state, the planner can use no other index of dead letters.
+_HAS_CODE: LiteralString = f"length(s.code) > 0 AND s.code = %(code)s AND {_IN_PERIOD}"
+# A named destination costs one index probe, however many dead letters other destinations have.
+_IN_DESTINATIONS: LiteralString = """
 FROM destinations d
 CROSS JOIN LATERAL (
-    SELECT FROM settlements s
-    WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.state = 'dead'
-      AND s.settled_at >= coalesce(%(since)s::timestamptz, '-infinity')
-      AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
-      AND (%(code)s::text IS NULL OR s.code = %(code)s)
-    LIMIT %(most)s
+    SELECT FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream AND {matches} LIMIT %(most)s
 ) AS dead
 WHERE {scope}
 """.replace("{scope}", IN_SCOPE)
-PROJECTS: LiteralString = """
-SELECT DISTINCT d.tenant, d.project {in_scope}
-AND (d.tenant, d.project) >= (%(after_tenant)s, %(after_project)s)
-ORDER BY d.tenant, d.project
-""".replace("{in_scope}", _IN_SCOPE)
-COUNT: LiteralString = f"SELECT count(*) FROM (SELECT {_IN_SCOPE} LIMIT %(most)s) AS counted"  # noqa: S608 - constants
 # Without a destination, one index range per project spares a probe for every device.
-COUNT_OF_PROJECTS: LiteralString = """
-SELECT count(*) FROM (
-    SELECT FROM projects p
-    CROSS JOIN LATERAL (
-        SELECT FROM settlements s
-        WHERE s.tenant = p.tenant AND s.project = p.project AND s.state = 'dead'
-          AND s.settled_at >= coalesce(%(since)s::timestamptz, '-infinity')
-          AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
-          AND (%(code)s::text IS NULL OR s.code = %(code)s)
-        ORDER BY s.settled_at LIMIT %(most)s
-    ) AS dead
-    WHERE p.tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
-      AND (%(projects)s::text[] IS NULL OR p.project = ANY (%(projects)s))
-    LIMIT %(most)s
-) AS counted
+_IN_PROJECTS: LiteralString = """
+FROM projects p
+CROSS JOIN LATERAL (
+    SELECT FROM settlements s WHERE s.tenant = p.tenant AND s.project = p.project AND {matches}
+    ORDER BY s.settled_at LIMIT %(most)s
+) AS dead
+WHERE p.tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
+  AND (%(projects)s::text[] IS NULL OR p.project = ANY (%(projects)s))
 """
+
+
+def _variants(
+    template: LiteralString, projects: LiteralString, destination: LiteralString
+) -> dict[Index, LiteralString]:
+    """Build a statement for each index, from its FROM clauses without and with a destination."""
+    return {
+        "project": template.replace("{from}", projects).replace("{matches}", _MATCHES),
+        "code": template.replace("{from}", projects).replace("{matches}", _HAS_CODE),
+        "destination": template.replace("{from}", destination).replace("{matches}", _MATCHES),
+    }
+
+
+_in_scope = partial(_variants, projects=_IN_PROJECTS, destination=_IN_DESTINATIONS)
+PROJECTS = _in_scope("""
+SELECT DISTINCT tenant, project {from} AND (tenant, project) >= (%(after_tenant)s, %(after_project)s)
+ORDER BY tenant, project
+""")
+COUNT = _in_scope("SELECT count(*) FROM (SELECT {from} LIMIT %(most)s) AS counted")
 
 
 async def _find_projects(
@@ -132,7 +147,7 @@ async def _find_projects(
     scope = Scope.of(operator, filters.project, filters.destination)
     await scope.require_destination(operator.connection)
     parameters = filters.parameters(**scope.parameters(), most=1, after_tenant=start[0], after_project=start[1])
-    return await (await execute_indexed(operator.connection, PROJECTS, parameters)).fetchall()
+    return await (await execute_indexed(operator.connection, PROJECTS[filters.index], parameters)).fetchall()
 
 
 @operation(
@@ -146,9 +161,8 @@ async def count_dead_letters(operator: Operator, request: DeadFilter) -> MatchCo
     """Count dead letters."""
     scope = Scope.of(operator, request.project, request.destination)
     await scope.require_destination(operator.connection)
-    query = COUNT if scope.destination else COUNT_OF_PROJECTS
     parameters = request.parameters(**scope.parameters(), most=MAX_COUNTED)
-    return MatchCount(await _fetch_count(operator.connection, query, parameters))
+    return MatchCount(await _fetch_count(operator.connection, COUNT[request.index], parameters))
 
 
 class DeadLettersQuery(DeadFilter):
@@ -186,14 +200,8 @@ class DeadLetterList(Result):
     next: str | None
 
 
-# Rows come in index order. One index starts with the project, the other with the destination's stream.
-_FILTER: LiteralString = """
-FROM settlements s
-WHERE s.tenant = %(tenant)s AND s.state = 'dead'
-  AND s.settled_at >= coalesce(%(since)s::timestamptz, '-infinity')
-  AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
-  AND (%(code)s::text IS NULL OR s.code = %(code)s)
-"""
+# Rows come in index order. Two indexes start with the project, the third with the destination's stream.
+_FILTER: LiteralString = "FROM settlements s WHERE s.tenant = %(tenant)s AND {matches}"
 _OF_PROJECT: LiteralString = f"""{_FILTER}
   AND s.project = %(project)s AND (s.settled_at, s.stream, s.sequence) > (%(settled_at)s, %(stream)s, %(sequence)s)
 """
@@ -203,19 +211,13 @@ _OF_DESTINATION: LiteralString = """{filter}
         AND d.destination BETWEEN %(destination)s AND %(destination)s ORDER BY d.destination LIMIT 1
   )
 """.replace("{filter}", _FILTER)
-
-
-def _filtered(template: LiteralString) -> dict[bool, LiteralString]:
-    """Return both variants of a statement, keyed by whether the filter names a destination."""
-    return {False: template.replace("{filter}", _OF_PROJECT), True: template.replace("{filter}", _OF_DESTINATION)}
-
-
+_filtered = partial(_variants, projects=_OF_PROJECT, destination=_OF_DESTINATION)
 PAGE = _filtered("""
 SELECT s.tenant, s.project, v.delivery, d.destination, s.sequence, encode(v.event_identity, 'hex') AS event_identity,
        s.code, s.attempt, s.attempt_limit, v.signed_at, v.expires_at, s.settled_at AS dead_since,
        concat_ws(':', s.tenant, s.project, (extract(epoch FROM s.settled_at) * 1000000)::bigint, s.stream, s.sequence)
            AS cursor
-FROM (SELECT s.* {filter} ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(rows)s) AS s
+FROM (SELECT s.* {from} ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(rows)s) AS s
 CROSS JOIN LATERAL (
     SELECT * FROM deliveries v
     WHERE v.tenant = s.tenant AND v.stream = s.stream AND v.sequence BETWEEN s.sequence AND s.sequence
@@ -248,7 +250,7 @@ async def list_dead_letters(operator: Operator, request: DeadLettersQuery) -> De
         parameters = request.parameters(tenant=tenant, project=project, rows=request.limit - len(rows))
         if (tenant, project) == (first_tenant, first_project):
             parameters |= position
-        cursor = await execute_indexed(operator.connection, PAGE[request.destination is not None], parameters)
+        cursor = await execute_indexed(operator.connection, PAGE[request.index], parameters)
         rows += await decode_rows(cursor, _ListedDeadLetter)
         if len(rows) == request.limit:
             break
@@ -356,7 +358,7 @@ SELECT settled_at, stream, sequence, matches, wanted FROM (
            count(*) FILTER (WHERE %(wanted_code)s::text IS NULL OR s.code = %(wanted_code)s) OVER so_far AS wanted,
            (%(wanted_code)s::text IS NULL OR s.code = %(wanted_code)s)
            AND (NOT %(needs_payload)s::boolean OR true {has_payload}) AS matches
-    {filter}
+    {from}
     WINDOW so_far AS (ORDER BY s.settled_at, s.stream, s.sequence ROWS UNBOUNDED PRECEDING)
     ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(scanned)s
 ) AS scanned
@@ -394,7 +396,8 @@ class Scan:
         # The index scan may start at `since` instead of the position, so both advance.
         values |= {"since": time, "settled_at": time, "stream": stream, "sequence": sequence, "until": self.until}
         values |= {"code": None, "wanted_code": filters.code, "rows": min(limit, MAX_CHANGED)}
-        rows = await (await execute_indexed(connection, SCAN[filters.destination is not None], values)).fetchall()
+        scan = SCAN["destination" if filters.destination else "project"]
+        rows = await (await execute_indexed(connection, scan, values)).fetchall()
         self.is_done = not rows
         if rows:
             self.after = rows[-1][:3]

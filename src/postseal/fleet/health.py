@@ -87,9 +87,9 @@ WHERE tenant = %(tenant)s
   AND (rejected > 0 OR (reported_at IS NULL AND refused > 0 AND day = (now() AT TIME ZONE 'UTC')::date))
 """
 REJECTS_COMMANDS: LiteralString = """
-SELECT d.destination, wanted.project FROM unnest(%(scope)s::text[]) AS wanted (project)
+SELECT d.destination, scope.project FROM unnest(%(scope)s::text[]) AS scope (project)
 CROSS JOIN LATERAL (
-    SELECT * FROM destinations WHERE tenant = %(tenant)s AND project = wanted.project ORDER BY destination
+    SELECT * FROM destinations WHERE tenant = %(tenant)s AND project = scope.project ORDER BY destination
 ) AS d
 WHERE mode = 'pull' AND highest > 0
   AND (SELECT true FROM settlements s
@@ -162,6 +162,13 @@ CROSS JOIN LATERAL (
       AND (found.project IS NULL OR found.project = ANY (%(scope)s)) LIMIT 1
 ) AS matches
 """
+
+
+def find_among(query: LiteralString) -> LiteralString:
+    """Restrict a query to `devices`. Its scope shrinks to each device's own projects, so that it probes no others."""
+    own_streams = OWN_STREAMS.replace("found.", "wanted.")
+    own_projects = "ARRAY(SELECT project FROM ({own_streams}) AS own)".replace("{own_streams}", own_streams)
+    return FIND_AMONG.replace("{query}", query.replace("%(scope)s", own_projects))
 
 
 class _Found(Struct):
@@ -250,7 +257,7 @@ ORDER BY d.device
 async def _describe(operator: Operator, scope: list[str], names: list[str]) -> list[Device]:
     devices = {each.device: each for each in await operator.fetch(Device, DESCRIBE, scope=scope, devices=names)}
     for status, queries in QUERIES.items():
-        query = " UNION ".join(FIND_AMONG.replace("{query}", each) for each in queries)
+        query = " UNION ".join(map(find_among, queries))
         for found in await operator.fetch(_Found, query, scope=scope, devices=names):
             devices[found.device].statuses.append(status)
     for device in devices.values():
