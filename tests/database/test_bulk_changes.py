@@ -143,6 +143,38 @@ def test_a_repeated_call_gets_further_than_the_interrupted_one(
         assert owner.execute("SELECT count(*) FROM audit_events WHERE detail ? 'deliveries'").fetchall() == [(12,)]
 
 
+@pytest.mark.parametrize("operation", [send_all_now, cancel_all], ids=["send-now", "cancel"])
+def test_destinations_share_transactions(
+    access: Access, operation: Operation[Any, Any], monkeypatch: pytest.MonkeyPatch
+):
+    """A transaction for each of 20,000 devices took minutes. Here, batches end in the middle of a destination."""
+    monkeypatch.setattr("postseal.delivery.pending.MAX_STEP_ROWS", 20)
+    devices = [new_recipient(access, f"device-{number:02}", project=f"p{number % 2}") for number in range(20)]
+    for device in devices:
+        device.publish(3)
+        device.as_owner(POSTPONE)
+    interrupt_after(monkeypatch, transactions=9)
+    assert 60 in document_of(run_operation(access, operation, PendingDeliveries())).values()
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT FROM queue WHERE due_at > now()").fetchall() == []
+        audited = owner.execute("""
+            SELECT project, detail ->> 'destination', sum((detail -> 'deliveries')::integer) FROM audit_events
+            WHERE detail ? 'deliveries' GROUP BY 1, 2 ORDER BY 2""")
+        assert audited.fetchall() == [(device.project, device.name, 3) for device in devices]
+    assert_consistent(access)
+
+
+def test_destinations_share_transactions_for_unsigned_commands(access: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_DESTINATIONS", 8)
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_TARGETS", 10)
+    for number in range(20):
+        new_recipient(access, f"device-{number:02}", mode="pull")
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO broadcast_queue SELECT tenant, stream, n FROM destinations, generate_series(1, 2) n")
+    interrupt_after(monkeypatch, transactions=10)
+    assert run_operation(access, cancel_all, PendingDeliveries()).cancelled == 40
+
+
 def test_a_repeated_send_now_first_serves_the_destinations_that_have_not_failed_since(
     access: Access, monkeypatch: pytest.MonkeyPatch
 ):
@@ -150,7 +182,7 @@ def test_a_repeated_send_now_first_serves_the_destinations_that_have_not_failed_
     for each in (second, first):
         each.publish()
         each.settle(settled(each.claim().leases[0], Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
-    interrupt_after(monkeypatch, transactions=4)
+    interrupt_after(monkeypatch, transactions=3)
     with pytest.raises(TimeoutError):
         run_operation(access, send_all_now, PendingDeliveries())
     assert [each.rows("due_at <= now()", "queue") for each in (first, second)] == [[(False,)], [(True,)]]

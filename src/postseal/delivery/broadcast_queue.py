@@ -14,7 +14,7 @@ from postseal.database.transaction import SET_PLANS, Connection
 from postseal.rules.delivery import State
 
 MAX_TARGETS: Final = 1_000  # per transaction
-MAX_DESTINATIONS: Final = 200  # per transaction of the relay
+MAX_DESTINATIONS: Final = 200  # per transaction
 
 HAS_UNFINISHED: LiteralString = "SELECT FROM broadcasts WHERE tenant = %(tenant)s AND request IS NOT NULL LIMIT 1"
 
@@ -146,16 +146,24 @@ async def cancel_some(connection: Connection, tenant: str, number: int, after: i
     return len(targets), max(locked)
 
 
-LOCK_DESTINATION: LiteralString = "SELECT FROM destinations WHERE tenant = %s AND stream = %s FOR NO KEY UPDATE"
+LOCK_DESTINATIONS: LiteralString = """
+SELECT FROM unnest(%(streams)s::bigint[]) AS w (stream)
+CROSS JOIN LATERAL (
+    SELECT FROM destinations d WHERE d.tenant = %(tenant)s AND d.stream BETWEEN w.stream AND w.stream
+    ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE
+) AS d
+"""
 
 
-async def cancel_for_destination(connection: Connection, tenant: str, stream: int) -> int:
-    """Cancel all unsigned commands of a destination, and return their number."""
+async def cancel_for_destinations(connection: Connection, tenant: str, streams: Collection[int]) -> list[int]:
+    """Cancel up to MAX_TARGETS unsigned commands of destinations, and return the stream of each."""
     await connection.execute(f"SELECT {SET_PLANS}")
-    await connection.execute(LOCK_DESTINATION, [tenant, stream])
-    waiting = await read_targets(connection, tenant, [stream])
-    await record_results(connection, tenant, [Target(stream, each.number, code=State.CANCELLED) for each in waiting])
-    return len(waiting)
+    await connection.execute(LOCK_DESTINATIONS, {"tenant": tenant, "streams": arrays.int8s(sorted(streams))})
+    waiting = await read_targets(connection, tenant, streams)
+    await record_results(
+        connection, tenant, [Target(each.stream, each.number, code=State.CANCELLED) for each in waiting]
+    )
+    return [each.stream for each in waiting]
 
 
 FINISH: LiteralString = """

@@ -488,9 +488,8 @@ async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
         raise AdminError(Reason.CONFLICT, f"the delivery is {found.state}: enqueue a new one to send the data again")
     if found.destination_disabled_at_ms is not None:
         raise AdminError(Reason.CONFLICT, f"destination {found.destination!r} is disabled: enable it first")
-    await pending.send_now(
-        operator.connection, operator.tenant, found.stream, after=found.sequence - 1, through=found.sequence
-    )
+    span = pending.Span(found.stream, through=found.sequence, after=found.sequence - 1)
+    await pending.send_now(operator.connection, operator.tenant, [span])
     await operator.audit("delivery.send-now", request.project, delivery=request.delivery)
 
 

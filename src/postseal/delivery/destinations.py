@@ -22,7 +22,7 @@ from postseal.delivery.destination_secrets import (
     secrets_view,
 )
 from postseal.delivery.intents import IntentFilter, cancel_all_intents
-from postseal.delivery.pending import IN_SCOPE, Scope, resume
+from postseal.delivery.pending import IN_SCOPE, Scope, Span, resume
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.push.nats import NATS_URL, configured_sender
@@ -391,31 +391,29 @@ async def change_destination(operator: Operator, request: DestinationChange) -> 
     """
     if request.url:
         require_valid_url(operator, request.url)
-    changed, row, after = await operator.transact(_change, request)
-    while after is not None:
-        after = await operator.transact(_send_batch, row, after)
+    changed, remaining = await operator.transact(_change, request)
+    while remaining:
+        remaining = await operator.transact(_send_batch, remaining)
     return changed
 
 
-async def _send_batch(operator: Operator, row: _Row, after: int) -> int | None:
-    _, following = await pending.change_next(
-        operator.connection, pending.send_now, operator.tenant, row.stream, after=after, through=row.highest
-    )
-    return following
+async def _send_batch(operator: Operator, spans: list[Span]) -> list[Span]:
+    _, remaining = await pending.change_next(pending.send_now, operator.connection, operator.tenant, spans, None)
+    return remaining
 
 
-async def _change(operator: Operator, request: DestinationChange) -> tuple[Destination, _Row, int | None]:
-    """Change the destination and its first batch of deliveries. Also returns the previous row and the next `after`."""
+async def _change(operator: Operator, request: DestinationChange) -> tuple[Destination, list[Span]]:
+    """Change the destination and its first batch of deliveries. Also returns the deliveries that remain."""
     if request.url:  # Only this lock strength also waits for the settlements of failed pushes, and blocks new ones.
         await operator.execute(FIND + "FOR UPDATE", request)
-    row, after = await _find(operator, request, lock=True, push_only=bool(request.url)), None
+    row, remaining = await _find(operator, request, lock=True, push_only=bool(request.url)), list[Span]()
     await operator.execute(CHANGE, request, stream=row.stream)
     has_new_url = request.url not in (None, row.url)
     # Until the current URL has failed, any backoff is from an earlier URL whose change was interrupted.
     if has_new_url or (request.url and await operator.execute(HAS_NOT_FAILED, stream=row.stream)):
-        after = await _send_batch(operator, row, 0)
+        remaining = await _send_batch(operator, [Span(row.stream, row.highest)])
     if has_new_url:
-        await resume(operator.connection, operator.tenant, row.stream)  # Also if no delivery is waiting.
+        await resume(operator.connection, operator.tenant, [row.stream])  # Also if no delivery is waiting.
         await operator.execute(FORGET_FAILURE, stream=row.stream)
         if row.disabled_reason == "gone":
             await operator.execute(ENABLE, stream=row.stream)
@@ -424,7 +422,7 @@ async def _change(operator: Operator, request: DestinationChange) -> tuple[Desti
     # A URL can contain a token, so the audit event only says whether it changed.
     detail = {"newUrl": has_new_url, "maxPending": changed.max_pending} | _order_detail(request.unordered)
     await _audit(operator, "destination.change", request, **detail)
-    return changed, row, after
+    return changed, remaining
 
 
 # This replaces the reason `gone`, or a new URL would undo the operator's decision.
@@ -482,7 +480,7 @@ async def enable_destination(operator: Operator, request: DestinationName) -> No
             f"device {request.destination!r} is retired: enrol a new device, and delete this destination",
         )
     if await enable(operator.connection, operator.tenant, row.stream):
-        await resume(operator.connection, operator.tenant, row.stream)
+        await resume(operator.connection, operator.tenant, [row.stream])
         await _audit(operator, "destination.enable", request)
 
 
@@ -535,8 +533,8 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     """Cancel some deliveries and dead letters. If nothing is left, delete the destination and return True."""
     connection, tenant = operator.connection, operator.tenant
     row = await _find(operator, name, lock=True)
-    cancelled = await broadcast_queue.cancel_for_destination(connection, tenant, row.stream)
-    step = await pending.cancel(connection, tenant, row.stream, through=row.highest, batches=DELETE_BATCHES)
+    cancelled = len(await broadcast_queue.cancel_for_destinations(connection, tenant, [row.stream]))
+    step = await pending.cancel(connection, tenant, [Span(row.stream, row.highest)], batches=DELETE_BATCHES)
     cancelled += step.changed
     # Dead letters precede health rows in the lock order. This is safe, because the destination's lock stops redrives.
     dismissed = await dead_letters.dismiss_some(

@@ -1,16 +1,19 @@
 """Bulk changes to queued deliveries: send now, cancel and expire.
 
-A bulk operation handles each destination in batches of at most 1,000 deliveries, one transaction each. No lock is held
-for long. An interrupted operation can be repeated, and then passes quickly over the deliveries that need no change.
+A bulk operation works in batches of at most 1,000 deliveries, one transaction each. Destinations with short queues
+share a batch. No lock is held for long. An interrupted operation can be repeated, and then passes quickly over the
+deliveries that need no change.
 See `queue` for the lock order and the form of the joins.
 """
 
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from itertools import groupby
-from typing import Annotated, Any, LiteralString
+from typing import Annotated, Any, LiteralString, NamedTuple
 
 from msgspec import Meta, Struct
 from psycopg import AsyncCursor
@@ -156,14 +159,28 @@ async def count_pending(operator: Operator, request: PendingDeliveries) -> Match
     return count
 
 
+class Span(NamedTuple):
+    """The deliveries of a destination beyond the sequence `after`, up to `through`. Lists are ordered by stream."""
+
+    stream: int
+    through: int
+    after: int = 0
+
+
+def _listed_spans(tenant: str, spans: Sequence[Span]) -> dict[str, Any]:
+    return listed_keys(tenant, spans) | {"after": arrays.int8s([span.after for span in spans])}
+
+
 @dataclass(slots=True)
 class Step:
     """The result of one batch."""
 
     changed: int
     last: int | None
-    """The last sequence that changed, or None if nothing was left to change."""
+    """The last sequence that changed in the last stream, or None if nothing was left to change."""
     in_flight: int
+    streams: Sequence[int] = ()
+    """The stream of each delivery that changed."""
 
 
 async def _step(connection: Connection, statement: LiteralString, **parameters: Any) -> Step:
@@ -201,46 +218,36 @@ ORDER BY sequence OFFSET %(scanned)s - 1 LIMIT 1
 LISTED_KEYS: LiteralString = (
     "unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS a (tenant, stream, sequence)"
 )
-FIND_MATCHING: LiteralString = """
-SELECT a.stream FROM {keys}
-CROSS JOIN LATERAL (
-    SELECT FROM queue q WHERE q.tenant = a.tenant AND q.stream = a.stream AND q.sequence <= a.sequence AND {matches}
-    ORDER BY q.sequence LIMIT 1
-) AS q
-""".replace("{keys}", LISTED_KEYS)
 
 
 async def change_next(
-    connection: Connection,
-    change: Callable[..., Awaitable[Step]],
-    tenant: str,
-    stream: int,
-    *,
-    after: int,
-    through: int,
-    code: str | None = None,
-) -> tuple[Step, int | None]:
-    """Apply `change` to one batch among the next MAX_SCANNED deliveries. Also returns the next `after`, or None."""
-    values = {"tenant": tenant, "stream": stream, "after": after, "through": through, "scanned": MAX_SCANNED}
+    change: Callable[..., Awaitable[Step]], connection: Connection, tenant: str, spans: list[Span], code: str | None
+) -> tuple[Step, list[Span]]:
+    """Apply `change` to one batch, and also return the spans that remain.
+
+    Only the first span may have more than MAX_SCANNED deliveries.
+    """
+    first, *others = spans
+    values = first._asdict() | {"tenant": tenant, "scanned": MAX_SCANNED}
     [end] = await (await execute_indexed(connection, LAST_SCANNED, values)).fetchone() or [None]
-    step = await change(connection, tenant, stream, after=after, through=end or through, code=code)
-    return step, step.last if step.changed == MAX_STEP_ROWS else end
+    step = await change(connection, tenant, [first._replace(through=end)] if end else spans, code=code)
+    if step.changed < MAX_STEP_ROWS:
+        return step, [first._replace(after=end), *others] if end else []
+    stream = max(step.streams)
+    first, *others = (span for span in spans if span.stream >= stream)
+    return step, [first._replace(after=step.last), *others]
 
 
 async def _change_all(
     operator: Operator,
     request: PendingDeliveries,
     action: str,
-    change: Callable[..., Awaitable[Step]],
+    change: Callable[[Connection, str, list[Span], str | None], Awaitable[tuple[Step, list[Span]]]],
     condition: LiteralString,
-    matches: LiteralString | None = None,
     *,
     resumes_workers: bool = False,
 ) -> list[Step]:
-    """Apply `change` in audited batches to the destinations that meet `condition`. New deliveries are not changed.
-
-    `matches` selects the deliveries that `change` affects. Destinations without one cost no transaction of their own.
-    """
+    """Apply `change` in audited batches to the destinations that meet `condition`. New deliveries are not changed."""
 
     async def find(operator: Operator) -> list[_Backlog]:
         scope = Scope.of(operator, request.project, request.destination)
@@ -248,36 +255,34 @@ async def _change_all(
         query = FIND.replace("{condition}", condition)
         return await operator.fetch(_Backlog, query, **scope.parameters(), scanned=MAX_SCANNED)
 
-    async def keep_matching(operator: Operator, backlogs: list[_Backlog], matches: LiteralString) -> list[_Backlog]:
-        keys = listed_keys(operator.tenant, [(each.stream, each.highest) for each in backlogs])
-        query = FIND_MATCHING.replace("{matches}", matches)
-        found = await execute_indexed(operator.connection, query, keys | {"code": request.code})
-        streams = {stream for (stream,) in await found.fetchall()}
-        return [each for each in backlogs if each.stream in streams]
-
-    async def run_batch(operator: Operator, backlog: _Backlog, after: int) -> tuple[Step, int | None]:
-        connection, tenant, stream = operator.connection, backlog.tenant, backlog.stream
-        step, following = await change_next(
-            connection, change, tenant, stream, after=after, through=backlog.highest, code=request.code
-        )
+    async def run_batch(operator: Operator, page: dict[int, _Backlog], spans: list[Span]) -> tuple[Step, list[Span]]:
+        step, remaining = await change(operator.connection, operator.tenant, spans, request.code)
         if step.changed:
             operator.charge(step.changed / ROWS_PER_PERMIT)
-            await operator.audit(
-                action, backlog.project, destination=backlog.destination, code=request.code, deliveries=step.changed
-            )
-        return step, following
+            events = [
+                (page[stream].project, {"destination": page[stream].destination, "code": request.code, "deliveries": n})
+                for stream, n in Counter(step.streams).items()
+            ]
+            await operator.audit_each(action, events)
+        return step, remaining
+
+    async def resume_workers(operator: Operator, streams: list[int]) -> None:
+        await resume(operator.connection, operator.tenant, streams, keeps_stored_pause=True)
 
     steps: list[Step] = []
-    for (tenant, _), (first, *others) in groupby(await operator.transact(find), lambda each: (each.tenant, each.page)):
+    for (tenant, _), backlogs in groupby(await operator.transact(find), lambda each: (each.tenant, each.page)):
+        page = {each.stream: each for each in backlogs}
+        first, *others = (Span(each.stream, each.highest) for each in page.values())
         with operator.skip_if_fenced(tenant):
             transact = operator.for_tenant(tenant).transact
-            for backlog in [first, *(await transact(keep_matching, others, matches) if others and matches else others)]:
-                after = 0
-                while after is not None:
-                    step, after = await transact(run_batch, backlog, after)
+            for spans in ([first], sorted(others)):
+                remaining = spans
+                while remaining:
+                    step, remaining = await transact(run_batch, page, remaining)
                     steps.append(step)
-            if resumes_workers and (pushed := [each.stream for each in (first, *others) if each.is_push]):
-                await transact(_resume_workers, pushed)
+            # A worker keeps some pauses only in memory, so no stored value shows which push destinations need this.
+            if resumes_workers and (pushed := [each.stream for each in page.values() if each.is_push]):
+                await transact(resume_workers, pushed)
     return steps
 
 
@@ -288,18 +293,26 @@ IS_WAITING: LiteralString = """
     q.due_at > clock_timestamp() OR q.schedule_attempt < q.attempt - (q.stage = 'leased')::integer
     OR (SELECT h.paused_until IS NOT NULL FROM destination_health h WHERE h.tenant = a.tenant AND h.stream = a.stream)
 )""".replace("{has_code}", _HAS_CODE)
-# LIMIT counts rows after locking them, so a short batch means that the range has no further match.
+# LIMIT counts rows after locking them, so a short batch means that the spans have no further match. The rows are
+# locked in the order of the spans.
 _FOUND: LiteralString = """
-WITH target AS (
-    SELECT %(tenant)s::text AS tenant, %(stream)s::bigint AS stream
-), found AS MATERIALIZED (
-    SELECT q.* FROM target a CROSS JOIN LATERAL (
+WITH found AS MATERIALIZED (
+    SELECT q.*
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(after)s::bigint[], %(sequence)s::bigint[])
+         AS a (tenant, stream, after, through)
+    CROSS JOIN LATERAL (
         SELECT q.tenant, q.stream, q.sequence, q.attempt, q.attempt_limit, q.expires_at, q.stage FROM queue q
-        WHERE q.tenant = a.tenant AND q.stream = a.stream AND q.sequence > %(after)s AND q.sequence <= %(through)s
+        WHERE q.tenant = a.tenant AND q.stream = a.stream AND q.sequence > a.after AND q.sequence <= a.through
           AND {matches}
         ORDER BY q.sequence LIMIT %(rows)s FOR NO KEY UPDATE
     ) AS q
+    LIMIT %(rows)s
 )"""
+_SELECT_STEP: LiteralString = """
+SELECT count(*), (max(ARRAY[stream, sequence]))[2], count(*) FILTER (WHERE stage = 'leased'),
+       coalesce(array_agg(stream), '{}')
+FROM found
+"""
 # The new schedule gets as many attempts as the old one had, or the retries would end earlier. An expired lease can
 # still be settled, so its attempt belongs to the new schedule.
 SEND_NOW: LiteralString = """{found}, changed AS (
@@ -310,40 +323,32 @@ SEND_NOW: LiteralString = """{found}, changed AS (
     WHERE q.tenant = ANY (ARRAY[f.tenant]) AND q.stream = f.stream AND q.sequence = f.sequence
       AND (q.due_at > clock_timestamp() OR q.schedule_attempt < f.finished)
 )
-SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
-""".replace("{found}", _FOUND.format(matches=IS_WAITING))
+{step}""".replace("{found}", _FOUND.format(matches=IS_WAITING)).replace("{step}", _SELECT_STEP)
 RESUME: LiteralString = """
-UPDATE destination_health SET paused_until = NULL, resumes = resumes + 1
-WHERE tenant = %(tenant)s AND stream = %(stream)s
-"""
-# A worker keeps some pauses only in memory, so no stored value shows which push destinations need this.
-RESUME_WORKERS: LiteralString = """
 WITH health AS MATERIALIZED (
     SELECT h.tenant, h.stream FROM {keys}
     JOIN destination_health h ON h.tenant = ANY (ARRAY[a.tenant]) AND h.stream = a.stream
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 )
-UPDATE destination_health h SET resumes = h.resumes + 1
+UPDATE destination_health h
+SET resumes = h.resumes + 1, paused_until = CASE WHEN %(keeps_stored_pause)s::boolean THEN h.paused_until END
 FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 """.replace("{keys}", LISTED_KEYS)
 
 
-async def _resume_workers(operator: Operator, streams: list[int]) -> None:
-    await execute_indexed(operator.connection, RESUME_WORKERS, listed_keys(operator.tenant, [(s, 0) for s in streams]))
+async def resume(
+    connection: Connection, tenant: str, streams: Collection[int], *, keeps_stored_pause: bool = False
+) -> None:
+    """End the pauses of destinations. Lock no other destination's rows afterwards."""
+    keys = listed_keys(tenant, [(stream, 0) for stream in streams])
+    await execute_indexed(connection, RESUME, keys | {"keeps_stored_pause": keeps_stored_pause})
 
 
-async def resume(connection: Connection, tenant: str, stream: int) -> None:
-    """End a destination's pause. Lock no other destination's rows afterwards."""
-    await connection.execute(RESUME, {"tenant": tenant, "stream": stream})
-
-
-async def send_now(
-    connection: Connection, tenant: str, stream: int, *, through: int, after: int = 0, code: str | None = None
-) -> Step:
-    """Make a batch of waiting deliveries due, restart their retry schedule and end the destination's pause."""
-    step = await _step(connection, SEND_NOW, tenant=tenant, stream=stream, after=after, through=through, code=code)
+async def send_now(connection: Connection, tenant: str, spans: Sequence[Span], *, code: str | None = None) -> Step:
+    """Make a batch of waiting deliveries due, restart their retry schedule and end their destinations' pauses."""
+    step = await _step(connection, SEND_NOW, **_listed_spans(tenant, spans), code=code)
     if step.changed:
-        await resume(connection, tenant, stream)
+        await resume(connection, tenant, set(step.streams))
     return step
 
 
@@ -369,8 +374,9 @@ def _format_due(result: Document) -> str:
 async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow:
     """Retry all matching deliveries now, except to disabled destinations."""
     condition = f"{_HAS_QUEUED} AND d.disabled_at IS NULL"
+    change = partial(change_next, send_now)
     steps = await _change_all(
-        operator, request, "delivery.send-now", send_now, condition, IS_WAITING, resumes_workers=request.code is None
+        operator, request, "delivery.send-now", change, condition, resumes_workers=request.code is None
     )
     return DueNow(sum(step.changed for step in steps))
 
@@ -392,26 +398,15 @@ _END: LiteralString = """{found}, ended AS (
     UPDATE destination_health h SET settled = h.settled + f.number
     FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
-SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
-"""
+{step}""".replace("{step}", _SELECT_STEP)
 CANCEL: LiteralString = _END.replace("{found}", _FOUND.format(matches=_HAS_CODE))
 
 
 async def cancel(
-    connection: Connection,
-    tenant: str,
-    stream: int,
-    *,
-    through: int,
-    after: int = 0,
-    code: str | None = None,
-    batches: int = 1,
+    connection: Connection, tenant: str, spans: Sequence[Span], *, code: str | None = None, batches: int = 1
 ) -> Step:
     """Cancel deliveries in one statement. An attempt in flight may still arrive, but it is fenced and never retried."""
-    rows = batches * MAX_STEP_ROWS
-    return await _step(
-        connection, CANCEL, tenant=tenant, stream=stream, after=after, through=through, code=code, rows=rows
-    )
+    return await _step(connection, CANCEL, **_listed_spans(tenant, spans), code=code, rows=batches * MAX_STEP_ROWS)
 
 
 class CancelledDeliveries(Result):
@@ -445,14 +440,19 @@ def confirm_count(verb: str, noun: str) -> Callable[[Document], str]:
 async def cancel_all(operator: Operator, request: PendingDeliveries) -> CancelledDeliveries:
     """Cancel all matching deliveries. An attempt in flight may still arrive, but is not retried."""
 
-    async def cancel_unsigned(connection: Connection, tenant: str, stream: int, **_: Any) -> Step:
-        return Step(await broadcast_queue.cancel_for_destination(connection, tenant, stream), None, 0)
+    async def cancel_unsigned(
+        connection: Connection, tenant: str, spans: list[Span], _code: str | None
+    ) -> tuple[Step, list[Span]]:
+        locked = [span.stream for span in spans[: broadcast_queue.MAX_DESTINATIONS]]
+        streams = await broadcast_queue.cancel_for_destinations(connection, tenant, locked)
+        is_full = len(streams) == broadcast_queue.MAX_TARGETS
+        return Step(len(streams), None, 0, streams), spans if is_full else spans[len(locked) :]
 
     # The commands of broadcasts come first, so that the second pass finds any that are signed meanwhile.
     steps: list[Step] = []
     if request.code is None:
         steps += await _change_all(operator, request, "delivery.cancel", cancel_unsigned, _HAS_UNSIGNED)
-    steps += await _change_all(operator, request, "delivery.cancel", cancel, _HAS_QUEUED, _HAS_CODE)
+    steps += await _change_all(operator, request, "delivery.cancel", partial(change_next, cancel), _HAS_QUEUED)
     return CancelledDeliveries(sum(step.changed for step in steps), sum(step.in_flight for step in steps))
 
 

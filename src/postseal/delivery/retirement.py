@@ -90,9 +90,8 @@ async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_
 
 async def _cancel_batch(operator: Operator, request: DeviceName, destination: _Destination, after: int) -> int | None:
     """Cancel the next commands. Returns the last cancelled sequence, or None if no command was left."""
-    step = await pending.cancel(
-        operator.connection, operator.tenant, destination.stream, after=after, through=destination.highest
-    )
+    span = pending.Span(destination.stream, destination.highest, after)
+    step = await pending.cancel(operator.connection, operator.tenant, [span])
     if step.changed:
         await operator.audit(
             "delivery.cancel", destination.project, destination=request.device, deliveries=step.changed

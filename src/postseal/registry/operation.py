@@ -168,6 +168,10 @@ INSERT_EVENT: LiteralString = """
 INSERT INTO audit_events (tenant, project, account, device, action, outcome, detail, correlation_id)
 VALUES (%s, %s, %s, %s, %s, 'done', %s::jsonb, %s)
 """
+INSERT_EVENTS: LiteralString = """
+INSERT INTO audit_events (tenant, project, account, action, outcome, detail, correlation_id)
+SELECT %s, event ->> 0, %s, %s, 'done', event -> 1, %s FROM jsonb_array_elements(%s::jsonb) AS event
+"""
 INSERT_PLATFORM_EVENT: LiteralString = """
 INSERT INTO platform_audit_events (account, action, detail, correlation_id) VALUES (%s, %s, %s::jsonb, %s)
 """
@@ -363,6 +367,12 @@ class Operator:
         await record_event(
             self.connection, tenant=tenant, project=project, account=account, action=action, detail=detail
         )
+        self.audited.append(action)
+
+    async def audit_each(self, action: str, events: Sequence[tuple[str, Mapping[str, Any]]]) -> None:
+        """Like `audit`, for pairs of project and detail. The events share one statement and one correlation id."""
+        values = (self.tenant, self.account, action, UUID(bytes=new_correlation_id()), json.dumps(events))
+        await self.connection.execute(INSERT_EVENTS, values)
         self.audited.append(action)
 
     async def covers_tenant(self) -> bool:
