@@ -44,11 +44,11 @@ from postseal.delivery.pending import (
 )
 from postseal.delivery.queue import (
     CLAIM,
-    COUNT_LEASES,
     EXPIRE_REPLACED,
     FIND_CLAIMED,
     FIND_REPLACEABLE,
     READ_FENCES,
+    READ_LOAD,
     RENEW,
     SETTLE,
 )
@@ -171,7 +171,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("claim pull", CLAIM["pull"], claim_in("pull")),
     ("settle", SETTLE, [QUEUE, QUEUE, QUEUE, DESTINATION, DESTINATION, HEALTH, HEALTH]),
     ("read fences", READ_FENCES, [QUEUE]),
-    ("count leases", COUNT_LEASES, [("queue_push", {"tenant", "stream", "stage", "due_at"})]),
+    ("read load", READ_LOAD, [("queue_push", {"tenant", "stream", "stage", "due_at"})] * 2),
     ("find claimed", FIND_CLAIMED, [("queue_push", {"tenant", "stream", "stage"})]),
     ("renew", RENEW, [QUEUE, QUEUE]),
     ("destinations of a device", pull.DESTINATIONS, [NAME]),

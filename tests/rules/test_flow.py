@@ -226,15 +226,15 @@ def test_a_backlog_does_not_keep_a_slow_receiver_overloaded(work_s: float, has_s
     assert timeouts < delivered
 
 
-@pytest.mark.parametrize(("duration_s", "prefers_newest"), [(None, True), (2.0, True), (0.1, False)])
-def test_the_newest_delivery_goes_first_while_timeouts_keep_the_limit_low(duration_s: float, prefers_newest: bool):
+@pytest.mark.parametrize(("duration_s", "suspects_payloads"), [(None, True), (2.0, True), (0.1, False)])
+def test_payloads_are_suspected_while_timeouts_keep_the_limit_low(duration_s: float, suspects_payloads: bool):
     flow = Flow(16, 0.0)
     if duration_s:
         flow.record(AttemptResult(), began_s=0.0, now_s=duration_s)
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=5.0, now_s=20.0)
-    assert flow.prefers_newest == prefers_newest
+    assert flow.suspects_payloads == suspects_payloads
     flow.record(AttemptResult(), began_s=20.0, now_s=22.0)
-    assert not flow.prefers_newest
+    assert not flow.suspects_payloads
 
 
 def send_to_queueing_receiver(workers: int, work_s: float, *, stalls: bool) -> int:

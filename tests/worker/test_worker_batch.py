@@ -745,19 +745,17 @@ async def test_a_new_worker_starts_with_a_few_requests(
     assert [(await run_batch(worker)).claimed for _ in range(3)] == [4, 8, 16]
 
 
-async def test_hanging_payloads_do_not_keep_a_newer_delivery_waiting(access: Access, database: Database):
+@pytest.mark.parametrize("healthy", [3, 101], ids=["newer ones hang", "older ones hang"])
+async def test_hanging_payloads_do_not_keep_another_delivery_waiting(access: Access, database: Database, healthy: int):
     """The worker took their timeouts for overload, and sent them one at a time before any other delivery."""
-    destination, clock = make_destination(access, queued=100), StillClock()
-    sql(access, "UPDATE queue SET due_at = due_at - interval '1 minute'")
-    fill(access, destination, 1)
+    make_destination(access, queued=101)
+    sql(access, "UPDATE queue SET due_at = now() - (200 - sequence) * interval '1 second'")
+    [(delivery,)], clock = sql(access, "SELECT delivery FROM payloads WHERE sequence = %s", [healthy]), StillClock()
 
     async def answer(request: PushRequest) -> AttemptResult:
-        if request.delivery == healthy:
-            return AttemptResult()
         clock.now_s += 15
-        return AttemptResult(Code.SEND_TIMEOUT)
+        return AttemptResult(None if request.delivery == delivery else Code.SEND_TIMEOUT)
 
-    [(healthy,)] = sql(access, "SELECT delivery FROM payloads WHERE sequence = 101")
-    worker = batch_worker(database, FakeSender(answer), clock=clock, destination_concurrency=2, backoff=Backoff(600))
-    assert await run_batch(worker) == Counts(claimed=2, retried=2)
-    assert await run_batch(worker) == Counts(claimed=1, delivered=1)
+    worker = batch_worker(database, FakeSender(answer), clock=clock, destination_concurrency=2)
+    batches = [await run_batch(worker) for _ in range(8)]
+    assert sum(batch.delivered for batch in batches) == 1

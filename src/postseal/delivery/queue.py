@@ -462,7 +462,7 @@ async def settle(
     )
 
 
-COUNT_LEASES: LiteralString = """
+READ_LOAD: LiteralString = """
 SELECT w.stream, cardinality(ARRAY(
     SELECT q.due_at FROM queue q
     WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'push' AND q.stage = 'leased' AND q.due_at > now()
@@ -476,9 +476,9 @@ FROM unnest(%(streams)s::bigint[]) AS w (stream)
 """
 
 
-async def count_leases(connection: Connection, tenant: str, streams: Sequence[int]) -> list[tuple[int, int, int]]:
+async def read_load(connection: Connection, tenant: str, streams: Sequence[int]) -> list[tuple[int, int, int]]:
     """Return each stream, its pushes in flight in all workers, and the scan position of its newest first attempt."""
-    return await _execute(connection, COUNT_LEASES, {"tenant": tenant, "streams": list(streams)})
+    return await _execute(connection, READ_LOAD, {"tenant": tenant, "streams": list(streams)})
 
 
 FIND_CLAIMED: LiteralString = """

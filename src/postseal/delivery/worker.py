@@ -55,6 +55,7 @@ LONG_FAILURE_S = 60.0
 SPREAD_S = 20.0
 MAX_SPREAD_STEPS = 180
 OUTAGE_HOSTS = 3
+NEWEST_SHARE = 0.5
 STALL_S = 2.0
 """A process that does not run for this time may miss responses and deadlines, which is not the receivers' fault."""
 
@@ -381,10 +382,11 @@ class Worker:
     async def _apply_shared_limits(self, tenant: str, dues: Sequence[Due], flows: Mapping[int, Flow]) -> Sequence[Due]:
         """Tell `flows` how many pushes all workers have in flight. Returns `dues` with the scan positions to use."""
         by_stream = {due.stream: due for due in dues}
-        count = partial(queue.count_leases, tenant=tenant, streams=list(flows))
+        count = partial(queue.read_load, tenant=tenant, streams=list(flows))
         for stream, leased, newest_ms in await self._database.transact(count, tenant=tenant):
             flows[stream].on_counted(leased, self._clock(), is_failing=by_stream[stream].is_failing)
-            if flows[stream].prefers_newest:
+            # The oldest payloads may hang the receiver, or the newest. Trying both ends finds a delivery that works.
+            if flows[stream].suspects_payloads and self._chance() < NEWEST_SHARE:
                 by_stream[stream] = msgspec.structs.replace(by_stream[stream], fresh_from_ms=newest_ms)
         return list(by_stream.values())
 

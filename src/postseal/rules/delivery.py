@@ -196,9 +196,9 @@ FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a fir
 INITIAL_CONCURRENCY = 4  # a new worker does not know how many requests the receiver can take
 DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
 MAX_SHARED_WORKERS = 4  # the shared limit ends once it allows this many workers their full concurrency
-STEP = 0.5  # a success raises the shared limit by this much
+SHARED_STEP = 0.5  # a success raises the shared limit by this much
 QUEUED_FACTOR = 1.5  # a success that takes this much longer than the quickest has probably waited in a queue
-QUEUED_STEP = 0.02  # replaces STEP for such a success
+QUEUED_SHARED_STEP = 0.02  # replaces SHARED_STEP for such a success
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
 LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
 REJOIN_S = 30.0  # this wait replaces LONGEST_WAIT_S once another worker has succeeded
@@ -222,7 +222,7 @@ class Flow:
     * Concurrency starts low, and each finished request raises it by one, as in TCP's slow start (RFC 5681, 3.1).
     * A receiver may still work on requests that have timed out. If nothing succeeds, all workers together therefore
       keep to `shared_limit`, which lets the receiver's queue drain. Successes raise that limit until it ends.
-    * Payloads that hang the receiver look like overload. A low limit therefore lets the newest delivery go first.
+    * Payloads that hang the receiver look like overload. The worker then also tries the newest deliveries.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
@@ -275,8 +275,8 @@ class Flow:
             self._claimed_s, self._leased = now_s, leased
 
     @property
-    def prefers_newest(self) -> bool:
-        """Whether to send the newest delivery next, because the oldest payloads may be the cause of timeouts."""
+    def suspects_payloads(self) -> bool:
+        """Whether hanging payloads may be keeping the limit low, so that other deliveries should be tried too."""
         return self._is_timing_out and (self.shared_limit or inf) < self._concurrency
 
     def is_paused(self, now_s: float) -> bool:
@@ -344,9 +344,9 @@ class Flow:
             return
         self._shortest_s = min(self._shortest_s, duration_s)
         if duration_s > QUEUED_FACTOR * self._shortest_s:
-            limit = self.shared_limit + QUEUED_STEP
+            limit = self.shared_limit + QUEUED_SHARED_STEP
         else:
-            limit = max(self.shared_limit + STEP, self._leased + 1, self._estimate_limit(duration_s))
+            limit = max(self.shared_limit + SHARED_STEP, self._leased + 1, self._estimate_limit(duration_s))
         if limit < MAX_SHARED_WORKERS * self._concurrency:
             self.shared_limit = limit
         else:
