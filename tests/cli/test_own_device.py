@@ -211,6 +211,7 @@ def test_receive_fails_if_a_result_waits_in_a_blocked_project(
     decide()
     ran = device("receive", "--exec", "true")
     assert (ran.code, "still pending in apollo (apollo is blocked: " in ran.err) == (1, True)
+    assert "tries again" not in ran.err
 
 
 def test_receive_fails_if_a_result_waits_outside_the_outbox(

@@ -148,7 +148,11 @@ def test_a_boot_command_leaves_the_backlog_to_the_application(plane: Plane, tmp_
 
 @pytest.mark.parametrize("has_failed_attempt", [False, True])
 def test_a_boot_command_does_not_wait_for_a_network_that_hangs(
-    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_failed_attempt: bool
+    plane: Plane,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    has_failed_attempt: bool,
 ):
     """A lookup has no timeout, and cannot be aborted."""
     boot, may_end = boot_command(plane, tmp_path / "home"), threading.Event()
@@ -163,6 +167,7 @@ def test_a_boot_command_does_not_wait_for_a_network_that_hangs(
         finally:
             may_end.set()
     assert Home(tmp_path / "home").enrolling.exists() == has_failed_attempt
+    assert "the service did not confirm that" in caplog.text
 
 
 @pytest.mark.parametrize("change", ["url", "name", "tenant"])

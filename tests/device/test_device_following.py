@@ -97,7 +97,7 @@ def test_a_sync_takes_a_lock_that_becomes_free_soon_after_its_events_are_sent(de
     assert device._workers.syncer._senders["apollo"].is_reconciled
 
 
-@pytest.mark.parametrize(("retry_for_s", "expected"), [(0, 1), (10, 1), (110, 6)])
+@pytest.mark.parametrize(("retry_for_s", "expected"), [(0, 2), (10, 2), (110, 6)])
 def test_a_sync_waits_for_the_lock_for_its_retry_time(
     device: Device, other_sync: Follow, retry_for_s: int, expected: int
 ):

@@ -33,6 +33,7 @@ from postseal.device import (
     sender,
     sync,
 )
+from postseal.device.claims import Claims
 from postseal.device.home import GIVE_WAY_S, FileLock
 from postseal.device.system import uptime_s
 from postseal.wire.envelope import unwrap
@@ -826,6 +827,35 @@ def test_receive_uploads_the_result_of_a_command_that_outlasts_the_upload(
             until(lambda: not FileLock(device._home.root / "syncing").is_held())
 
     assert (device.receive(handle).handled, plane.cursor("sensor", "zeus")) == (2, (1, 1))
+
+
+def test_receive_counts_and_uploads_a_command_whose_settlement_fails_during_the_upload(
+    plane: Plane, device: Device, hanging_upload: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+):
+    def handle(command: Command) -> None:
+        if command.project == "zeus":
+            hanging_upload.may_end.set()
+            until(lambda: not FileLock(device._home.root / "syncing").is_held())
+            monkeypatch.setattr("postseal.device.receive.Receiver._settle", Mock(side_effect=Unreachable("an outage")))
+
+    assert (device.receive(handle).handled, plane.cursor("sensor", "zeus")) == (2, (1, 1))
+
+
+def test_receive_gives_up_a_lost_claim_once_its_upload_has_ended(
+    device: Device, hanging_upload: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: it tried to recover that claim for two minutes, and then reported a fault."""
+    claim = Claims.claim
+
+    def lose(claims: Claims, projects: dict[str, list[str]], wait_s: int) -> object:
+        if device._workers.receiver._call.upload:  # Only the first round of claims has this function.
+            return claim(claims, projects, wait_s)
+        hanging_upload.may_end.set()
+        until(claims.stop.is_set)
+        raise Unreachable("a timeout")
+
+    monkeypatch.setattr(Claims, "claim", lose)
+    assert (device.receive(lambda _: None).handled, device.status().conditions) == (1, [])
 
 
 def test_an_interrupted_receive_ends_its_upload(

@@ -34,7 +34,7 @@ from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
 from postseal.device.enrolment import enrol
 from postseal.device.handling import remove_markers
-from postseal.device.home import FileLock, Home, condition_log, file_error
+from postseal.device.home import Condition, FileLock, Home, condition_log, file_error
 from postseal.device.identity import read_identity
 from postseal.device.repair import can_repair
 from postseal.device.sender import explain_blocked, rejected_condition
@@ -286,7 +286,7 @@ def _sync(args: Namespace) -> None:
             advice = error.advice.replace(RETRIES, "Sync again. If this persists,")
             fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
         # Pending events are already signed, so a sync works without the private key.
-        problems = [each for each in device.status().conditions if each.subject == "key"]
+        problems = [each for each in device.status().conditions if each.subject == "key" or _is_sync_stuck(each)]
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
     _print(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
     for project, reason in report.blocked.items():
@@ -297,6 +297,10 @@ def _sync(args: Namespace) -> None:
         say(str(problem))
     if report.blocked or problems:
         sys.exit(1)
+
+
+def _is_sync_stuck(condition: Condition) -> bool:
+    return (condition.subject, condition.code) == ("sending", "stuck")
 
 
 @tracing.enabled("postseal-device")
@@ -331,14 +335,16 @@ def _receive(args: Namespace) -> None:
 
 
 def _report_pending_results(device: Device, home: Home) -> bool:
-    """Say which results are not uploaded, and why. Return whether that is a failure: a healthy sync may be at work."""
+    """Say which results are not uploaded, and why. Return False if there are none, or another process sends them."""
     is_syncing = FileLock(home.root / "syncing").is_held()  # Check this first, because that sync may end now.
     if not (projects := device.outbox.projects_with_results(with_blocked=True)):
         return False
     subjects = {"sending", *(f"project {project}" for project in projects)}
-    cause = next((f" ({each.text})" for each in device.status().conditions if each.subject in subjects), "")
-    is_stuck = bool(cause) or not is_syncing
+    fault = next((each for each in device.status().conditions if each.subject in subjects), None)
+    cause, is_stuck = f" ({fault.text})" if fault else "", bool(fault) or not is_syncing
     advice = "The next `receive` or `sync` tries again." if is_stuck else "Another process is sending them."
+    if fault and RETRIES not in fault.advice:  # A retry does not help.
+        advice = fault.advice or advice
     say(f"results of commands are stored, but still pending in {name_projects(projects)}{cause}. {advice}")
     return is_stuck
 

@@ -257,8 +257,8 @@ class Device:
         If requests time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
         An attempt that gets no response times out within 40 s. The call then waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
-        If another sync is running, the call succeeds once either has sent these events. It raises Busy if the other
-        sync sends none of them for `retry_for_s`, or for 5 s if that is longer.
+        If another sync is running, the call succeeds once these events are sent. It raises Busy if the other sync
+        sends none of them for `retry_for_s`, or for 30 s if that is longer.
         The report counts only the events that this call has sent.
         If the device is known to be retired or its key is refused, `blocked` also has the projects without events.
         """
@@ -338,7 +338,7 @@ class Device:
     def _upload_while_receiving(self, projects: set[str], handler: Handlers) -> ReceiveReport:
         """Sync the projects' results in another thread. Handle commands until it ends, because an upload may hang.
 
-        The sync and the claims report their failures as conditions, so this raises neither.
+        Failures of the sync and of the claims become conditions. Once the sync has ended, no further command starts.
         """
         report, stop, errors = ReceiveReport(), threading.Event(), list[BaseException]()
 
@@ -351,20 +351,23 @@ class Device:
             has_ended.set()
 
         has_ended, pause_s, backoff = threading.Event(), UPLOAD_POLL_S, Backoff()
+        with suppress(OSError):  # The sync reports it.
+            load_lazy_modules()  # A child that a handler forks during a thread's import deadlocks on it.
+        start_timer(0, copy_context().run, upload)  # The context holds the current span.
         try:
-            start_timer(0, copy_context().run, upload)  # The context holds the current span.
             while not has_ended.wait(pause_s):
                 started_s, pause_s = time.monotonic(), UPLOAD_POLL_S
                 if FileLock(self._home.root / "receiving").is_held():
                     continue  # Another receiver serves the commands.
+                later = ReceiveReport()
                 try:
-                    # With `upload`, crashed commands still go last. The running sync does the uploading.
-                    report.add(later := self._receive(handler, wait_s=0, stop=stop, upload=lambda: None))
+                    self._receive(handler, wait_s=0, stop=has_ended, report=later, skips_crashed=True)
                 except DeviceError as error:
                     pause_s += _pause_after(error, backoff, 1)
                 else:
                     claim_s, backoff = time.monotonic() - started_s, Backoff()
                     pause_s = 0 if later.claimed else max(pause_s, claim_s / MAX_CLAIM_SHARE - claim_s)
+                report.add(later)
         except BaseException:
             stop.set()
             has_ended.wait(SHUTDOWN_GRACE_S)  # The sync ends at once, but its thread may still wait for the upkeep.
@@ -550,7 +553,7 @@ class _Background:
         return thread
 
     def _read_keyid(self) -> str | None:
-        """Each enrolment has a new key, and ends the pauses. A refused credential would change at every attempt."""
+        """A new key shows an enrolment. The credential does not: the session switches it after each refusal."""
         with suppress(Exception):  # The step reports it.
             return read_identity(self._store).keyid
         return None

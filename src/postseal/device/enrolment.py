@@ -95,13 +95,14 @@ def enrol(
     home.create()
     with translate_disk_errors(home.root), closing(_open_store(home)) as store:
         is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code, restored=restored)
-        if is_enrolled():  # An installer or a boot script runs again, perhaps beside an application that is syncing.
+        # An installer or a boot script runs again, perhaps beside an application that is syncing.
+        if is_enrolled(is_brief=all(each.code != "credential_refused" for each in home.conditions.current())):
             _dismiss_failed_attempts(home, store)
             return
         # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
         with home.pause_syncing():
             try:
-                if not is_enrolled():  # Another process may have been faster.
+                if not is_enrolled(is_brief=False):  # Another process may have been faster.
                     _enrol(home, store, url, tenant, device, code, skip_sync=skip_sync, restored=restored)
             except NotEnrolled:
                 _dismiss_failed_attempts(home, store)
@@ -207,13 +208,13 @@ def _dismiss_failed_attempts(home: Home, store: Store) -> None:
         identity, keys = read_identity(store), KeyStore(home)
         unused = set(_read_attempts(home).values()) - {identity.keyid, *earlier_keyids(store)}
         session = StoredSession(store, keys, identity)
-        if not _ask_briefly(session, lambda http: any(_is_key_known(http, keys.find(keyid)) for keyid in unused)):
+        if not _ask_within(CHECK_WAIT_S, session, lambda http: any(_is_key_known(http, keys.find(k)) for k in unused)):
             store.finish_enrolment()  # An attempt may have failed after its commit.
             home.enrolling.unlink(missing_ok=True)
 
 
-def _ask_briefly(session: Session, ask: Callable[[HttpClient], T]) -> T:
-    """Raise Unreachable if `ask` takes more than CHECK_WAIT_S. It runs in a thread, because a lookup has no timeout."""
+def _ask_within(timeout_s: float | None, session: Session, ask: Callable[[HttpClient], T]) -> T:
+    """Raise Unreachable if `ask` takes more than `timeout_s`. It runs in a thread, because a lookup has no timeout."""
     result = Future[T]()
 
     def run(http: HttpClient) -> None:
@@ -224,7 +225,7 @@ def _ask_briefly(session: Session, ask: Callable[[HttpClient], T]) -> T:
 
     with closing(HttpClient(session)) as http:
         start_timer(0, run, http)
-        if not wait([result], CHECK_WAIT_S).done:
+        if not wait([result], timeout_s).done:
             raise Unreachable("the service did not respond in time")
     return result.result()
 
@@ -235,7 +236,9 @@ def _find_identity(store: Store) -> Identity | None:
     return None
 
 
-def _is_enrolled(home: Home, store: Store, url: str, tenant: str, device: str, code: str, *, restored: bool) -> bool:
+def _is_enrolled(
+    home: Home, store: Store, url: str, tenant: str, device: str, code: str, *, restored: bool, is_brief: bool
+) -> bool:
     """Whether a fleet code has nothing to do: the home is another device, or its service does not refuse it."""
     if not code.startswith(FLEET_CODE_PREFIX) or (identity := _find_identity(store)) is None:
         return False
@@ -253,11 +256,13 @@ def _is_enrolled(home: Home, store: Store, url: str, tenant: str, device: str, c
             advice += " If the service was restored at the new URL, add --restored."
         _log.warning("%s. %s", problem, advice)
         return True
-    with suppress(Unreachable):
-        try:
-            _ask_briefly(StoredSession(store, KeyStore(home), identity), lambda http: http.get("/v1/device/kinds"))
-        except NotEnrolled:
-            return False
+    session = StoredSession(store, KeyStore(home), identity)
+    try:
+        _ask_within(CHECK_WAIT_S if is_brief else None, session, lambda http: http.get("/v1/device/kinds"))
+    except NotEnrolled:
+        return False
+    except Unreachable as error:
+        _log.warning("this home is enrolled, but the service did not confirm that: %s", error.problem)
     return True
 
 

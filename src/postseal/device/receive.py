@@ -153,16 +153,19 @@ class Receiver:
         stop: threading.Event,
         in_threads: bool = False,
         upload: Callable[[], object] | None = None,
+        skips_crashed: bool = False,
+        report: ReceiveReport | None = None,
     ) -> ReceiveReport:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled.
 
         With `upload`, the crashed projects go last, and `upload` runs before each claim that includes them.
+        With `skips_crashed`, they wait for a later call. A given `report` keeps the counts even if the call raises.
         """
         if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would show the recovery only when it ends.
-            report = self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload)
-            if report.claimed:
-                return report
-        report, is_short_poll = ReceiveReport(), in_threads and uptime_s() < self._claims.short_polls_until_s
+            first = self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload)
+            if first.claimed:
+                return first
+        report, is_short_poll = report or ReceiveReport(), in_threads and uptime_s() < self._claims.short_polls_until_s
         if self._settlements.unconfirmed and FileLock(self._home.root / "receiving").is_held():
             self._settlements.repeat_without_lock()  # The process that has taken the lock does not know them.
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
@@ -175,7 +178,9 @@ class Receiver:
                 self._watcher.resume()
                 self._settlements.connections.clear()  # A forked child inherits these, but not the threads.
                 try:
-                    if upload and self._watcher.crashed_projects:
+                    if skips_crashed:
+                        self._call.postponed = self._watcher.crashed_projects
+                    elif upload and self._watcher.crashed_projects:
                         self._call.postponed = self._watcher.crashed_projects
                         self._claim_and_handle(0)
                         self._call.postponed = set()

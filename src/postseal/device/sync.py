@@ -41,7 +41,8 @@ from postseal.wire.envelope import MAX_INTEGER
 POLL_S: Final = 0.2  # How long a project waits for a slow job of another project before it starts its own.
 ROUND_S: Final = 2.0  # How often a long sync updates the status and starts the upkeep.
 FOLLOW_S: Final = 1.0  # How often a sync that waits for another counts its events. There may be a million.
-MIN_LOCK_WAIT_S: Final = 5.0  # Long enough for a healthy sync to show progress, or to give way.
+MIN_LOCK_WAIT_S: Final = 30.0  # On a slow link, one request of a healthy sync can take this long.
+LINGER_S: Final = 5.0  # Long enough for a healthy sync to give way.
 HANG_S: Final = 300.0  # A job hangs if it is inactive for this long beyond its pause or its request's deadline.
 RECONCILE_INTERVAL_S: Final = 600.0
 RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
@@ -211,7 +212,7 @@ class Syncer:
         with suppress(DeviceError):  # The sync reports an unreadable outbox.
             newest = self._outbox.newest_number()
         count, timeout_s = partial(self._outbox.count_pending, newest), max(retry_for_s, MIN_LOCK_WAIT_S)
-        return Follower(self._home, count, stop, timeout_s, linger_s=MIN_LOCK_WAIT_S)
+        return Follower(self._home, count, stop, timeout_s, linger_s=LINGER_S)
 
     def follow_results(self, projects: set[str], stop: threading.Event) -> Follower:
         """Return a follower for the results of commands in these projects."""
