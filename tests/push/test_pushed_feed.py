@@ -245,6 +245,9 @@ async def test_a_change_to_the_same_settings_keeps_the_pause(project: Project):
         assert await project.pusher.once() == 1
         webhook = await project.status()
         await project.run(webhooks.change_webhook, url=webhook.url, max_items=webhook.max_items)
+        with as_owner(project.access) as owner:
+            query = "SELECT detail -> 'newUrl' FROM audit_events WHERE action = 'webhook.change'"
+            assert owner.execute(query).fetchall() == [(False,)]
         assert await project.pusher.once() == 0
         await project.run(webhooks.change_webhook, url=webhook.url, max_items=1)
         assert await project.pusher.once() == 1

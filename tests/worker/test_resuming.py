@@ -77,6 +77,24 @@ async def test_a_call_that_changes_nothing_keeps_the_pause(
     assert sql(access, schedule) == before
 
 
+async def test_setting_the_same_url_stops_at_a_pause_that_begins_between_its_batches(
+    access: Access, database: Database, operator: Operator, monkeypatch: pytest.MonkeyPatch
+):
+    make_destination(access, queued=4)
+    monkeypatch.setattr(pending, "MAX_SCANNED", 2)
+    transact = Operator.transact
+
+    async def throttle_first(self: Operator, work: Any, *arguments: Any) -> Any:
+        if work.__name__ == "_send_batch":
+            monkeypatch.setattr(Operator, "transact", transact)
+            await batch_worker(database, answering(THROTTLED)).run_once()
+        return await transact(self, work, *arguments)
+
+    monkeypatch.setattr(Operator, "transact", throttle_first)
+    await change_destination(operator, DestinationChange("apollo", "erp", url=NOWHERE))
+    assert sql(access, "SELECT paused_until IS NOT NULL FROM destination_health") == [(True,)]
+
+
 async def test_enabling_a_disabled_destination_ends_the_pause(access: Access, database: Database, operator: Operator):
     make_destination(access, queued=1)
     await run_batch(batch_worker(database, answering(THROTTLED)))

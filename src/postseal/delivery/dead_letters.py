@@ -85,7 +85,7 @@ class DeadFilter(Request):
 
     @property
     def index(self) -> Index:
-        """The index that narrows the search most."""
+        """The index of the destination or the code, if the filter names one. Otherwise the index of the project."""
         return "destination" if self.destination else "code" if self.code else "project"
 
 
@@ -99,7 +99,7 @@ _IN_PERIOD: LiteralString = """
     AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
 """
 _MATCHES: LiteralString = f"s.state = 'dead' AND {_IN_PERIOD} AND (%(code)s::text IS NULL OR s.code = %(code)s)"
-# Only dead letters have a code. Without the state, the planner can use no other index of dead letters.
+# Only dead letters have a code. The condition omits `state = 'dead'`, so only the index by code fits.
 _HAS_CODE: LiteralString = f"length(s.code) > 0 AND s.code = %(code)s AND {_IN_PERIOD}"
 # A named destination costs one index probe, however many dead letters other destinations have.
 _IN_DESTINATIONS: LiteralString = """

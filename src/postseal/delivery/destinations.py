@@ -391,27 +391,29 @@ async def change_destination(operator: Operator, request: DestinationChange) -> 
     """
     if request.url:
         require_valid_url(operator, request.url)
-    changed, remaining = await operator.transact(_change, request)
+    changed, has_new_url, remaining = await operator.transact(_change, request)
     while remaining:
-        remaining = await operator.transact(_send_batch, remaining)
+        remaining = await operator.transact(_send_batch, remaining, has_new_url)
     return changed
 
 
-async def _send_batch(operator: Operator, spans: list[Span]) -> list[Span]:
+async def _send_batch(operator: Operator, spans: list[Span], has_new_url: bool) -> list[Span]:
+    # Until the current URL has failed, any backoff is from an earlier URL whose change was interrupted.
+    if not (has_new_url or await operator.execute(HAS_NOT_FAILED, stream=spans[0].stream)):
+        return []
     _, remaining = await pending.change_next(pending.send_now, operator.connection, operator.tenant, spans, None)
     return remaining
 
 
-async def _change(operator: Operator, request: DestinationChange) -> tuple[Destination, list[Span]]:
-    """Change the destination and its first batch of deliveries. Also returns the deliveries that remain."""
+async def _change(operator: Operator, request: DestinationChange) -> tuple[Destination, bool, list[Span]]:
+    """Change the destination and its first batch. Also returns whether the URL is new, and the deliveries left."""
     if request.url:  # Only this lock strength also waits for the settlements of failed pushes, and blocks new ones.
         await operator.execute(FIND + "FOR UPDATE", request)
     row, remaining = await _find(operator, request, lock=True, push_only=bool(request.url)), list[Span]()
     await operator.execute(CHANGE, request, stream=row.stream)
     has_new_url = request.url not in (None, row.url)
-    # Until the current URL has failed, any backoff is from an earlier URL whose change was interrupted.
-    if has_new_url or (request.url and await operator.execute(HAS_NOT_FAILED, stream=row.stream)):
-        remaining = await _send_batch(operator, [Span(row.stream, row.highest)])
+    if request.url:
+        remaining = await _send_batch(operator, [Span(row.stream, row.highest)], has_new_url)
     if has_new_url:
         await resume(operator.connection, operator.tenant, [row.stream])  # Also if no delivery is waiting.
         await operator.execute(FORGET_FAILURE, stream=row.stream)
@@ -422,7 +424,7 @@ async def _change(operator: Operator, request: DestinationChange) -> tuple[Desti
     # A URL can contain a token, so the audit event only says whether it changed.
     detail = {"newUrl": has_new_url, "maxPending": changed.max_pending} | _order_detail(request.unordered)
     await _audit(operator, "destination.change", request, **detail)
-    return changed, remaining
+    return changed, has_new_url, remaining
 
 
 # This replaces the reason `gone`, or a new URL would undo the operator's decision.

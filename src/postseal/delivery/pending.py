@@ -160,7 +160,10 @@ async def count_pending(operator: Operator, request: PendingDeliveries) -> Match
 
 
 class Span(NamedTuple):
-    """The deliveries of a destination beyond the sequence `after`, up to `through`. Lists are ordered by stream."""
+    """The deliveries of a destination beyond the sequence `after`, up to `through`.
+
+    A list of spans must be sorted by stream, which is the lock order.
+    """
 
     stream: int
     through: int
@@ -199,7 +202,7 @@ class _Backlog(Struct):
 
 
 # The destinations of a page, except for its first, have fewer than MAX_SCANNED deliveries together. A destination that
-# fails again after an interrupted call comes last in the next call.
+# fails again after an interrupted call moves towards the last page of the next call.
 FIND: LiteralString = """
 SELECT d.tenant, d.project, d.destination, d.stream, d.highest, d.mode = 'push' AS is_push,
        (sum(d.highest - h.settled) OVER (ORDER BY {order}))::bigint / %(scanned)s AS page
@@ -339,7 +342,10 @@ FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 async def resume(
     connection: Connection, tenant: str, streams: Collection[int], *, keeps_stored_pause: bool = False
 ) -> None:
-    """End the pauses of destinations. Lock no other destination's rows afterwards."""
+    """End the pauses of destinations. Lock no other destination's rows afterwards.
+
+    With `keeps_stored_pause`, only the pauses that workers keep in memory end.
+    """
     keys = listed_keys(tenant, [(stream, 0) for stream in streams])
     await execute_indexed(connection, RESUME, keys | {"keeps_stored_pause": keeps_stored_pause})
 

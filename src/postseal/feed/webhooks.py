@@ -168,6 +168,9 @@ SET url = coalesce(%(url)s::text, url), max_items = coalesce(%(max_items)s::inte
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 IF_DIFFERENT: LiteralString = "AND (url <> %(url)s::text OR max_items <> %(max_items)s::integer)"
+HAS_OTHER_URL: LiteralString = """
+SELECT FROM webhooks WHERE tenant = %(tenant)s AND stream = %(stream)s AND url <> %(url)s::text
+"""
 
 
 @operation(
@@ -180,8 +183,10 @@ async def change_webhook(operator: Operator, request: WebhookChange) -> None:
     """Change a webhook's URL or batch size. If a value differs, the webhook is retried now."""
     if request.url:
         destinations.require_valid_url(operator, request.url)
-    await operator.execute(CHANGE + IF_DIFFERENT, request, stream=await _lock(operator, request))
-    detail = {"subscription": request.subscription, "newUrl": bool(request.url), "maxItems": request.max_items}
+    stream = await _lock(operator, request)
+    has_new_url = bool(await operator.execute(HAS_OTHER_URL, request, stream=stream))
+    await operator.execute(CHANGE + IF_DIFFERENT, request, stream=stream)
+    detail = {"subscription": request.subscription, "newUrl": has_new_url, "maxItems": request.max_items}
     await operator.audit("webhook.change", request.project, **detail)
 
 
