@@ -404,3 +404,4 @@ def test_a_device_reports_only_its_backlog_to_a_project_that_it_has_left(plane: 
         document = REPORT | {"outboxes": outboxes, "rejectedEvents": [EVENT | {"project": "gemini"}]}
         assert not opened(home)._workers.down.post(REPORT_PATH, document).reason
         assert plane.query(select)[1:] == [expected]
+        assert plane.query("SELECT count(client_version) FROM presence WHERE tenant = %s") == [(0,)]

@@ -75,16 +75,19 @@ WITH allowed (projects) AS (
       AND project = ANY ((TABLE allowed)::text[])
 )
 UPDATE presence p
-SET reported_at = now(), client_version = %(version)s, disk_free_bytes = %(disk)s,
+SET reported_at = now(), client_version = CASE WHEN m.is_member THEN %(version)s END,
+    disk_free_bytes = CASE WHEN m.is_member THEN %(disk)s::bigint END,
     waiting = o.waiting, rejected = o.rejected, rejected_events = o.events, blocked = o.blocked,
     oldest_waiting_at = CASE WHEN o.waiting > 0 THEN now() - make_interval(secs => o.oldest_age_s) END,
     instances = %(instance)s::text
                 || CASE WHEN p.reported_at > k.changed_at THEN (array_remove(p.instances, %(instance)s))[:31] END,
-    cloned_at = CASE WHEN o.blocked = 'sequence_conflict'
+    cloned_at = CASE WHEN NOT m.is_member THEN p.cloned_at
+                     WHEN o.blocked = 'sequence_conflict'
                        OR (p.reported_at > k.changed_at AND %(instance)s = ANY (p.instances[2:]))
                      THEN now() ELSE p.cloned_at END
 FROM jsonb_to_recordset(%(outboxes)s::jsonb)
      AS o (project text, waiting integer, oldest_age_s integer, rejected integer, blocked text, events jsonb),
+     LATERAL (SELECT o.project = ANY (%(own_projects)s::text[]) AS is_member) AS m,
      (SELECT coalesce(max(changed_at), '-infinity') AS changed_at FROM keys
       WHERE tenant = %(tenant)s AND device = %(device)s AND changed_at <= clock_timestamp()) AS k
 WHERE p.tenant = %(tenant)s AND p.device = %(device)s AND p.project = o.project
