@@ -271,6 +271,25 @@ def test_new_workers_with_a_backlog_do_not_bury_a_receiver(work_s: float):
     assert send_to_queueing_receiver(3, work_s, stalls=False) * work_s > 0.6 * 1080
 
 
+@pytest.mark.parametrize(
+    ("result", "duration_s", "limit"),
+    [
+        (AttemptResult(Code.STATUS_5XX, status=504), 5.0, 25.0),
+        (AttemptResult(Code.STATUS_5XX, status=503), 10.0, 50.0),
+        (AttemptResult(Code.ANSWER_INVALID), 10.0, 50.0),
+        (AttemptResult(Code.STATUS_5XX, status=504), 0.1, None),
+        (AttemptResult(Code.STATUS_5XX, status=500), 5.0, None),
+        (AttemptResult(Code.STATUS_5XX, status=504, ours=True), 5.0, None),
+        (AttemptResult(Code.STATUS_5XX, 1.0, status=503), 5.0, None),
+    ],
+)
+def test_a_gateways_timeout_sets_the_shared_limit(result: AttemptResult, duration_s: float, limit: float | None):
+    """Behind a gateway that answered 504 after five seconds, one burst kept the receiver overloaded forever."""
+    flow = make_warm_flow()
+    flow.record(result, began_s=1.0, now_s=1.0 + duration_s)
+    assert flow.shared_limit == pytest.approx(limit)
+
+
 def test_successes_that_waited_in_a_queue_hardly_raise_the_shared_limit():
     flow = Flow(16, 0.0)
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)

@@ -97,6 +97,11 @@ class Verdict(StrEnum):
     RELEASE = "release"  # retry without counting the attempt: the limit rises by one
 
 
+GATEWAY_STATUSES = (408, 502, 503, 504, 524)
+"""The statuses with which gateways report that they have stopped waiting. Cloudflare uses 524."""
+MIN_GATEWAY_TIMEOUT_S = 1.0
+
+
 class AttemptResult(Struct, frozen=True):
     """The result of one attempt. `code` is None on success."""
 
@@ -117,6 +122,13 @@ class AttemptResult(Struct, frozen=True):
         if self.code in {Code.STATUS_4XX, Code.STATUS_5XX}:
             return self.retry_after_s is not None
         return self.code is Code.RATE_LIMITED
+
+    def has_timed_out(self, duration_s: float) -> bool:
+        """Return whether the receiver was too slow, either for us or for a gateway with a shorter timeout."""
+        if self.ours or self.throttled:
+            return False
+        is_from_gateway = self.status in GATEWAY_STATUSES or self.code is Code.ANSWER_INVALID  # A gateway may hang up.
+        return self.code is Code.SEND_TIMEOUT or (is_from_gateway and duration_s >= MIN_GATEWAY_TIMEOUT_S)
 
 
 MAX_EXPONENT = 100
@@ -330,7 +342,7 @@ class Flow:
 
     def _limit_all_workers(self, attempted: AttemptResult, began_s: float, now_s: float) -> None:
         """Set `shared_limit` if nothing succeeded during a request that timed out."""
-        if attempted.code is Code.SEND_TIMEOUT and not attempted.ours and began_s >= self._succeeded_s:
+        if attempted.has_timed_out(now_s - began_s) and began_s >= self._succeeded_s:
             self._is_timing_out, self._claimed_s, self._timeout_s = True, now_s, now_s - began_s
             self.shared_limit = max(1, self._estimate_limit(self._duration_s))
 
