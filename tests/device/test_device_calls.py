@@ -529,6 +529,22 @@ def test_closed_idle_connection_is_replaced():
     assert next(connections) == 5
 
 
+@pytest.mark.parametrize(("idle_s", "is_reused"), [(0, True), (601, False)])
+def test_a_connection_is_not_reused_after_a_long_pause(
+    device: Device, monkeypatch: pytest.MonkeyPatch, idle_s: float, is_reused: bool
+):
+    """Regression: a NAT had silently forgotten the connection, so each request after a pause timed out."""
+    monkeypatch.setattr("postseal.device.connection.MAX_IDLE_S", 600)
+    uptime_s = system.uptime_s
+    with closing(HttpClient(device._workers.session)) as client:
+        client.get("/v1/device/kinds")
+        first = client.connection._socket
+        monkeypatch.setattr(system, "uptime_s", lambda: uptime_s() + idle_s)
+        monkeypatch.setattr("postseal.device.connection._is_ready", lambda *_: False)  # No FIN arrives.
+        client.get("/v1/device/kinds")
+        assert (client.connection._socket is first) == is_reused
+
+
 def test_previous_credential_is_tried_once(device: Device):
     requests: list[bytes] = []
     device._store.write("UPDATE device SET credential = 'ps_new', credential_before = 'ps_old'")

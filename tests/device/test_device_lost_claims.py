@@ -91,6 +91,15 @@ def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * (fault == "refused")
 
 
+def test_a_claim_that_never_arrived_is_repeated_in_the_same_call(plane: Plane, device: Device):
+    """Regression: a NAT reset the connection between calls, so every call failed although its recovery worked."""
+    losses = [b""]
+    plane.deliver("sensor")
+    with listening(between(plane.url, lambda sent: losses.pop() if losses and b"/claim" in sent else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert (device.receive(print).handled, losses) == (1, [])
+
+
 def test_a_lost_claim_is_reported_and_costs_no_attempt(plane: Plane, device: Device):
     losses, reported = [b""], list[str]()
 

@@ -28,6 +28,7 @@ from postseal.urls import split_server_url
 CONNECT_TIMEOUT_S: Final = 10.0
 NEXT_ADDRESS_S: Final = 0.25  # How long one address has in a race before the next one is tried as well.
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
+MAX_IDLE_S: Final = 15.0  # A NAT may silently forget a connection that has been idle for longer.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within 30 s.
 MAX_UNREPORTED_BYTES: Final = 32_768  # A head and an incomplete TLS record. An endless head must time out.
 TCP_INFO: Final = struct.Struct("120xQQ")  # Linux's `tcpi_bytes_acked` and `tcpi_bytes_received`.
@@ -108,7 +109,7 @@ class Connection:
         self.aborted = threading.Event()  # Each request has its own.
         self.preferred: str | None = None  # The address at which the first connection starts.
         self._group = group
-        self._awake_s = 0.0  # When a thread last watched the running deadline.
+        self._awake_s = 0.0  # When a thread last watched a deadline. Between requests, the end of the latest one.
         self._url = ""
         self.addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
         self.skipped: list[str] = []  # The addresses that the latest attempt to connect has passed over.
@@ -227,8 +228,9 @@ class Connection:
 
     def open(self, url: str) -> http.client.HTTPConnection:
         """Reuse the connection to `url`, or open one. Raises OSError, or Unreachable for a proxy or a TLS setting."""
+        is_recent = system.uptime_s() - self._awake_s < MAX_IDLE_S
         # An idle connection is readable only if the peer has closed it.
-        if self._connection is not None and self._url == url and not _is_ready(self._connection.sock, 0):
+        if self._connection is not None and self._url == url and is_recent and not _is_ready(self._connection.sock, 0):
             return self._connection
         self.disconnect()
         target = urlsplit(url)

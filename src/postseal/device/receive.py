@@ -300,8 +300,9 @@ class Receiver:
             return False
         if self._recover_claim():
             return True
-        # The first loss is no fault if the wait can shrink, or if the recovery has found another working address.
-        return not count and (wait_s > 1 or self._http.session.last_response.address != address)
+        # The first loss is no fault: an old connection may have died, or the wait was too long for a gateway.
+        # If the shortest long poll fails, only another address can help.
+        return not count and (wait_s != 1 or self._http.session.last_response.address != address)
 
     def _require_room(self) -> None:
         """Raise unless the result of another command can be stored."""
