@@ -535,7 +535,9 @@ async def test_retry_after_pauses_all_workers_until_an_operator_resumes(
     assert (await throttled.run_once(), await other.run_once()) == (None, None)
     with as_owner(access) as owner:  # A failover can lower the counter.
         owner.execute("UPDATE destination_health SET resumes = 0")
-    await database.transact(lambda connection: resume(connection, destination.tenant, destination.stream), tenant=None)
+    await database.transact(
+        lambda connection: resume(connection, destination.tenant, [destination.stream]), tenant=None
+    )
     clock.now_s += 62.0
     assert await run_batch(throttled) == Counts(claimed=1, delivered=1)
 
