@@ -31,11 +31,12 @@ from postseal.cli.output import age, echo, fail, one_line_errors, print_json, pr
 from postseal.device import Command, Device, Event, Reject, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
-from postseal.device.commands import Handler
+from postseal.device.commands import Handler, Handlers
 from postseal.device.enrolment import enrol
 from postseal.device.handling import remove_markers
 from postseal.device.home import Condition, FileLock, Home, condition_log, file_error
 from postseal.device.identity import read_identity
+from postseal.device.receive import ReceiveReport
 from postseal.device.repair import can_repair
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
@@ -303,12 +304,23 @@ def _is_sync_stuck(condition: Condition) -> bool:
     return (condition.subject, condition.code) == ("sending", "stuck")
 
 
+class _ProgramDevice(Device):
+    """Stays connected while a program is slow, so that `receive` serves the other projects and sends their results."""
+
+    def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
+        with ExitStack() as stack:
+            if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
+                # KeyboardInterrupt would wait for the programs, because they run in other threads.
+                stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, _exit_now))
+            return super()._receive(handler, on_slow=lambda: stack.enter_context(self.connected()), **options)
+
+
 @tracing.enabled("postseal-device")
 def _receive(args: Namespace) -> None:
     if not (args.exec or sys.stdout):  # The commands would succeed unseen.
         raise DeviceError("stdout is closed, so commands cannot be printed", "Open it, or use --exec.")
     handler = _program_handler(args.exec, Home(args.home)) if args.exec else partial(_print_received, args)
-    with Device(args.home) as device:
+    with (_ProgramDevice if args.exec and not args.follow else Device)(args.home) as device:
         if args.follow:
             _stay_connected(device, handler)
             return

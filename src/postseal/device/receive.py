@@ -8,6 +8,7 @@ A connected device handles each project's commands in a thread of their own. Whi
 project, which keeps its commands in order and leaves their attempts unused. That thread also downloads the commands
 of a lost claim and settles, on connections of its own, because either request may hang.
 Without threads, a project whose request fails is paused until the call ends, and the call then raises that error.
+A call with `on_slow` runs one handler at a time, until a handler is slow. It then continues like a connected device.
 
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
@@ -50,6 +51,7 @@ MAX_CLAIM_SIZE: Final = 20
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
+SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the projects of a claim wait for each other.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
@@ -116,6 +118,7 @@ class _Call:
     report: ReceiveReport = field(default_factory=ReceiveReport)
     has_threads: bool = False
     upload: Callable[[], object] | None = None  # Sends the stored results.
+    on_slow: Callable[[], object] | None = None  # Called when the call switches to threads.
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
@@ -153,6 +156,7 @@ class Receiver:
         stop: threading.Event,
         in_threads: bool = False,
         upload: Callable[[], object] | None = None,
+        on_slow: Callable[[], object] | None = None,
         skips_crashed: bool = False,
         report: ReceiveReport | None = None,
     ) -> ReceiveReport:
@@ -160,9 +164,10 @@ class Receiver:
 
         With `upload`, the crashed projects go last, and `upload` runs before each claim that includes them.
         With `skips_crashed`, they wait for a later call. A given `report` keeps the counts even if the call raises.
+        With `on_slow`, handlers run outside the calling thread, and `stop` counts only until a handler is slow.
         """
         if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would show the recovery only when it ends.
-            first = self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload)
+            first = self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload, on_slow=on_slow)
             if first.claimed:
                 return first
         report, is_short_poll = report or ReceiveReport(), in_threads and uptime_s() < self._claims.short_polls_until_s
@@ -174,7 +179,7 @@ class Receiver:
             self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
         ):
             if is_locked:
-                self._call, self._claims.stop = _Call(handler, report, in_threads, upload), stop
+                self._call, self._claims.stop = _Call(handler, report, in_threads, upload, on_slow), stop
                 self._watcher.resume()
                 self._settlements.connections.clear()  # A forked child inherits these, but not the threads.
                 try:
@@ -491,14 +496,15 @@ class Receiver:
         return leases
 
     def _handle_claim(self, claim: Claim) -> None:
-        leases, report, stop = self._secure_leases(claim), self._call.report, self._claims.stop
+        leases, report, has_started = self._secure_leases(claim), self._call.report, False
         report.projects.update(delivery.project for delivery in claim.items)
 
         def handle_all(leases: list[_Lease], settlements: list[Settlement]) -> None:
+            nonlocal has_started
             for lease in leases:
                 delivery, verdict = lease.delivery, "release"
                 with suppress(ResultsUnreadable):  # The handler has not started. The next claim checks again.
-                    if not stop.is_set() and not lease.is_late and self._has_room():
+                    if not self._claims.stop.is_set() and not lease.is_late and self._has_room():
                         span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
                         with self._watcher.watch(delivery, lease.duration_s), span:
                             verdict = self._handle(lease)
@@ -511,7 +517,8 @@ class Receiver:
             released = sum(settlement["verdict"] == "release" for _, settlement in settlements)
             report.deferred += released
             started = len(leases) - released
-            report.released += released if started else 0
+            has_started |= started > 0
+            report.released += released if has_started else 0
             self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
             with suppress(OutboxFull, HomeUnusable):
                 prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
@@ -524,13 +531,32 @@ class Receiver:
             finally:
                 self._settlements.add(settlements)
 
-        if self._call.has_threads:
-            for project in {delivery.project for delivery in claim.items}:
+        settlements: list[Settlement] = []
+        if self._call.has_threads or self._call.on_slow:
+            deadline_s = time.monotonic() + SLOW_HANDLER_S
+            for project in dict.fromkeys(delivery.project for delivery in claim.items):
                 own = [lease for lease in leases if lease.delivery.project == project]
                 self._start_thread(project, partial(handle_in_thread, own))
+                if not self._call.has_threads:
+                    self._wait_for_thread(project, deadline_s)
         else:
-            handle_all(leases, settlements := [])
+            handle_all(leases, settlements)
+        if not self._call.has_threads:
             self._settle(settlements)
+
+    def _wait_for_thread(self, project: str, deadline_s: float) -> None:
+        """Wait for the only thread. If it is slow, switch to threads for the rest of the call."""
+        call = self._call
+        try:
+            call.ended.get(timeout=max(0, deadline_s - time.monotonic()))
+        except Empty:
+            # The thread may never end, so nothing may stay paused or stopped until the call ends.
+            call.has_threads, call.postponed, call.errors, self._claims.stop = True, set(), {}, threading.Event()
+            if call.on_slow:
+                call.on_slow()
+        else:
+            del call.threads[project]
+            call.errors.pop(project, None)  # The pause must not apply to the new settlements.
 
     def _start_thread(self, project: str, work: Callable[[], Claim | None]) -> None:
         """Run `work` and then settle, unless the project has a thread. `_follow_threads` takes the download."""
@@ -551,7 +577,7 @@ class Receiver:
                 pause(error)
             finally:
                 try:
-                    if project in self._settlements.unconfirmed:
+                    if self._call.has_threads and project in self._settlements.unconfirmed:
                         subject = f"settling in {project}"
                         with suppress(IdentityChanged), self._conditions.watch(subject, self._claims.stop):
                             self._settlements.send_on_own_connection(project)

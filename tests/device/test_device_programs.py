@@ -1,0 +1,92 @@
+"""`postseal device receive --exec` without `--follow`, while a program is slow or hangs."""
+
+import shlex
+import subprocess
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from plane import Plane, program
+
+from postseal.device import Device
+from until import WAIT_LIMIT_S, until
+
+PROJECTS = ("apollo", "zeus")
+# Records each run in $1/runs. In apollo, it then waits until $1/may-end exists.
+SCRIPT = """
+case "$(cat)" in *'"apollo"'*) project=apollo;; *) project=zeus;; esac
+echo $project >> "$1/runs"
+while [ $project = apollo ] && [ ! -e "$1/may-end" ]; do sleep 0.05; done"""
+STALLED_UPLOAD = """
+from postseal.device import client
+def sync_now(device, *_, sync=client.Device._sync_now):
+    folder = os.path.dirname(home)
+    open(f"{folder}/uploading", "w").close()
+    while "apollo" not in open(f"{folder}/runs").read():
+        time.sleep(0.01)
+    return sync(device, *_)
+client.Device._sync_now = sync_now"""
+
+
+@pytest.fixture
+def plane(service: Plane) -> Plane:
+    return service.with_tenant(*PROJECTS)
+
+
+@pytest.fixture
+def home(plane: Plane, tmp_path: Path) -> Path:
+    plane.enrol(tmp_path / "home", "sensor", *PROJECTS)
+    (tmp_path / "runs").touch()
+    return tmp_path / "home"
+
+
+@contextmanager
+def receiving(home: Path, *options: str, script: str = SCRIPT, setup: str = "") -> Generator[subprocess.Popen[str]]:
+    words = ["receive", "--home", str(home), "--exec", shlex.join(["sh", "-c", script, "sh", str(home.parent)])]
+    code = f"""
+from postseal.cli import own_device
+from postseal.device import receive
+receive.SLOW_HANDLER_S, receive.BUSY_POLL_S = 0.5, 0.05
+{setup}
+own_device.run({[*words, *options]!r})"""
+    with subprocess.Popen(program(home, code), stderr=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            (home.parent / "may-end").touch()
+            process.kill()
+
+
+def runs(home: Path) -> list[str]:
+    return (home.parent / "runs").read_text().split()
+
+
+@pytest.mark.parametrize("start", ["apollo", "apollo zeus", "zeus apollo", "during an upload"])
+def test_a_hanging_program_holds_up_only_its_project(plane: Plane, home: Path, start: str):
+    """Regression: other projects' commands did not start, and a finished one was neither settled nor uploaded."""
+    is_late = start == "during an upload"
+    for project in (first := ["zeus"] if is_late else start.split()):
+        plane.deliver("sensor", project=project)
+    with receiving(home, setup=STALLED_UPLOAD if is_late else "") as process:
+        if is_late:
+            until((home.parent / "uploading").exists)
+            plane.deliver("sensor")
+        until(lambda: "apollo" in runs(home))
+        for count in range(first.count("zeus"), 3):
+            until(lambda n=count: plane.states("sensor").count("delivered") == plane.cursor("sensor", "zeus")[0] == n)
+            plane.deliver("sensor", project="zeus")
+        until(lambda: runs(home).count("zeus") == 3)
+        (home.parent / "may-end").touch()
+        assert (process.communicate(timeout=WAIT_LIMIT_S)[1], process.returncode) == ("", 0)
+    assert (sorted(runs(home)), plane.states("sensor")) == (["apollo", *["zeus"] * 3], ["delivered"] * 4)
+    assert (plane.cursor("sensor"), Device.inspect(home).conditions) == ((1, 1), [])
+
+
+def test_quick_programs_do_not_overlap(plane: Plane, home: Path):
+    for project in PROJECTS:
+        plane.deliver("sensor", 3, project=project)
+    script = 'mkdir "$1/running" && sleep 0.1 && rmdir "$1/running"'
+    with receiving(home, script=script, setup="receive.SLOW_HANDLER_S = 600") as process:
+        assert (process.communicate(timeout=WAIT_LIMIT_S)[1], process.returncode) == ("", 0)
+    assert plane.states("sensor") == ["delivered"] * 6
