@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from plane import Plane, program
 
+from family import stat_of
 from postseal.device import Device
 from until import WAIT_LIMIT_S, until
 
@@ -90,3 +91,25 @@ def test_quick_programs_do_not_overlap(plane: Plane, home: Path):
     with receiving(home, script=script, setup="receive.SLOW_HANDLER_S = 600") as process:
         assert (process.communicate(timeout=WAIT_LIMIT_S)[1], process.returncode) == ("", 0)
     assert plane.states("sensor") == ["delivered"] * 6
+
+
+def test_a_timeout_kills_the_process_group_and_retries_the_command(plane: Plane, home: Path):
+    plane.deliver("sensor")
+    script = '[ -s "$1/runs" ] && exit; sleep 600 2>&- & echo $! > "$1/runs"; wait # secret'
+    # The time limit starts when the program has started its child.
+    setup = """
+import subprocess
+def wait(child, timeout=None, wait=subprocess.Popen.wait):
+    while not os.path.getsize(f"{os.path.dirname(home)}/runs"):
+        time.sleep(0.01)
+    return wait(child, timeout)
+subprocess.Popen.wait = wait"""
+    with receiving(home, "--timeout", "1", script=script, setup=setup) as process:
+        errors = process.communicate(timeout=WAIT_LIMIT_S)[1]
+    assert (process.returncode, "secret" in errors) == (1, False)
+    assert "will be retried: Command 'sh' timed out after 1 seconds" in errors
+    until(lambda: not (stat := stat_of(int(runs(home)[0]))) or stat[0] in "ZX")
+    plane.make_due()
+    with receiving(home, script=script) as process:
+        assert process.wait(WAIT_LIMIT_S) == 0
+    assert plane.states("sensor") == ["delivered"]

@@ -173,6 +173,7 @@ def parser() -> ArgumentParser:
 
     option = add("receive", _receive)
     option("--exec", metavar="PROGRAM", help="Pass each command to a program on stdin. Exit code 65 rejects it.")
+    option("--timeout", metavar="S", type=_between(1, 86_400), help="Kill the program after S seconds and retry.")
     option("--follow", action="store_true", help="Keep receiving and sending until interrupted.")
     option("--wait", metavar="S", type=_between(0, MAX_WAIT_S), default=0, help="Seconds to wait for a command.")
 
@@ -317,9 +318,12 @@ class _ProgramDevice(Device):
 
 @tracing.enabled("postseal-device")
 def _receive(args: Namespace) -> None:
+    if args.timeout and not args.exec:
+        args.usage_error("--timeout needs --exec")
     if not (args.exec or sys.stdout):  # The commands would succeed unseen.
         raise DeviceError("stdout is closed, so commands cannot be printed", "Open it, or use --exec.")
-    handler = _program_handler(args.exec, Home(args.home)) if args.exec else partial(_print_received, args)
+    home = Home(args.home)
+    handler = _program_handler(args.exec, home, args.timeout) if args.exec else partial(_print_received, args)
     with (_ProgramDevice if args.exec and not args.follow else Device)(args.home) as device:
         if args.follow:
             _stay_connected(device, handler)
@@ -333,10 +337,10 @@ def _receive(args: Namespace) -> None:
                     time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
                 report = device.receive(handler)
         except Unreachable:
-            _report_pending_results(device, Home(args.home))
+            _report_pending_results(device, home)
             raise
-        has_stuck_results = _report_pending_results(device, Home(args.home))
-    conditions = [each for each in Home(args.home).conditions.current() if each.subject.startswith(RECEIVE_SUBJECTS)]
+        has_stuck_results = _report_pending_results(device, home)
+    conditions = [each for each in home.conditions.current() if each.subject.startswith(RECEIVE_SUBJECTS)]
     problems = [each for each in conditions if each.code != "handler_failed"]  # A failed handler has printed its error.
     for problem in problems:
         say(str(problem))
@@ -371,7 +375,7 @@ def _print_received(args: Namespace, event: Command) -> None:
         raise
 
 
-def _program_handler(line: str, home: Home) -> Handler:
+def _program_handler(line: str, home: Home, timeout_s: int | None = None) -> Handler:
     try:
         program = shlex.split(line.replace("\\", "\\\\") if sys.platform == "win32" else line)
     except ValueError as error:
@@ -386,8 +390,8 @@ def _program_handler(line: str, home: Home) -> Handler:
         with _create_result_folder(home, prefix) as folder:
             _remove_abandoned_folders(Path(folder), prefix)
             file = Path(folder, "result")
-            env = os.environ | {"RESULT_FILE": str(file)}
-            exit_code = _run_program(program, json.dumps(record(command)), env, home.program_lock(command.project))
+            env, lock_file = os.environ | {"RESULT_FILE": str(file)}, home.program_lock(command.project)
+            exit_code = _run_program(program, json.dumps(record(command)), env, lock_file, timeout_s)
             try:
                 answer = file.read_text("utf-8-sig", errors="replace").strip()
             except FileNotFoundError:
@@ -431,7 +435,7 @@ def _create_result_folder(home: Home, prefix: str) -> TemporaryDirectory[str]:
     return create(dir=home.root)
 
 
-def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path) -> int:
+def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path, timeout_s: int | None) -> int:
     """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
     with ExitStack() as stack:
         try:
@@ -443,7 +447,12 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
         _programs.add(child.pid)
         # Write in a thread, because a daemon may keep the pipe open without reading. A file would need disk space.
         start_timer(0, _write_and_close, child.stdin, stdin)
-        return child.wait()
+        return child.wait(timeout_s)
+    except subprocess.TimeoutExpired:
+        system.kill_child(child.pid)
+        if child.wait() in (0, REJECT_EXIT_CODE):  # The program ended just before the signal, and must not run again.
+            return child.returncode
+        raise subprocess.TimeoutExpired(program[0], timeout_s or 0) from None  # The arguments may contain a secret.
     finally:
         _programs.discard(child.pid)
         if child.returncode is None:
