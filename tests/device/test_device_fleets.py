@@ -5,7 +5,7 @@ import socket
 import threading
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -478,3 +478,25 @@ def test_a_recovery_cannot_be_forged_altered_or_replayed(plane: Plane, device: D
     assert [post(plane, RECOVERY, each) for each in (genuine, genuine, request(own))] == ["", "", REFUSED]
     expire(plane)
     assert (post(plane, RECOVERY, genuine), recoveries(plane)) == ("conflict", 1)
+
+
+def test_a_boot_command_succeeds_while_a_gateway_strips_the_credential(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    """Regression: the application did not start, and the status warned of an unfinished enrolment afterwards."""
+    boot, transmit = boot_command(plane, tmp_path / "home"), HttpClient._transmit
+
+    def strip(client: HttpClient, method: str, url: str, path: str, body: Any, headers: Any, *rest: Any) -> Response:
+        headers = {name: value for name, value in headers.items() if name != "Authorization"}
+        return transmit(client, method, url, path, body, headers, *rest)
+
+    monkeypatch.setattr(HttpClient, "_transmit", strip)
+    boot()
+    assert "no proxy changes the Authorization header" in capsys.readouterr().err
+    with pytest.raises(NotEnrolled):
+        enrol(Home(tmp_path / "home"), url=plane.url, tenant=plane.tenant, device="kiosk", code="pse_" + "0" * 43)
+    assert Device.inspect(tmp_path / "home").conditions == []
+    for attempt in (partial(plane.enrol, tmp_path / "home", "kiosk", adds_key=True), boot):
+        with suppress(NotEnrolled):  # The service has accepted the invitation. A later refusal must not hide that.
+            attempt()
+        assert [each.code for each in Device.inspect(tmp_path / "home").conditions] == ["enrolment_unfinished"]

@@ -32,7 +32,7 @@ from postseal.device import Command, Device, Event, Reject, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler, Handlers
-from postseal.device.enrolment import enrol
+from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.handling import remove_markers
 from postseal.device.home import Condition, FileLock, Home, condition_log, file_error
 from postseal.device.identity import read_identity
@@ -235,15 +235,18 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         if old:
             raise DeviceError("the keys of this device are in files", "Choose another --home to use the keyring.")
         os.close(open_private(home.keyring))
+    is_repeat = old is not None and is_fleet_code and not args.restored
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
-    except DeviceError:
+    except DeviceError as error:
         if enables_keyring:
             home.keyring.unlink()
-        raise
+        if not (is_repeat and isinstance(error, CodeRefused)):
+            raise
+        say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
     if old and not is_fleet_code and (old.tenant, old.device) != (target["tenant"], target["device"]):
         say(f"this home was {old.device} of {old.tenant}: pending events are sent under the new name")
-    return old is not None and is_fleet_code and not args.restored
+    return is_repeat
 
 
 def _parse_event(text: str, place: str) -> Any:

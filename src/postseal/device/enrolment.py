@@ -61,6 +61,10 @@ T = TypeVar("T")
 _log = get_logger("postseal.device")
 
 
+class CodeRefused(NotEnrolled):
+    """The service has refused the code, so the attempt has changed nothing."""
+
+
 class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):
     tenant: str
     tenant_created_at_us: int
@@ -130,8 +134,8 @@ def _enrol(
                     _require_empty_outbox(database)
         with home.lock("renewing"):
             key, is_own_name = _key_for_code(home, keys, attempt), previous is not None and not is_renamed
-            replace_private(home.enrolling, b"")
-            identity, next_sequences = _redeem(store, url, key, tenant, device, code, is_own_name=is_own_name)
+            with _marking_unfinished(home):
+                identity, next_sequences = _redeem(store, url, key, tenant, device, code, is_own_name=is_own_name)
         is_same_tenant = previous is None or restored or previous.is_same_tenant(identity)
         is_replacement = is_renamed or not is_same_tenant
         if is_replacement and not is_renamed:  # The URL leads to another service. A sync may need `renewing`.
@@ -163,6 +167,19 @@ def _enrol(
     if identity.rotating:
         with closing(HttpClient(StoredSession(store, keys, read_identity(store)))) as http:
             Renewer(home, store, keys, http).renew_if_due(threading.Event())
+
+
+@contextmanager
+def _marking_unfinished(home: Home) -> Generator[None]:
+    """Mark the enrolment as unfinished, unless the service refuses the block's code."""
+    was_unfinished = home.enrolling.exists()
+    replace_private(home.enrolling, b"")
+    try:
+        yield
+    except CodeRefused:
+        if not was_unfinished:  # `_dismiss_failed_attempts` cannot do this without a working credential.
+            home.enrolling.unlink(missing_ok=True)
+        raise
 
 
 def _require_own_name(previous: Identity | None, tenant: str, device: str) -> str:
@@ -485,22 +502,23 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
         time.sleep(pause_s)
 
 
-def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) -> NotEnrolled:
+def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) -> CodeRefused:
     """The service does not say why it refuses a code."""
     if not code.startswith(FLEET_CODE_PREFIX):
-        return NotEnrolled(
+        return CodeRefused(
             "the code is wrong, expired, already used, or not for this tenant and device:"
             " ask an operator for a new one. If that fails too, the device may be retired or have too many keys",
             NEW_NAME,
         )
     if is_own_name:
-        return NotEnrolled(
+        return CodeRefused(
             f"this home is already enrolled as {device}, and a fleet code cannot replace its credential",
-            f"Ask an operator to run `postseal device invite {tenant} {device} --project PROJECT --add-key`, and use"
+            "If the service refuses the credential, check that no proxy changes the Authorization header. Otherwise"
+            f" ask an operator to run `postseal device invite {tenant} {device} --project PROJECT --add-key`, and use"
             " that code. If the service should not know this device yet, check `postseal fleet-code list`."
             f" {NEW_NAME}",
         )
-    return NotEnrolled(
+    return CodeRefused(
         f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",
         "Choose a name that no device or destination has, or ask an operator to check `postseal fleet-code list`.",
     )
