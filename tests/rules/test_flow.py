@@ -286,7 +286,9 @@ def test_new_workers_with_a_backlog_do_not_bury_a_receiver(work_s: float):
 def test_a_gateways_timeout_sets_the_shared_limit(result: AttemptResult, duration_s: float, limit: float | None):
     """Behind a gateway that answered 504 after five seconds, one burst kept the receiver overloaded forever."""
     flow = make_warm_flow()
-    flow.record(result, began_s=1.0, now_s=1.0 + duration_s)
+    for _ in range(8):
+        assert flow.shared_limit is None  # A few such failures are no sign of overload.
+        flow.record(result, began_s=1.0, now_s=1.0 + duration_s)
     assert flow.shared_limit == pytest.approx(limit)
 
 

@@ -99,7 +99,6 @@ class Verdict(StrEnum):
 
 GATEWAY_STATUSES = (408, 502, 503, 504, 524)
 """The statuses with which gateways report that they have stopped waiting. Cloudflare uses 524."""
-MIN_GATEWAY_TIMEOUT_S = 1.0
 
 
 class AttemptResult(Struct, frozen=True):
@@ -123,12 +122,10 @@ class AttemptResult(Struct, frozen=True):
             return self.retry_after_s is not None
         return self.code is Code.RATE_LIMITED
 
-    def has_timed_out(self, duration_s: float) -> bool:
-        """Return whether the receiver was too slow, either for us or for a gateway with a shorter timeout."""
-        if self.ours or self.throttled:
-            return False
-        is_from_gateway = self.status in GATEWAY_STATUSES or self.code is Code.ANSWER_INVALID  # A gateway may hang up.
-        return self.code is Code.SEND_TIMEOUT or (is_from_gateway and duration_s >= MIN_GATEWAY_TIMEOUT_S)
+    @property
+    def may_be_gateway_timeout(self) -> bool:
+        """Whether a gateway may have stopped waiting for the receiver. Some gateways just close the connection."""
+        return not self.throttled and (self.status in GATEWAY_STATUSES or self.code is Code.ANSWER_INVALID)
 
 
 MAX_EXPONENT = 100
@@ -211,6 +208,8 @@ MAX_SHARED_WORKERS = 4  # the shared limit ends once it allows this many workers
 SHARED_STEP = 0.5  # a success raises the shared limit by this much
 QUEUED_FACTOR = 1.5  # a success that takes this much longer than the quickest has probably waited in a queue
 QUEUED_SHARED_STEP = 0.02  # replaces SHARED_STEP for such a success
+MIN_GATEWAY_TIMEOUT_S = 1.0  # a quicker failure is no timeout
+GATEWAY_TIMEOUTS = 8  # this many without a success show an overload; fewer may be a receiver's ordinary failures
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
 LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
 REJOIN_S = 30.0  # this wait replaces LONGEST_WAIT_S once another worker has succeeded
@@ -251,7 +250,7 @@ class Flow:
         self._is_timing_out = False  # whether a request has timed out since the latest success
         self._concurrency = concurrency
         self._limit = min(INITIAL_CONCURRENCY, concurrency)
-        self._pauses = 0  # since the last success
+        self._pauses = self._gateway_timeouts = 0  # since the last success
         self._paused_s = self._succeeded_s = -inf  # the times of the latest pause and the latest success
         self._duration_s = inf  # of the latest success
         self._shortest_s = inf  # the shortest duration of a success under the shared limit
@@ -342,7 +341,13 @@ class Flow:
 
     def _limit_all_workers(self, attempted: AttemptResult, began_s: float, now_s: float) -> None:
         """Set `shared_limit` if nothing succeeded during a request that timed out."""
-        if attempted.has_timed_out(now_s - began_s) and began_s >= self._succeeded_s:
+        if attempted.ours:
+            return
+        is_timeout = attempted.code is Code.SEND_TIMEOUT
+        if attempted.may_be_gateway_timeout and now_s - began_s >= MIN_GATEWAY_TIMEOUT_S:
+            self._gateway_timeouts += 1
+            is_timeout = self._gateway_timeouts >= GATEWAY_TIMEOUTS
+        if is_timeout and began_s >= self._succeeded_s:
             self._is_timing_out, self._claimed_s, self._timeout_s = True, now_s, now_s - began_s
             self.shared_limit = max(1, self._estimate_limit(self._duration_s))
 
@@ -389,7 +394,7 @@ class Flow:
         return START_SHARE + ((now_s - self._resumed_s) / self._growth_s) ** 3
 
     def _accept(self, began_s: float, now_s: float) -> None:
-        self._pauses, self._is_timing_out = 0, False
+        self._pauses, self._gateway_timeouts, self._is_timing_out = 0, 0, False
         self._raise_shared_limit(now_s - began_s)
         self._succeeded_s, self._duration_s = now_s, now_s - began_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
