@@ -113,3 +113,38 @@ subprocess.Popen.wait = wait"""
     with receiving(home, script=script) as process:
         assert process.wait(WAIT_LIMIT_S) == 0
     assert plane.states("sensor") == ["delivered"]
+
+
+def test_an_unexpected_error_in_a_programs_thread_fails_the_run(plane: Plane, home: Path):
+    plane.deliver("sensor")
+    with receiving(home, script="true", setup="receive.Receiver._record = lambda *_: 1 / 0") as process:
+        errors = process.communicate(timeout=WAIT_LIMIT_S)[1]
+    assert (process.returncode, "ZeroDivisionError" in errors) == (1, True)
+
+
+def test_an_outage_that_ends_with_a_slow_program_does_not_fail_the_run(plane: Plane, home: Path):
+    """A command that restarts the modem causes such an outage."""
+    plane.deliver("sensor", 2)
+    setup = """
+from postseal.errors import Unreachable
+def claim(receiver, wait_s, claim=receive.Receiver._claim):
+    if receiver._call.threads:
+        open(f"{os.path.dirname(home)}/may-end", "w").close()
+        raise Unreachable("an outage")
+    return claim(receiver, wait_s)
+receive.Receiver._claim = claim"""
+    with receiving(home, setup=setup) as process:
+        assert process.wait(WAIT_LIMIT_S) == 0
+    assert (plane.states("sensor"), Device.inspect(home).conditions) == (["delivered"] * 2, [])
+
+
+def test_a_timeout_says_that_it_cannot_kill_the_program(plane: Plane, home: Path):
+    plane.deliver("sensor")
+    setup = """
+def refuse(*_):
+    open(f"{os.path.dirname(home)}/may-end", "w").close()
+    raise PermissionError
+os.killpg = refuse"""
+    with receiving(home, "--timeout", "1", setup=setup) as process:
+        assert "cannot be killed" in process.communicate(timeout=WAIT_LIMIT_S)[1]
+    assert plane.states("sensor") == ["delivered"]

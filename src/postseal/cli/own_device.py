@@ -20,7 +20,7 @@ from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Any, NoReturn, cast
@@ -241,7 +241,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     except DeviceError as error:
         if enables_keyring:
             home.keyring.unlink()
-        if not (is_repeat and isinstance(error, CodeRefused)):
+        if not (is_repeat and isinstance(error, CodeRefused | Unreachable)):
             raise
         say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
     if old and not is_fleet_code and (old.tenant, old.device) != (target["tenant"], target["device"]):
@@ -309,14 +309,25 @@ def _is_sync_stuck(condition: Condition) -> bool:
 
 
 class _ProgramDevice(Device):
-    """Stays connected while a program is slow, so that `receive` serves the other projects and sends their results."""
+    """Connects once a program is slow, so that `receive` serves the other projects. Closing `connection` ends that."""
+
+    def __init__(self, home: Path | None, connection: ExitStack) -> None:
+        super().__init__(home)
+        self._connect_once = cache(lambda: connection.enter_context(self.connected()))
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
-        with ExitStack() as stack:
-            if signal.getsignal(signal.SIGINT) == signal.default_int_handler:
-                # KeyboardInterrupt would wait for the programs, because they run in other threads.
-                stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, _exit_now))
-            return super()._receive(handler, on_slow=lambda: stack.enter_context(self.connected()), **options)
+        return super()._receive(handler, on_slow=self._connect_once, **options)
+
+
+def _receive_waiting(device: Device, handler: Handler, wait_s: int) -> int:
+    """Receive until no command is due. Return the number of failed attempts."""
+    report, deferred = device.receive(handler, wait_s=wait_s), 0
+    while report.claimed:
+        deferred += report.deferred - report.released
+        if report.released:
+            time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
+        report = device.receive(handler)
+    return deferred
 
 
 @tracing.enabled("postseal-device")
@@ -327,18 +338,19 @@ def _receive(args: Namespace) -> None:
         raise DeviceError("stdout is closed, so commands cannot be printed", "Open it, or use --exec.")
     home = Home(args.home)
     handler = _program_handler(args.exec, home, args.timeout) if args.exec else partial(_print_received, args)
-    with (_ProgramDevice if args.exec and not args.follow else Device)(args.home) as device:
-        if args.follow:
+    if args.follow:
+        with Device(args.home) as device:
             _stay_connected(device, handler)
-            return
-        signal.signal(signal.SIGTERM, _exit_now)
+        return
+    signal.signal(signal.SIGTERM, _exit_now)
+    connection = ExitStack()
+    with _ProgramDevice(args.home, connection) if args.exec else Device(args.home) as device:
         try:
-            report, deferred = device.receive(handler, wait_s=args.wait), 0
-            while report.claimed:
-                deferred += report.deferred - report.released
-                if report.released:
-                    time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
-                report = device.receive(handler)
+            with connection:
+                if args.exec and signal.getsignal(signal.SIGINT) == signal.default_int_handler:
+                    # KeyboardInterrupt would wait for the programs, because they run in other threads.
+                    connection.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, _exit_now))
+                deferred = _receive_waiting(device, handler, args.wait)
         except Unreachable:
             _report_pending_results(device, home)
             raise
@@ -452,7 +464,8 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
         start_timer(0, _write_and_close, child.stdin, stdin)
         return child.wait(timeout_s)
     except subprocess.TimeoutExpired:
-        system.kill_child(child.pid)
+        if not system.kill_child(child.pid):
+            say(f"{program[0]} has exceeded --timeout, but cannot be killed. Does it run as another user?")
         if child.wait() in (0, REJECT_EXIT_CODE):  # The program ended just before the signal, and must not run again.
             return child.returncode
         raise subprocess.TimeoutExpired(program[0], timeout_s or 0) from None  # The arguments may contain a secret.

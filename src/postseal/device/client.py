@@ -338,7 +338,7 @@ class Device:
     def _upload_while_receiving(self, projects: set[str], handler: Handlers) -> ReceiveReport:
         """Sync the projects' results in another thread. Handle commands until it ends, because an upload may hang.
 
-        Failures of the sync and of the claims become conditions. Once the sync has ended, no further command starts.
+        Failures of the sync and of the claims become conditions.
         """
         report, stop, errors = ReceiveReport(), threading.Event(), list[BaseException]()
 

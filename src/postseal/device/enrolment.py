@@ -62,7 +62,7 @@ _log = get_logger("postseal.device")
 
 
 class CodeRefused(NotEnrolled):
-    """The service has refused the code, so the attempt has changed nothing."""
+    """The service has refused the code, so the attempt has registered no key."""
 
 
 class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):

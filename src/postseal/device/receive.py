@@ -8,10 +8,11 @@ A connected device handles each project's commands in a thread of their own. Whi
 project, which keeps its commands in order and leaves their attempts unused. That thread also downloads the commands
 of a lost claim and settles, on connections of its own, because either request may hang.
 Without threads, a project whose request fails is paused until the call ends, and the call then raises that error.
-A call with `on_slow` runs one handler at a time, until a handler is slow. It then continues like a connected device.
 
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
+
+A call with `on_slow` behaves like a call without threads until a handler is slow, and then like a connected device.
 """
 
 import math
@@ -119,6 +120,7 @@ class _Call:
     has_threads: bool = False
     upload: Callable[[], object] | None = None  # Sends the stored results.
     on_slow: Callable[[], object] | None = None  # Called when the call switches to threads.
+    thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
@@ -164,7 +166,7 @@ class Receiver:
 
         With `upload`, the crashed projects go last, and `upload` runs before each claim that includes them.
         With `skips_crashed`, they wait for a later call. A given `report` keeps the counts even if the call raises.
-        With `on_slow`, handlers run outside the calling thread, and `stop` counts only until a handler is slow.
+        With `on_slow`, handlers run outside the calling thread. Once a handler is slow, the call ignores `stop`.
         """
         if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would show the recovery only when it ends.
             first = self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload, on_slow=on_slow)
@@ -244,7 +246,9 @@ class Receiver:
             except Exception as error:  # noqa: BLE001 - it is reported as a condition
                 retry_after_s, failure = error.retry_after_s if isinstance(error, Unreachable) else None, error
                 pause_s = BUSY_POLL_S + backoff.pause_s(retry_after_s)
-        if failure:  # The caller would otherwise report a recovery.
+        if self._call.on_slow and isinstance(failure, Unreachable):
+            failure = None  # The outage may have ended. The caller claims again, because a command has run.
+        if failure := self._call.thread_error or failure:  # The caller would otherwise report a recovery.
             raise failure
 
     def _claim_and_handle(self, wait_s: int) -> None:
@@ -306,7 +310,7 @@ class Receiver:
         if self._recover_claim():
             return True
         # The first loss is no fault: an old connection may have died, or the wait was too long for a gateway.
-        # If the shortest long poll fails, only another address can help.
+        # A wait of one second cannot shrink further, so then only another address can help.
         return not count and (wait_s != 1 or self._http.session.last_response.address != address)
 
     def _require_room(self) -> None:
@@ -518,7 +522,7 @@ class Receiver:
             report.deferred += released
             started = len(leases) - released
             has_started |= started > 0
-            report.released += released if has_started else 0
+            report.released += released if has_started or self._claims.stop.is_set() else 0
             self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
             with suppress(OutboxFull, HomeUnusable):
                 prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
@@ -550,13 +554,13 @@ class Receiver:
         try:
             call.ended.get(timeout=max(0, deadline_s - time.monotonic()))
         except Empty:
-            # The thread may never end, so nothing may stay paused or stopped until the call ends.
+            # The handler may hang forever. Projects that were waiting for the end of this call must continue now.
             call.has_threads, call.postponed, call.errors, self._claims.stop = True, set(), {}, threading.Event()
             if call.on_slow:
                 call.on_slow()
         else:
             del call.threads[project]
-            call.errors.pop(project, None)  # The pause must not apply to the new settlements.
+            call.errors.pop(project, None)  # An earlier failure must not hold back the new settlements.
 
     def _start_thread(self, project: str, work: Callable[[], Claim | None]) -> None:
         """Run `work` and then settle, unless the project has a thread. `_follow_threads` takes the download."""
@@ -575,6 +579,10 @@ class Receiver:
                 text = f"commands of {project} wait: {error.problem}"
                 self._conditions.report(f"commands of {project}", error.code, text, error.advice)
                 pause(error)
+            except Exception as error:
+                if not self._call.on_slow:
+                    raise
+                self._call.thread_error = error  # A single run must not end as a success.
             finally:
                 try:
                     if self._call.has_threads and project in self._settlements.unconfirmed:

@@ -203,13 +203,16 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
         os.close(descriptor)
 
 
-def kill_child(pid: int) -> None:
-    """Kill a child that was started with `child_options`, and its process group."""
-    with suppress(OSError):
+def kill_child(pid: int) -> bool:
+    """Kill a child that was started with `child_options`, and its process group. Return False if that is forbidden."""
+    try:
         if sys.platform == "win32":
             os.kill(pid, signal.SIGTERM)
         else:
             os.killpg(pid, signal.SIGKILL)
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    return True
 
 
 def is_running(pid: int) -> bool:
