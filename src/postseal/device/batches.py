@@ -14,7 +14,7 @@ from postseal.device.events import PendingEvent
 from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import Unsigned, printable
-from postseal.errors import Reason, Refused, RequestLost, Unreachable
+from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 
 BATCH_EVENTS: Final = 100
@@ -102,6 +102,9 @@ class Batcher:
     other event is sent as a probe. If the probe arrives, the first event is paused with backoff and others continue.
     Otherwise no further event is paused, because the cause may be an outage.
     A large event cannot be split, so it gets more time after a timeout. The events that are pending then go first.
+
+    A short-lived process has time for only a few timeouts, so the outbox remembers the `stuck` events. They follow the
+    backlog, and a large one gets its extra time at once.
     """
 
     def __init__(self, outbox: Outbox, project: str) -> None:
@@ -109,11 +112,12 @@ class Batcher:
         self.failure: Unreachable | None = None  # Why the project's last request failed.
         self.paused: dict[int, Pause] = {}  # By event number.
         self.suspects: dict[int, Pause] = {}  # Events that were lost on their own in this attempt, and are not paused.
-        self.evidence = Counter[int]()  # By event number, the losses that count towards MIN_LOSSES.
+        self.stuck: dict[int, int] = {}  # By event number, the losses that count towards MIN_LOSSES. They may be 0.
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
         self.had_more_time = False  # Whether the last lost request had extra time, from `upload_s` or for its progress.
         self._outbox = outbox
+        self._stored: dict[int, int] = {}  # The outbox's copy of `stuck`.
         self._lost_probes = 0
         self._repeats = 0  # Since the last batch that arrived.
         self._max_bytes = FIRST_BATCH_BYTES
@@ -122,7 +126,7 @@ class Batcher:
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
         self._timed_out_bytes = math.inf  # The last batch that timed out, until a similar one arrives quickly.
         self._timed_out_event = 0  # The number of a large event that has not had more time yet.
-        self._backlog_end: int | None = None  # Events up to this number go before a large event whose pause has ended.
+        self._backlog_end: int | None = None  # Events up to this number go before a slow event whose pause has ended.
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
 
     def read_stream(self) -> Stream:
@@ -130,6 +134,22 @@ class Batcher:
         if stream := self._outbox.find_stream(self.project):
             return stream
         raise Unreachable(f"this device has left project {self.project}")
+
+    def load_stuck(self) -> None:
+        """Continue with the stuck events of the last attempt, which another process may have made."""
+        rows = self._outbox.find_stuck(self.project)
+        self._stored = {number: losses for number, _, _, losses in rows}
+        self.stuck = dict(self._stored)
+        for number, sequence, size_bytes, _ in rows:
+            problem = f"event {sequence} of {self.project}: an earlier attempt to send it failed"
+            advice = f"{RETRIES} check this machine's network.{_advise_on_size(size_bytes)}"
+            self.paused.setdefault(number, Pause(Unreachable(problem, advice=advice), Backoff()))
+
+    def store_stuck(self) -> None:
+        """Write the changes of `stuck` to the outbox."""
+        changed = self.stuck.items() ^ self._stored.items()
+        self._outbox.store_losses({number: self.stuck.get(number) for number, _ in changed})
+        self._stored = dict(self.stuck)
 
     def next(self, after: int = 0) -> list[PendingEvent]:
         """Return the next batch of events above sequence `after`."""
@@ -146,12 +166,13 @@ class Batcher:
             sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
         waiting = self.suspects.keys() | {number for number, pause in self.paused.items() if pause.is_active}
         due = [number for number in sizes if number not in waiting]
-        if not due and self._timed_out_event in sizes:  # Retry now, because the next process forgets the timeout.
+        if not due and self._timed_out_event in sizes:  # Retry now, because this sync may be the last for long.
             due, self._timed_out_event, self.is_probing = [self._timed_out_event], 0, False
         if self.is_probing:
             self.is_probing = bool(due)
-            return self._outbox.load(sorted(due, key=lambda number: (self._losses[number], sizes[number]))[:1])
-        slow = [number for number in due if number in self.paused and self._is_slow(sizes[number])]
+            due.sort(key=lambda number: (self._losses[number] or number in self.stuck, sizes[number]))
+            return self._outbox.load(due[:1])
+        slow = [each for each in due if each in self.paused and (each in self.stuck or self._is_slow(sizes[each]))]
         due = self._defer_slow(due, slow)
         if due and due[0] in self.paused:
             return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
@@ -179,7 +200,9 @@ class Batcher:
 
     def upload_s(self, events: Sequence[PendingEvent]) -> float:
         """Return the time that a request gets beyond the usual timeout. The largest event gets about 10 minutes."""
-        return _size_bytes(events) / MIN_BYTES_PER_S if len(events) == 1 and self._is_slow(_size_bytes(events)) else 0.0
+        if len(events) != 1 or (size_bytes := _size_bytes(events)) <= FIRST_BATCH_BYTES:
+            return 0.0
+        return size_bytes / MIN_BYTES_PER_S if events[0].number in self.stuck or self._is_slow(size_bytes) else 0.0
 
     def _is_slow(self, size_bytes: int) -> bool:
         return size_bytes > max(FIRST_BATCH_BYTES, self._timed_out_bytes / 2)
@@ -200,6 +223,8 @@ class Batcher:
             self._max_bytes = min(self._max_bytes, fitting_bytes)
         if elapsed_s > RESPONSE_TIMEOUT_S:  # The link has become slow. Only its progress prevented a timeout.
             self._max_bytes = min(self._max_bytes, FIRST_BATCH_BYTES)
+        if self._timed_out_bytes < math.inf:
+            self.stuck = dict.fromkeys(self.suspects, 0) | self.stuck
         if elapsed_s < FAST_BATCH_S and self.may_time_out(events):
             self._timed_out_bytes = math.inf
         self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
@@ -238,17 +263,22 @@ class Batcher:
         if self.is_probing:
             self._threshold_bytes, self._ceiling_until_s = MAX_BATCH_BYTES, 0.0  # The size was not the cause.
             self.is_probing = False
+            if not self._lost_probes:  # The next process must try another probe. An outage must not affect many events.
+                self.stuck.setdefault(event.number, 0)
             self._lost_probes += 1
             self.suspects = {number: self.paused[number] for number in self.suspects if number in self.paused}
             raise error
         problem = f"event {event.sequence} of {event.project}: {error.problem}"
-        named = Unreachable(problem, None, error.advice, code=error.code)
+        advice = error.advice + (_advise_on_size(len(event.envelope)) if elapsed_s >= FAST_BATCH_S else "")
+        named = Unreachable(problem, None, advice, code=error.code)
+        if pause := self.paused.get(event.number):
+            pause.error = named
         self.suspects[event.number], self.is_probing = Pause(named, Backoff()), True
 
     def forget(self, events: Sequence[PendingEvent]) -> None:
         """Discard the record of these events' losses."""
         for event in events:
-            for record in (self.paused, self.suspects, self.evidence, self._losses):
+            for record in (self.paused, self.suspects, self.stuck, self._losses):
                 record.pop(event.number, None)
 
     def pause_suspects(self) -> None:
@@ -256,6 +286,17 @@ class Batcher:
         for number, pause in self.suspects.items():
             self.paused.setdefault(number, pause).restart()
         self.suspects.clear()
+
+
+def _advise_on_size(size_bytes: int) -> str:
+    """Return the sentences that extend the advice for a large event."""
+    if size_bytes <= FIRST_BATCH_BYTES:
+        return ""
+    minutes = 1 + math.ceil((RESPONSE_TIMEOUT_S + size_bytes / MIN_BYTES_PER_S) / 60)  # One is for other requests.
+    return (
+        f" The event has {size_bytes / 1_000:.0f} kB, and a firewall may drop requests of this size."
+        f" If syncs have a time limit, allow them {minutes} minutes."
+    )
 
 
 def _size_bytes(events: Sequence[PendingEvent]) -> int:

@@ -19,7 +19,7 @@ from postseal.errors import HomeUnusable, OutboxFull
 from postseal.private_files import open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
-VERSION: Final = 7  # Change it only together with SCHEMA: another version with this schema counts as damage.
+VERSION: Final = 8  # Change it only together with SCHEMA: another version with this schema counts as damage.
 BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
@@ -75,6 +75,7 @@ CREATE TABLE events (
     project text NOT NULL,
     sequence integer NOT NULL,
     idempotency_key text NOT NULL,
+    losses integer,  -- See `Batcher.stuck`. Reading a column behind a large payload would be slow.
     payload blob NOT NULL,
     keyid text NOT NULL,
     signature blob NOT NULL,

@@ -302,7 +302,7 @@ class EventWriter:
         payload = decode_payload(raw)
         payload.update(sequence=sequence, route={"tenant": self._tenant, "project": project, "producer": self._device})
         update = """
-            UPDATE events SET state = 'pending', reason = NULL, detail = NULL, ended_ms = NULL,
+            UPDATE events SET state = 'pending', reason = NULL, detail = NULL, ended_ms = NULL, losses = NULL,
                 sequence = ?, payload = ?, keyid = ?, signature = ?
             WHERE id = ?"""
         self._database.execute(update, [sequence, *self._sign(_encode(payload)), number])

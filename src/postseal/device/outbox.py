@@ -7,7 +7,7 @@ This module selects events, sizes the transactions and manages the disk space. `
 import sqlite3
 import sys
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -337,6 +337,21 @@ class Outbox:
             PendingEvent(number, project, sequence, keyid, wrap(payload, keyid, signature))
             for number, project, sequence, keyid, payload, signature in rows
         ]
+
+    def find_stuck(self, project: str) -> list[tuple[int, int, int, int]]:
+        """Return the number, sequence, envelope size and losses of the stuck events among the first pending ones."""
+        select = """
+            SELECT id, sequence, (ifnull(size, 0) + 2) / 3 * 4 + ?, CAST(losses AS integer) FROM (
+                SELECT id, sequence, length(payload) AS size, losses FROM events
+                WHERE project = ? AND state = 'pending' ORDER BY sequence LIMIT ?)
+            WHERE losses NOTNULL"""
+        return self._store.query(select, FRAME_BYTES, project, CHUNK_ROWS)
+
+    def store_losses(self, losses: Mapping[int, int | None]) -> None:
+        """Store the losses of stuck events, by event number. None means that an event is no longer stuck."""
+        for number, count in losses.items():
+            self._make_room(0)
+            self._store.write("UPDATE events SET losses = ? WHERE id = ?", count, number)
 
     def is_damaged(self, number: int) -> bool:
         """Whether an event was damaged on the disk. False if it has been deleted."""

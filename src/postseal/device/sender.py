@@ -12,7 +12,6 @@ import math
 import random
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
@@ -299,8 +298,10 @@ class Sender:
         if not self._reconcile(job, self.batcher.read_stream()):
             batcher.paused = {}
             return
+        batcher.load_stuck()
         try:
             while not job.stop.is_set() and (step := self._send_batch(job)) is not _Step.DONE:
+                batcher.store_stuck()
                 stalled = 0 if step is _Step.PROGRESS else stalled + (step is _Step.RETRY)
                 if step is _Step.DEFER or stalled > MAX_STALLED_PASSES:
                     raise _deferred()
@@ -312,6 +313,9 @@ class Sender:
                         return  # Waiting for later events might never end.
                 elif batcher.failure and job.idle_s > max(retry_for_s, TIMEOUTS_S) and not batcher.had_more_time:
                     raise batcher.failure
+        except RequestLost:
+            batcher.store_stuck()
+            raise
         finally:
             if job.has_delivered or batcher.paused:  # The events may be the cause, so later ones must not wait.
                 batcher.pause_suspects()
@@ -322,6 +326,7 @@ class Sender:
     def send_unrecorded(self, job: Job, retry_for_s: float) -> None:
         """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
         backoff = Backoff()
+        self.batcher.stuck = {}  # An event that waited for the backlog would be skipped.
         while True:
             self.batcher.suspects, self.batcher.failure, self.unrecorded_error = {}, None, None
             try:
@@ -457,6 +462,9 @@ class Sender:
         if not (events := batcher.next()):
             return _Step.DONE
         is_tested = len(events) == 1 and self._send_controls(job, events[0])
+        if batcher.upload_s(events):  # The process may end first. The next one must not wait for this event again.
+            batcher.stuck.setdefault(events[0].number, 0)
+        batcher.store_stuck()
         if not (result := self._deliver(job, events)):
             is_stuck = is_tested and self._is_missing(job, events[0])
             return self._on_stuck(events[0], job.report) if is_stuck else _Step.LOST
@@ -487,7 +495,7 @@ class Sender:
 
     def _deliver(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int] | None:
         """Post a batch and tell the batcher the result. Return None if the request was lost."""
-        with job.take_turn() if self.batcher.may_time_out(events) else nullcontext():
+        with job.take_turn() if self.batcher.may_time_out(events) or self.batcher.upload_s(events) else nullcontext():
             started_s = time.monotonic()
             try:
                 result = self._post(job, events)
@@ -525,7 +533,10 @@ class Sender:
             for _ in range(random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
                 self._post(job, control)
         except RequestLost:
-            self.batcher.evidence -= Counter([event.number])
+            if job.stop.is_set():
+                raise
+            if self.batcher.stuck.get(event.number):
+                self.batcher.stuck[event.number] -= 1
             return False
         self.batcher.on_delivered([], 0.0)
         return True
@@ -540,8 +551,8 @@ class Sender:
         """Count the loss, and reject the event after MIN_LOSSES, because its gap stops all later events."""
         batcher = self.batcher
         batcher.suspects, batcher.is_probing = {}, False  # The control requests served as the probe.
-        batcher.evidence[event.number] += 1
-        if batcher.evidence[event.number] >= MIN_LOSSES:
+        batcher.stuck[event.number] = batcher.stuck.get(event.number, 0) + 1
+        if batcher.stuck[event.number] >= MIN_LOSSES:
             refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall stopped it, or the link is too slow for it")
             self._count(self._outbox.settle([(event, refused)], 0), report)
             batcher.forget([event])

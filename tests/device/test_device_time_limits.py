@@ -1,0 +1,135 @@
+"""A device whose processes are killed after a time limit still gets past events that hang."""
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from plane import Plane, beat
+
+from postseal.device import Device, Event, Unreachable, batches, connection, http, sender, sync
+from postseal.device.events import PendingEvent
+from postseal.wire.envelope import unwrap
+
+LARGE = Event("acme.note", {"text": "x" * 20_000})
+"""An attempt with extra time takes 76 s."""
+
+
+class Killed(BaseException):
+    """The time limit has ended the process."""
+
+
+@dataclass
+class Cron:
+    """Runs syncs on a simulated clock. `duration_s` returns how long the network takes for a batch."""
+
+    home: Path
+    duration_s: Callable[[Sequence[PendingEvent]], float] = lambda _events: 0.0
+    now_s: float = 0.0
+    ends_s: float = 0.0
+    time_ns = staticmethod(time.time_ns)
+
+    def monotonic(self) -> float:
+        """Return the simulated time."""
+        return self.now_s
+
+    def post(self, client: http.HttpClient, events: Sequence[PendingEvent], upload_s: float) -> object:
+        """Post a batch, unless its timeout or the time limit comes first."""
+        duration_s, timeout_s = self.duration_s(events), http.RESPONSE_TIMEOUT_S + upload_s
+        self.now_s += min(duration_s, timeout_s)
+        if self.now_s >= self.ends_s:
+            raise Killed
+        if duration_s > timeout_s:
+            raise connection.network_error("service", TimeoutError(), is_connected=True)
+        return batches.post_batch(client, events, upload_s)
+
+    def run(self, limit_s: float, times: int = 1) -> None:
+        """Sync, each time with a new device."""
+        for _ in range(times):
+            self.ends_s = self.now_s + limit_s
+            with Device(self.home) as device, suppress(Killed, Unreachable):
+                device.sync(retry_for_s=0)
+
+
+@pytest.fixture
+def cron(home: Path, monkeypatch: pytest.MonkeyPatch) -> Cron:
+    cron = Cron(home)
+    for module in (sync, sender, batches):
+        monkeypatch.setattr(module, "time", cron)
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+    monkeypatch.setattr(sender, "post_batch", cron.post)
+    return cron
+
+
+def beats(count: int) -> list[Event]:
+    return [Event("heartbeat", beat(number)) for number in range(1, count + 1)]
+
+
+def large_takes(duration_s: float) -> Callable[[Sequence[PendingEvent]], float]:
+    return lambda events: duration_s if any(len(event.envelope) > 20_000 for event in events) else 0.0
+
+
+def reasons(device: Device) -> list[str | None]:
+    return [entry.reason for entry in device.outbox.entries("rejected")]
+
+
+@pytest.mark.parametrize(("later", "gap_s"), [(1_030, 3_600), (2, -60)], ids=["full window", "after an hour"])
+def test_the_losses_of_several_processes_reject_an_event(
+    plane: Plane, device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, later: int, gap_s: int
+):
+    """Regression: each process counted from zero, and had time for one loss."""
+    monkeypatch.setattr(sender, "MAX_GAP_S", gap_s)
+    device.send_all([LARGE, *beats(later)])
+    cron.duration_s = large_takes(math.inf)
+    cron.run(120, sender.MIN_LOSSES)
+    assert (reasons(device), plane.cursor("sensor")) == (["body_too_large"], (later + 1, later + 1))
+    device.outbox.retry(1)
+    device.send_all(beats(1))
+    cron.run(120)
+    assert reasons(device) == []  # The count starts again.
+
+
+@pytest.mark.parametrize("size", [1, 20_000, 200_000])
+def test_a_backlog_passes_several_events_that_hang(plane: Plane, device: Device, cron: Cron, size: int):
+    """Regression: each process spent its time on the same first events."""
+    device.send_all([*[Event("acme.note", {"text": "x" * size})] * 3, *beats(100)])
+    cron.duration_s = lambda events: math.inf if any(b"acme.note" in unwrap(e.envelope).payload for e in events) else 0
+    cron.run(120, 4)
+    assert len(plane.retained("sensor")) == 100
+
+
+def test_the_next_process_gives_a_large_event_more_time_at_once(device: Device, cron: Cron):
+    """Regression: each process first waited for the short timeout, which left too little time."""
+    device.send_all([LARGE])
+    cron.duration_s = large_takes(45)
+    cron.run(60, 2)
+    assert reasons(device) == ["kind_unknown"]
+
+
+@pytest.mark.parametrize("fault", ["kills", "outage", "outage after each loss"])
+def test_kills_and_outages_reject_nothing(device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, fault: str):
+    monkeypatch.setattr(sender, "MAX_GAP_S", -60.0)
+    device.send_all([LARGE, *beats(2)])
+    for _ in range(2 * sender.MIN_LOSSES):
+        cron.duration_s = large_takes(70)
+        cron.run(60)
+        if fault == "outage after each loss":
+            cron.duration_s = large_takes(math.inf)
+            cron.run(80)
+        if fault != "kills":
+            cron.duration_s = lambda _events: math.inf
+            cron.run(120)
+    assert reasons(device) == []
+    cron.duration_s = large_takes(70)
+    cron.run(120)
+    assert reasons(device) == ["kind_unknown"]
+
+
+def test_the_error_names_the_size_and_the_time_that_an_event_needs(device: Device, cron: Cron):
+    device.send_all([LARGE, *beats(1)])
+    cron.duration_s, cron.ends_s = large_takes(math.inf), math.inf
+    with pytest.raises(Unreachable, match=r"event 1 of apollo: .* 27 kB.* 3 minutes"):
+        device.sync(retry_for_s=0)
