@@ -275,7 +275,7 @@ def test_a_later_call_retries_the_last_unreadable_blocks(home: Path, opened: Ope
     code = """from postseal.device import repair
 repair.measure_wait_s = lambda _: repair.READ_RETRY_S
 time.sleep = lambda _: os.unsetenv('BAD_BLOCKS')
-Device(home).outbox.entries("pending")"""
+Device(home).outbox.entries("pending", limit=200)"""
     run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(page, page + 1)))
     assert (home / "damaged-1").exists()
     assert len(pending(opened(home))) == 200
