@@ -268,6 +268,17 @@ def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, de
     assert device.sync().acknowledged == 1
 
 
+def test_a_backlog_passes_refused_events_in_batches(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: their retries went first, and each was followed by a probe of one event."""
+    monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.0)
+    large = Event("acme.note", {"text": "x" * 20_000})
+    device.send_all([large, large, *(Event("heartbeat", beat(number)) for number in range(200))])
+    with through(device, plane, refusing(20_000, answer("413 X", PAGE))) as sizes, pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    assert len(plane.retained("sensor")) == 200
+    assert len(sizes) < 50
+
+
 @contextmanager
 def damaging(device: Device, plane: Plane, damage: Callable[[bytes], bytes]) -> Generator[None]:
     """Route the device through a proxy that changes each envelope, but not its length."""

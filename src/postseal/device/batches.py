@@ -119,6 +119,7 @@ class Batcher:
         self._outbox = outbox
         self._stored: dict[int, int] = {}  # The outbox's copy of `stuck`.
         self._lost_probes = 0
+        self._has_delivered = False  # Whether a batch has arrived since an event was last paused.
         self._repeats = 0  # Since the last batch that arrived.
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
@@ -230,9 +231,8 @@ class Batcher:
         self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
         self.failure, self.is_probing, self._repeats = None, False, 0
         self.forget(events)
-        for number in self.suspects.keys() & self.paused.keys():  # Their limit grows only here, not in an outage.
-            backoff = self.paused[number].backoff
-            backoff.longest_s = min(backoff.longest_s * 2, MAX_EVENT_PAUSE_S)
+        self.stuck = dict.fromkeys(self.suspects.keys() & self.paused.keys(), 0) | self.stuck
+        self._has_delivered = True
         self.pause_suspects()
 
     def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost) -> None:
@@ -284,7 +284,11 @@ class Batcher:
     def pause_suspects(self) -> None:
         """Start or extend the pauses of the events that were lost on their own."""
         for number, pause in self.suspects.items():
+            if self._has_delivered and number in self.paused:  # The limit must not keep growing in an outage.
+                backoff = self.paused[number].backoff
+                backoff.longest_s = min(backoff.longest_s * 2, MAX_EVENT_PAUSE_S)
             self.paused.setdefault(number, pause).restart()
+        self._has_delivered &= not self.suspects
         self.suspects.clear()
 
 
