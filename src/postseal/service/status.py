@@ -467,7 +467,7 @@ class Readiness:
         except TimeoutError:
             if _find_connect_failure(unconnected):  # It names the host and the role, and this message is public.
                 return "cannot connect to the database: see `not_ready` in the log for the cause"
-            return f"no commit within {PROBE_DEADLINE_S:g} s: check the database's load, disk and standby"
+            return f"no commit within {PROBE_DEADLINE_S:g} s: check the database's load, locks, disk and standby"
         except psycopg.Error as error:
             return f"the database refuses to commit: {describe_error(error)}"
         return next(filter(None, (each.failing() for each in self._watched)), None)
