@@ -393,6 +393,20 @@ def test_a_project_sees_that_a_device_has_left_with_events_and_commands(plane: P
     assert plane.operate(show_command, OneCommand("gemini", command)).code is None
 
 
+def test_an_earlier_credential_claims_nothing_in_a_project_that_the_device_has_left(
+    plane: Plane, opened: Opened, tmp_path: Path
+):
+    """A claim that was waiting during the enrolment got such a command. The device ran it, but could send no result."""
+    plane, home = plane.with_tenant(PROJECT, "gemini"), tmp_path / "home"
+    plane.enrol(home, "sensor", PROJECT, "gemini")
+    plane.enrol(tmp_path / "new", "sensor", adds_key=True)
+    for project in ("gemini", PROJECT):
+        plane.deliver("sensor", project=project)
+    handled = list[str]()
+    opened(home).receive(lambda command: handled.append(command.project))
+    assert (handled, plane.query("SELECT attempt FROM queue WHERE tenant = %s")) == ([PROJECT], [(0,)])
+
+
 def test_a_device_reports_only_its_backlog_to_a_project_that_it_has_left(plane: Plane, opened: Opened, tmp_path: Path):
     plane, home = plane.with_tenant(PROJECT, "gemini", "zeus"), tmp_path / "home"
     plane.enrol(home, "sensor", PROJECT, "gemini")

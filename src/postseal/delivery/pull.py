@@ -58,6 +58,9 @@ SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device
 """
 # The lock makes a newer claim wait for this transaction, so that it finds the leases.
 LOCK_NUMBER: LiteralString = HIGHEST_NUMBER + "FOR SHARE"
+LEFT_PROJECTS: LiteralString = """
+SELECT unnest(left_projects) FROM devices WHERE tenant = %(tenant)s AND device = %(device)s
+"""
 # The leases with a token. ORDER BY selects the index of the stages.
 _LEASED: LiteralString = """unnest(%(streams)s::bigint[]) AS w (stream)
 CROSS JOIN LATERAL (
@@ -163,6 +166,13 @@ class ClaimRepeated(Refused):
     def __init__(self, highest: int) -> None:
         super().__init__(Reason.CLAIM_REPEATED, "number must be higher than in all earlier claims of the device")
         self.highest = highest
+
+
+class _HasLeft(Exception):
+    """Rolls back a claim in projects that the device has left. Its earlier credential still names them."""
+
+    def __init__(self, projects: set[str]) -> None:
+        self.projects = projects
 
 
 class PullQueue:
@@ -342,7 +352,12 @@ class PullQueue:
             return []
         first = _random.randrange(len(streams))  # A random start keeps one project from starving the others.
         while True:
-            claimed = await lease(streams[first:] + streams[:first])
+            try:
+                claimed = await lease(streams[first:] + streams[:first])
+            except _HasLeft as error:
+                if error.projects.issubset(skip):  # The cached stream ids are from before a restore.
+                    return []
+                return await self._claim(caller, {*skip, *error.projects}, deadline_s, lease)
             self._reports.add_ended(caller.tenant, claimed)
             if claimed.leases or not claimed.ended or self._waiters.has_ended or self._clock() >= deadline_s:
                 # The stream ids are cached, and a restore can give them to another device.
@@ -369,6 +384,9 @@ class PullQueue:
                 row = await (await connection.execute(LOCK_NUMBER, asdict(number))).fetchone()
                 if row and row[0] > number.number:
                     raise ClaimRepeated(row[0])
+                left = {project async for [project] in await connection.execute(LEFT_PROJECTS, asdict(number))}
+                if left := left & {each.project for each in claimed.leases if each.destination == number.device}:
+                    raise _HasLeft(left)
             return claimed
 
         return await self._database.transact(lease, tenant=tenant)
