@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from plane import Plane, beat
+from plane import Plane, beat, set_url
 
 from postseal.device import Device, Event, Unreachable, batches, connection, http, sender, sync
 from postseal.device.events import PendingEvent
@@ -109,23 +109,37 @@ def test_the_next_process_gives_a_large_event_more_time_at_once(device: Device, 
     assert reasons(device) == ["kind_unknown"]
 
 
-@pytest.mark.parametrize("fault", ["kills", "outage", "outage after each loss"])
-def test_kills_and_outages_reject_nothing(device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, fault: str):
+@pytest.mark.parametrize("fault", ["kills", "outage", "outage after each loss", "offline after each loss"])
+def test_kills_and_outages_reject_nothing(
+    plane: Plane, device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, fault: str
+):
     monkeypatch.setattr(sender, "MAX_GAP_S", -60.0)
     device.send_all([LARGE, *beats(2)])
     for _ in range(2 * sender.MIN_LOSSES):
         cron.duration_s = large_takes(70)
         cron.run(60)
-        if fault == "outage after each loss":
+        if fault.endswith("after each loss"):
             cron.duration_s = large_takes(math.inf)
             cron.run(80)
         if fault != "kills":
             cron.duration_s = lambda _events: math.inf
+            set_url(device, "http://127.0.0.1:1" if fault.startswith("offline") else plane.url)
             cron.run(120)
+            set_url(device, plane.url)
     assert reasons(device) == []
     cron.duration_s = large_takes(70)
     cron.run(120)
     assert reasons(device) == ["kind_unknown"]
+
+
+def test_an_outage_does_not_change_the_order_of_events(device: Device, cron: Cron):
+    """Regression: each lost probe counted as stuck and went last, so readers waited for the whole backlog."""
+    device.send_all(beats(300))
+    cron.duration_s, sent = lambda _events: math.inf, list[int]()
+    cron.run(120, 5)
+    cron.duration_s = lambda events: sent.extend(event.sequence for event in events) or 0.0
+    cron.run(120)
+    assert sent == list(range(1, 301))
 
 
 def test_the_error_names_the_size_and_the_time_that_an_event_needs(device: Device, cron: Cron):

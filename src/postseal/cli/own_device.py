@@ -464,7 +464,7 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
         start_timer(0, _write_and_close, child.stdin, stdin)
         return child.wait(timeout_s)
     except subprocess.TimeoutExpired:
-        if not system.kill_child(child.pid):
+        if not system.kill_child(child.pid) and child.poll() is None:
             say(f"{program[0]} has exceeded --timeout, but cannot be killed. Does it run as another user?")
         if child.wait() in (0, REJECT_EXIT_CODE):  # The program ended just before the signal, and must not run again.
             return child.returncode

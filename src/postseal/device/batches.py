@@ -4,6 +4,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,9 +15,10 @@ from postseal.device.events import PendingEvent
 from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import Unsigned, printable
-from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unreachable
+from postseal.errors import RETRIES, DeviceError, Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 
+TRIED_PROBE: Final = -1  # Marks a lost probe in the outbox, in place of a number of losses.
 BATCH_EVENTS: Final = 100
 PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe, at the front and further back.
 FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
@@ -103,8 +105,9 @@ class Batcher:
     Otherwise no further event is paused, because the cause may be an outage.
     A large event cannot be split, so it gets more time after a timeout. The events that are pending then go first.
 
-    A short-lived process has time for only a few timeouts, so the outbox remembers the `stuck` events. They follow the
-    backlog, and a large one gets its extra time at once.
+    A short-lived process has time for only a few timeouts, so the outbox remembers the `stuck` events: events that
+    failed while others arrived, or that needed extra time. They are sent after the backlog, and a large event gets its
+    extra time at once. The outbox also remembers lost probes, but only so that the next process tries another probe.
     """
 
     def __init__(self, outbox: Outbox, project: str) -> None:
@@ -112,12 +115,13 @@ class Batcher:
         self.failure: Unreachable | None = None  # Why the project's last request failed.
         self.paused: dict[int, Pause] = {}  # By event number.
         self.suspects: dict[int, Pause] = {}  # Events that were lost on their own in this attempt, and are not paused.
-        self.stuck: dict[int, int] = {}  # By event number, the losses that count towards MIN_LOSSES. They may be 0.
+        self.stuck: dict[int, int] = {}  # By event number, the losses that count towards MIN_LOSSES so far.
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
         self.had_more_time = False  # Whether the last lost request had extra time, from `upload_s` or for its progress.
         self._outbox = outbox
-        self._stored: dict[int, int] = {}  # The outbox's copy of `stuck`.
+        self._tried_probes = set[int]()  # The first lost probe of each process, by event number.
+        self._stored: dict[int, int] = {}  # The outbox's copy of `stuck` and `_tried_probes`.
         self._lost_probes = 0
         self._has_delivered = False  # Whether a batch has arrived since an event was last paused.
         self._repeats = 0  # Since the last batch that arrived.
@@ -140,17 +144,24 @@ class Batcher:
         """Continue with the stuck events of the last attempt, which another process may have made."""
         rows = self._outbox.find_stuck(self.project)
         self._stored = {number: losses for number, _, _, losses in rows}
-        self.stuck = dict(self._stored)
-        for number, sequence, size_bytes, _ in rows:
+        self.stuck = {number: losses for number, losses in self._stored.items() if losses != TRIED_PROBE}
+        self._tried_probes = self._stored.keys() - self.stuck.keys()
+        for number, sequence, size_bytes, _ in (row for row in rows if row[0] in self.stuck):
             problem = f"event {sequence} of {self.project}: an earlier attempt to send it failed"
             advice = f"{RETRIES} check this machine's network.{_advise_on_size(size_bytes)}"
             self.paused.setdefault(number, Pause(Unreachable(problem, advice=advice), Backoff()))
 
     def store_stuck(self) -> None:
         """Write the changes of `stuck` to the outbox."""
-        changed = self.stuck.items() ^ self._stored.items()
-        self._outbox.store_losses({number: self.stuck.get(number) for number, _ in changed})
-        self._stored = dict(self.stuck)
+        current = dict.fromkeys(self._tried_probes, TRIED_PROBE) | self.stuck
+        self._outbox.store_losses({number: current.get(number) for number, _ in current.items() ^ self._stored.items()})
+        self._stored = current
+
+    def on_outage(self) -> None:
+        """Take back one stored loss of each event, because the outage may have caused it."""
+        with suppress(DeviceError):  # The caller reports the outage, which must not hide behind a disk error.
+            rows = self._outbox.find_stuck(self.project)
+            self._outbox.store_losses({number: losses - 1 for number, _, _, losses in rows if losses > 0})
 
     def next(self, after: int = 0) -> list[PendingEvent]:
         """Return the next batch of events above sequence `after`."""
@@ -167,11 +178,12 @@ class Batcher:
             sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
         waiting = self.suspects.keys() | {number for number, pause in self.paused.items() if pause.is_active}
         due = [number for number in sizes if number not in waiting]
-        if not due and self._timed_out_event in sizes:  # Retry now, because this sync may be the last for long.
+        if not due and self._timed_out_event in sizes:  # Retry now, because this sync may be the last for a long time.
             due, self._timed_out_event, self.is_probing = [self._timed_out_event], 0, False
         if self.is_probing:
             self.is_probing = bool(due)
-            due.sort(key=lambda number: (self._losses[number] or number in self.stuck, sizes[number]))
+            tried = self._tried_probes | self.stuck.keys()
+            due.sort(key=lambda number: (self._losses[number] or number in tried, sizes[number]))
             return self._outbox.load(due[:1])
         slow = [each for each in due if each in self.paused and (each in self.stuck or self._is_slow(sizes[each]))]
         due = self._defer_slow(due, slow)
@@ -224,13 +236,14 @@ class Batcher:
             self._max_bytes = min(self._max_bytes, fitting_bytes)
         if elapsed_s > RESPONSE_TIMEOUT_S:  # The link has become slow. Only its progress prevented a timeout.
             self._max_bytes = min(self._max_bytes, FIRST_BATCH_BYTES)
-        if self._timed_out_bytes < math.inf:
+        if self._timed_out_bytes < math.inf:  # The suspects have timed out, and these events have not.
             self.stuck = dict.fromkeys(self.suspects, 0) | self.stuck
         if elapsed_s < FAST_BATCH_S and self.may_time_out(events):
             self._timed_out_bytes = math.inf
         self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
         self.failure, self.is_probing, self._repeats = None, False, 0
         self.forget(events)
+        # A paused event that is a suspect again has failed twice while other events arrived.
         self.stuck = dict.fromkeys(self.suspects.keys() & self.paused.keys(), 0) | self.stuck
         self._has_delivered = True
         self.pause_suspects()
@@ -263,8 +276,8 @@ class Batcher:
         if self.is_probing:
             self._threshold_bytes, self._ceiling_until_s = MAX_BATCH_BYTES, 0.0  # The size was not the cause.
             self.is_probing = False
-            if not self._lost_probes:  # The next process must try another probe. An outage must not affect many events.
-                self.stuck.setdefault(event.number, 0)
+            if not self._lost_probes:
+                self._tried_probes.add(event.number)
             self._lost_probes += 1
             self.suspects = {number: self.paused[number] for number in self.suspects if number in self.paused}
             raise error
@@ -280,6 +293,7 @@ class Batcher:
         for event in events:
             for record in (self.paused, self.suspects, self.stuck, self._losses):
                 record.pop(event.number, None)
+            self._tried_probes.discard(event.number)
 
     def pause_suspects(self) -> None:
         """Start or extend the pauses of the events that were lost on their own."""

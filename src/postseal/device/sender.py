@@ -423,7 +423,11 @@ class Sender:
         self._is_refused = False
         try:
             remote = fetch_stream(job.http, self._store, project)
-        except RequestLost as error:
+        except Unreachable as error:
+            if not job.stop.is_set():
+                self.batcher.on_outage()
+            if not isinstance(error, RequestLost):
+                raise
             problem = f"events wait until the stream check succeeds, because it detects restores: {error.problem}"
             path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
             raise RequestLost(
