@@ -148,3 +148,50 @@ os.killpg = refuse"""
     with receiving(home, "--timeout", "1", setup=setup) as process:
         assert "cannot be killed" in process.communicate(timeout=WAIT_LIMIT_S)[1]
     assert plane.states("sensor") == ["delivered"]
+
+
+def test_a_queue_of_quick_programs_does_not_hold_back_results(plane: Plane, home: Path):
+    """Regression: the first upload came after up to 100 commands."""
+    plane.deliver("sensor", 30)
+    script = 'echo run >> "$1/runs"; sleep 0.1'
+    setup = """
+def connected(device, *_, connected=Device.connected):
+    print(len(open(f"{os.path.dirname(home)}/runs").readlines()), file=sys.stderr, flush=True)
+    return connected(device)
+Device.connected = connected"""
+    with receiving(home, script=script, setup="import sys" + setup) as process:
+        assert process.stderr
+        assert int(process.stderr.readline()) <= 6
+
+
+def test_a_run_that_is_stopped_during_its_first_claim_has_leased_one_command_and_says_so(plane: Plane, home: Path):
+    """Regression: each run claimed several large commands, and a time limit silently ended it before they arrived."""
+    for project in PROJECTS:
+        plane.deliver("sensor", project=project)
+    setup = "receive.Receiver._handle_claim = lambda *_: signal.raise_signal(signal.SIGTERM)"
+    with receiving(home, setup=f"own_device.EXIT_WAIT_S = 600; {setup}") as process:
+        assert process.wait(WAIT_LIMIT_S) == 143
+    assert plane.query("SELECT attempt FROM queue WHERE tenant = %s ORDER BY 1") == [(0,), (1,)]
+    assert [condition.code for condition in Device.inspect(home).conditions] == ["interrupted"]
+
+
+def test_a_program_that_is_starting_does_not_escape_a_signal(plane: Plane, home: Path):
+    """Regression: the program outlived `receive`, and ran with empty input."""
+    plane.deliver("sensor")
+    setup = """
+import subprocess, threading
+own_device.EXIT_WAIT_S, is_exiting = 600, threading.Event()
+def exit_now(*arguments, exit_now=own_device._exit_now):
+    is_exiting.set()
+    exit_now(*arguments)
+def start(*arguments, start=subprocess.Popen, **options):
+    child = start(*arguments, **options)
+    print(child.pid, file=open(f"{os.path.dirname(home)}/pid", "w"), flush=True)
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    is_exiting.wait()
+    time.sleep(0.2)  # An exit that does not wait for this thread happens now.
+    return child
+own_device._exit_now, subprocess.Popen = exit_now, start"""
+    with receiving(home, script="exec sleep 60 2>&-", setup=setup) as process:
+        assert process.wait(WAIT_LIMIT_S) == 143
+    until(lambda: not (stat := stat_of(int((home.parent / "pid").read_text()))) or stat[0] in "ZX", within_s=30)

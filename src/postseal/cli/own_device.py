@@ -15,6 +15,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections.abc import Callable, Sequence
@@ -53,10 +54,16 @@ REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
 RECEIVE_SUBJECTS = ("signing keys", "destination", "commands of ", "failed command ", "program in ", "results")
+RECEIVE_INTERRUPTED_ADVICE = (
+    "The next run retries. If this persists, check the network, and allow a run two minutes."
+    " A large command on a slow link can need ten minutes."
+)
 LOG_WAIT_S = 0.1
+EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
 
 _programs: set[int] = set()  # The process ids of the running `--exec` programs.
+_starting = threading.Lock()  # Held from the start of a program until it is in `_programs`.
 
 
 def _configure_log(args: Namespace) -> None:
@@ -314,6 +321,7 @@ class _ProgramDevice(Device):
     def __init__(self, home: Path | None, connection: ExitStack) -> None:
         super().__init__(home)
         self._connect_once = cache(lambda: connection.enter_context(self.connected()))
+        self._workers.receiver.start_with_one_command()
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
         return super()._receive(handler, on_slow=self._connect_once, **options)
@@ -342,7 +350,7 @@ def _receive(args: Namespace) -> None:
         with Device(args.home) as device:
             _stay_connected(device, handler)
         return
-    signal.signal(signal.SIGTERM, _exit_now)
+    signal.signal(signal.SIGTERM, partial(_exit_interrupted, home))
     connection = ExitStack()
     with _ProgramDevice(args.home, connection) if args.exec else Device(args.home) as device:
         try:
@@ -452,14 +460,14 @@ def _create_result_folder(home: Home, prefix: str) -> TemporaryDirectory[str]:
 
 def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file: Path, timeout_s: int | None) -> int:
     """Return the exit code. If this process is killed, the program's lock holds back the project's next command."""
-    with ExitStack() as stack:
+    with _starting, ExitStack() as stack:
         try:
             options = stack.enter_context(system.child_options(lock_file))
         except OSError as error:
             raise file_error(lock_file, "written", error) from None
         child = subprocess.Popen(program, stdin=subprocess.PIPE, text=True, env=env, **options)
-    try:
         _programs.add(child.pid)
+    try:
         # Write in a thread, because a daemon may keep the pipe open without reading. A file would need disk space.
         start_timer(0, _write_and_close, child.stdin, stdin)
         return child.wait(timeout_s)
@@ -483,10 +491,24 @@ def _write_and_close(pipe: IO[str], text: str) -> None:
 
 def _exit_now(number: int, _frame: object) -> NoReturn:
     """Kill the programs and exit without waiting for any thread. The service sends their commands again."""
+    _starting.acquire(timeout=EXIT_WAIT_S)  # No further program starts, and none escapes the loop below.
     remove_markers()
     for pid in list(_programs):
         system.kill_child(pid)
     os._exit(128 + number)
+
+
+def _exit_interrupted(home: Home, number: int, frame: object) -> NoReturn:
+    """Exit, and record why. A time limit may stop every run before a request ends, so no other condition shows it."""
+
+    def report() -> None:
+        if not (_programs or home.conditions.get("receiving")):
+            text = "receiving: `postseal device receive` was stopped while it waited for the service"
+            home.conditions.report("receiving", "interrupted", text, RECEIVE_INTERRUPTED_ADVICE)
+
+    with suppress(DeviceError):
+        start_timer(0, report).join(EXIT_WAIT_S)  # The interrupted code may hold a lock that `report` needs.
+    _exit_now(number, frame)
 
 
 def _stay_connected(device: Device, handler: Handler | None) -> None:

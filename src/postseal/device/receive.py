@@ -52,7 +52,7 @@ MAX_CLAIM_SIZE: Final = 20
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
-SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the projects of a claim wait for each other.
+SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the handlers of one call may delay other work.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
 DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
@@ -120,6 +120,7 @@ class _Call:
     has_threads: bool = False
     upload: Callable[[], object] | None = None  # Sends the stored results.
     on_slow: Callable[[], object] | None = None  # Called when the call switches to threads.
+    waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
@@ -211,6 +212,10 @@ class Receiver:
         """
         self._left_to_application, self._claims.size = set(skip), 1
         return self.receive(None, wait_s=0, stop=stop).handled > 0
+
+    def start_with_one_command(self) -> None:
+        """Make the next claim small. A time limit could end every run before a claim of several commands arrives."""
+        self._claims.size = 1
 
     def abort_downloads(self) -> None:
         """End the downloads in the projects' threads. The caller has set `stop`."""
@@ -537,22 +542,21 @@ class Receiver:
 
         settlements: list[Settlement] = []
         if self._call.has_threads or self._call.on_slow:
-            deadline_s = time.monotonic() + SLOW_HANDLER_S
             for project in dict.fromkeys(delivery.project for delivery in claim.items):
                 own = [lease for lease in leases if lease.delivery.project == project]
                 self._start_thread(project, partial(handle_in_thread, own))
                 if not self._call.has_threads:
-                    self._wait_for_thread(project, deadline_s)
+                    self._wait_for_thread(project)
         else:
             handle_all(leases, settlements)
         if not self._call.has_threads:
             self._settle(settlements)
 
-    def _wait_for_thread(self, project: str, deadline_s: float) -> None:
-        """Wait for the only thread. If it is slow, switch to threads for the rest of the call."""
-        call = self._call
+    def _wait_for_thread(self, project: str) -> None:
+        """Wait for the only thread. Once the handlers have been slow, switch to threads for the rest of the call."""
+        call, started_s = self._call, time.monotonic()
         try:
-            call.ended.get(timeout=max(0, deadline_s - time.monotonic()))
+            call.ended.get(timeout=max(0, SLOW_HANDLER_S - call.waited_s))
         except Empty:
             # The handler may hang forever. Projects that were waiting for the end of this call must continue now.
             call.has_threads, call.postponed, call.errors, self._claims.stop = True, set(), {}, threading.Event()
@@ -560,6 +564,7 @@ class Receiver:
                 call.on_slow()
         else:
             del call.threads[project]
+            call.waited_s += time.monotonic() - started_s
             call.errors.pop(project, None)  # An earlier failure must not hold back the new settlements.
 
     def _start_thread(self, project: str, work: Callable[[], Claim | None]) -> None:
