@@ -132,6 +132,16 @@ def test_kills_and_outages_reject_nothing(
     assert reasons(device) == ["kind_unknown"]
 
 
+def test_the_retries_of_one_outage_take_back_only_one_loss(device: Device):
+    device.send_all(beats(1))
+    device.outbox.store_losses({1: 3})
+    set_url(device, "http://127.0.0.1:1")
+    for _ in range(3):
+        with pytest.raises(Unreachable):
+            device.sync(retry_for_s=0)
+    assert [losses for *_, losses in device.outbox.find_stuck("apollo")] == [2]
+
+
 def test_an_outage_does_not_change_the_order_of_events(device: Device, cron: Cron):
     """Regression: each lost probe counted as stuck and went last, so readers waited for the whole backlog."""
     device.send_all(beats(300))

@@ -122,7 +122,7 @@ class Batcher:
         self._outbox = outbox
         self._tried_probes = set[int]()  # The first lost probe of each process, by event number.
         self._stored: dict[int, int] = {}  # The outbox's copy of `stuck` and `_tried_probes`.
-        self._lost_probes = 0
+        self._lost_probes, self._is_in_outage = 0, False
         self._has_delivered = False  # Whether a batch has arrived since an event was last paused.
         self._repeats = 0  # Since the last batch that arrived.
         self._max_bytes = FIRST_BATCH_BYTES
@@ -142,6 +142,7 @@ class Batcher:
 
     def load_stuck(self) -> None:
         """Continue with the stuck events of the last attempt, which another process may have made."""
+        self._is_in_outage = False
         rows = self._outbox.find_stuck(self.project)
         self._stored = {number: losses for number, _, _, losses in rows}
         self.stuck = {number: losses for number, losses in self._stored.items() if losses != TRIED_PROBE}
@@ -159,6 +160,9 @@ class Batcher:
 
     def on_outage(self) -> None:
         """Take back one stored loss of each event, because the outage may have caused it."""
+        if self._is_in_outage:  # The retries of one outage count once.
+            return
+        self._is_in_outage = True
         with suppress(DeviceError):  # The caller reports the outage, which must not hide behind a disk error.
             rows = self._outbox.find_stuck(self.project)
             self._outbox.store_losses({number: losses - 1 for number, _, _, losses in rows if losses > 0})
