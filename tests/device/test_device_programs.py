@@ -168,11 +168,18 @@ def test_a_run_that_is_stopped_during_its_first_claim_has_leased_one_command_and
     """Regression: each run claimed several large commands, and a time limit silently ended it before they arrived."""
     for project in PROJECTS:
         plane.deliver("sensor", project=project)
-    setup = "receive.Receiver._handle_claim = lambda *_: signal.raise_signal(signal.SIGTERM)"
+    setup = "from postseal.device import claims; claims._read_claim = lambda *_: signal.raise_signal(signal.SIGTERM)"
     with receiving(home, setup=f"own_device.EXIT_WAIT_S = 600; {setup}") as process:
         assert process.wait(WAIT_LIMIT_S) == 143
     assert plane.query("SELECT attempt FROM queue WHERE tenant = %s ORDER BY 1") == [(0,), (1,)]
     assert [condition.code for condition in Device.inspect(home).conditions] == ["interrupted"]
+
+
+def test_stopping_a_run_outside_a_claim_is_no_fault(home: Path):
+    setup = "own_device._report_pending_results = lambda *_: signal.raise_signal(signal.SIGTERM)"
+    with receiving(home, setup=f"own_device.EXIT_WAIT_S = 600; {setup}") as process:
+        assert process.wait(WAIT_LIMIT_S) == 143
+    assert Device.inspect(home).conditions == []
 
 
 def test_a_program_that_is_starting_does_not_escape_a_signal(plane: Plane, home: Path):

@@ -315,16 +315,32 @@ def _is_sync_stuck(condition: Condition) -> bool:
     return (condition.subject, condition.code) == ("sending", "stuck")
 
 
-class _ProgramDevice(Device):
-    """Connects once a program is slow, so that `receive` serves the other projects. Closing `connection` ends that."""
+class _SingleRun(Device):
+    """The device of one `receive` without `--follow`, which may have a time limit.
 
-    def __init__(self, home: Path | None, connection: ExitStack) -> None:
+    Once programs are slow, the device connects in order to serve the other projects. Closing `connection` ends that.
+    """
+
+    def __init__(self, home: Path | None, connection: ExitStack, *, has_programs: bool) -> None:
         super().__init__(home)
-        self._connect_once = cache(lambda: connection.enter_context(self.connected()))
+        self._on_slow = cache(lambda: connection.enter_context(self.connected())) if has_programs else None
         self._workers.receiver.start_with_one_command()
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
-        return super()._receive(handler, on_slow=self._connect_once, **options)
+        return super()._receive(handler, on_slow=self._on_slow, **options)
+
+    def on_terminated(self, number: int, frame: object) -> NoReturn:
+        """Exit, and record why. A time limit may stop every run before its claim times out and shows a fault."""
+
+        def report() -> None:
+            if self._workers.receiver.is_awaiting_response and not self._home.conditions.get("receiving"):
+                text = "receiving: `postseal device receive` was stopped while it waited for the service"
+                self._home.conditions.report("receiving", "interrupted", text, RECEIVE_INTERRUPTED_ADVICE)
+
+        if not _programs:
+            with suppress(DeviceError):
+                start_timer(0, report).join(EXIT_WAIT_S)  # The interrupted code may hold a lock that `report` needs.
+        _exit_now(number, frame)
 
 
 def _receive_waiting(device: Device, handler: Handler, wait_s: int) -> int:
@@ -350,9 +366,9 @@ def _receive(args: Namespace) -> None:
         with Device(args.home) as device:
             _stay_connected(device, handler)
         return
-    signal.signal(signal.SIGTERM, partial(_exit_interrupted, home))
     connection = ExitStack()
-    with _ProgramDevice(args.home, connection) if args.exec else Device(args.home) as device:
+    with _SingleRun(args.home, connection, has_programs=bool(args.exec)) as device:
+        signal.signal(signal.SIGTERM, device.on_terminated)
         try:
             with connection:
                 if args.exec and signal.getsignal(signal.SIGINT) == signal.default_int_handler:
@@ -496,19 +512,6 @@ def _exit_now(number: int, _frame: object) -> NoReturn:
     for pid in list(_programs):
         system.kill_child(pid)
     os._exit(128 + number)
-
-
-def _exit_interrupted(home: Home, number: int, frame: object) -> NoReturn:
-    """Exit, and record why. A time limit may stop every run before a request ends, so no other condition shows it."""
-
-    def report() -> None:
-        if not (_programs or home.conditions.get("receiving")):
-            text = "receiving: `postseal device receive` was stopped while it waited for the service"
-            home.conditions.report("receiving", "interrupted", text, RECEIVE_INTERRUPTED_ADVICE)
-
-    with suppress(DeviceError):
-        start_timer(0, report).join(EXIT_WAIT_S)  # The interrupted code may hold a lock that `report` needs.
-    _exit_now(number, frame)
 
 
 def _stay_connected(device: Device, handler: Handler | None) -> None:

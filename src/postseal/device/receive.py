@@ -151,6 +151,11 @@ class Receiver:
         """Whether a handler is running."""
         return bool(self._watcher.running)
 
+    @property
+    def is_awaiting_response(self) -> bool:
+        """Whether a claim is in flight, and is not just waiting for a command."""
+        return uptime_s() >= self._claims.response_due_s
+
     def receive(
         self,
         handler: Handlers | None,
