@@ -171,6 +171,7 @@ def test_a_single_receive_succeeds_with_slow_handlers(plane: Plane, home: Path, 
         monkeypatch.setattr(receive, "uptime_s", uptime_s)
         plane.make_due()
 
+    monkeypatch.setattr(receive.Receiver, "start_with_one_command", lambda _: None)  # Both must share a lease.
     monkeypatch.setattr(own_device, "_print_received", take_long)
     monkeypatch.setattr(own_device.signal, "signal", lambda *_: None)
     monkeypatch.setattr(own_device, "time", SimpleNamespace(sleep=skip_wait))
