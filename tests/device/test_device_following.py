@@ -68,7 +68,7 @@ def test_a_sync_gives_up_if_another_sends_only_later_events(device: Device, othe
 def test_a_sync_succeeds_without_the_lock_once_others_have_sent_its_events(
     device: Device, other_sync: Follow, count: int
 ):
-    """Regression: of 20 parallel syncs, those that did not get the lock within 30 s failed with nothing pending."""
+    """Regression: a parallel sync that did not get the lock within 30 s failed with nothing pending."""
     send(device, *range(1, count + 1))
 
     def step() -> None:

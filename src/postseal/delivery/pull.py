@@ -169,7 +169,7 @@ class ClaimRepeated(Refused):
 
 
 class _HasLeft(Exception):
-    """Rolls back a claim in projects that the device has left. Its earlier credential still names them."""
+    """Rolls back a claim in projects that the device has left. The device's old credential still names them."""
 
     def __init__(self, projects: set[str]) -> None:
         self.projects = projects
