@@ -25,13 +25,11 @@ def ingest(found: Results) -> str:
         row("single requests on 64 connections", found["single_rate"], found["single_ratio"]),
     ]
     return (
-        f"`{found['command']}`, {found['cpus']} cores:\n\n"
         "| | envelopes/s | relative to pgbench |\n|---|---|---|\n" + "".join(lines) + "\n"
         "At half of those rates:\n\n"
-        "| | p50 | p99 | server CPU per envelope | PostgreSQL CPU |\n|---|---|---|---|---|\n"
+        "| | p50 | p99 |\n|---|---|---|\n"
         + "".join(
-            f"| {name} | {half[key]['p50_ms']:.0f} ms | {half[key]['p99_ms']:.0f} ms "
-            f"| {half[key]['server_cpu_us']:.0f} µs | {half[key]['postgres_cpu_us']:.0f} µs |\n"
+            f"| {name} | {half[key]['p50_ms']:.0f} ms | {half[key]['p99_ms']:.0f} ms |\n"
             for name, key in (("batches", "batch"), ("single requests", "single"))
         )
         + f"\nPeak memory: {found['server_rss_mib']} MiB in the largest server process, "
@@ -42,116 +40,41 @@ def ingest(found: Results) -> str:
 def feed(found: Results) -> str:
     """Format the results of `make bench-feed`."""
     return (
-        f"`{found['command']}`, {found['cpus']} cores:\n\n"
-        "| processes | requests | envelopes/s | with a reader | delay at the end | median delay at half load |\n"
-        "|---|---|---|---|---|---|\n"
+        "| requests | envelopes/s | median delay at half load |\n|---|---|---|\n"
         + "".join(
-            f"| {processes} | {load} | {each['alone']:,} | {each['followed']:,} | {each['behind_ms']} ms "
-            f"| {each['latency_ms']} ms |\n"
-            for processes, loads in found["processes"].items()
-            for load, each in loads.items()
+            f"| {load} | {each['followed']:,} | {each['latency_ms']} ms |\n"
+            for load, each in found["processes"]["2"].items()
         )
         + f"\nA reader that catches up gets {found['read_rate']:,} events per second.\n"
     )
 
 
-def large(found: Results) -> str:
-    """Format the results of `make bench-large`."""
-    pairs = (
-        ("ten thousand identities", "small", f"{found['identities']:,} identities", "large"),
-        ("no gaps", "no_gaps", "every second sequence missing", "gaps"),
-        ("sixteen streams", "many", "one hot stream", "one"),
-    )
-    return (
-        f"`{found['command']}`, {found['cpus']} cores:\n\n"
-        "| | envelopes/s | | envelopes/s | ratio |\n|---|---|---|---|---|\n"
-        + "".join(
-            f"| {first} | {found[f'{one}_rate']:,} | {second} | {found[f'{other}_rate']:,} "
-            f"| {found[f'{other}_ratio']} |\n"
-            for first, one, second, other in pairs
-        )
-    )
-
-
-def sweep(found: Results) -> str:
-    """Format the results of `make bench-sweep`."""
-    loads = sorted(each["load_average"] for side in found["rounds"].values() for each in side)
-    return (
-        f"`{found['command']}`, {found['cpus']} cores, other work on the machine (load average {loads[0]:.1f} to "
-        f"{loads[-1]:.1f}):\n\n"
-        f"| half of {found['top_rate']:,} envelopes/s, in batches of 100 | p50 | p99 |\n|---|---|---|\n"
-        f"| no sweep | {found['quiet_p50_ms']:.0f} ms | {found['quiet_p99_ms']:.0f} ms |\n"
-        f"| {found['swept_a_second']:,} payloads deleted per second | {found['sweeping_p50_ms']:.0f} ms "
-        f"| {found['sweeping_p99_ms']:.0f} ms |\n"
-        f"| ratio | | {found['p99_ratio']} |\n"
-    )
-
-
-def parts(found: Results) -> str:
-    """Format the results of `make bench-parts`."""
-    return (
-        f"`{found['command']}`, {found['cpus']} cores:\n\n"
-        "| step | µs per envelope |\n|---|---|\n"
-        + "".join(f"| {step} | {us:.0f} |\n" for step, us in found["us_an_envelope"].items())
-        + "\n| group size | CPU per envelope | commit time per envelope |\n|---|---|---|\n"
-        + "".join(
-            f"| {size} | {each['cpu_us']:.0f} µs | {each['until_certain_us']:.0f} µs |\n"
-            for size, each in found["groups"].items()
-        )
-    )
-
-
 def device(found: Results) -> str:
     """Format the results of `make bench-device`."""
-    send, sync, month = found["send"], found["sync"], found["month"]
+    send, month = found["send"], found["month"]
     return (
-        f"`{found['command']}`, {found['cpus']} cores:\n\n"
         "| `send` latency | p50 | p99 | peak memory |\n|---|---|---|---|\n"
         f"| empty outbox | {send['p50_ms']} ms | {send['p99_ms']} ms | {send['rss_mib']} MiB |\n"
         f"| {send['queued']:,} events pending | {send['queued_p50_ms']} ms | {send['queued_p99_ms']} ms "
         f"| {send['queued_rss_mib']} MiB |\n\n"
-        "| `sync`, one connection | events/s | time spent waiting for the service |\n|---|---|---|\n"
-        + "".join(
-            f"| {each['events']:,} events | {each['rate']:,} | {each['waited_for_the_service']:.0%} |\n"
-            for each in (sync, month)
-        )
+        f"`sync` uploads {month['events']:,} events at {month['rate']:,} per second.\n"
     )
-
-
-def payloads(found: Results) -> str:
-    """Format the results of `make bench` with `--payload-bytes`."""
-    lines = [
-        f"`{found['command']}`:\n",
-        "| | small, per second | large, text | ratio | large, numbers | ratio |",
-        "|---|---|---|---|---|---|",
-    ]
-    for name, key in (("batches", "batch"), ("single requests", "single")):
-        cells = [f"{found[each]['rate']:,.0f} | {found[f'{each}_ratio']}" for each in (f"text_{key}", f"numbers_{key}")]
-        lines.append(f"| {name} | {found[key]['rate']:,.0f} | {' | '.join(cells)} |")
-    return "\n".join(lines) + "\n"
 
 
 def enqueue(found: Results) -> str:
     """Enqueueing over HTTP."""
     names = {"single": "one by one", "batch": "100 for one device", "batch_to_100_devices": "100 for 100 devices"}
     return (
-        "| requests | deliveries/s | CPU per delivery, service and PostgreSQL |\n|---|---|---|\n"
-        + "".join(
-            row(name, found[key]["rate"], "{server_cpu_us} + {postgres_cpu_us} µs".format_map(found[key]))
-            for key, name in names.items()
-        )
+        "| requests | deliveries/s |\n|---|---|\n"
+        + "".join(f"| {name} | {found[key]['rate']:,} |\n" for key, name in names.items())
         + "\nA broadcast to 10,000 devices is accepted in {accepted_s} s and signed after {signed_s} s.\n"
     ).format_map(found["broadcast"])
 
 
 TABLES: Final[Mapping[str, Callable[[Results], str]]] = {
     "ingest": ingest,
-    "payloads": payloads,
     "feed": feed,
-    "parts": parts,
-    "large": large,
     "enqueue": enqueue,
-    "sweep": sweep,
     "device": device,
 }
 
