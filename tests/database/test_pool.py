@@ -284,6 +284,29 @@ async def test_a_tenant_uses_at_most_half_of_the_pool(database: Database) -> Non
     assert not database._shares._semaphores
 
 
+async def test_three_blocked_tenants_leave_a_connection_to_the_others(shared_access: Access) -> None:
+    """Their requests waited for row locks on all connections. Readiness failed, and other tenants had to wait."""
+    gates = {tenant: Gate() for tenant in ("acme", "globex", "initech")}
+    async with Database(shared_access.of(Part.DELIVERY), prepare=True) as database:
+        blocked = [
+            asyncio.create_task(database.transact(gate.wait, tenant=tenant))
+            for tenant, gate in gates.items()
+            for _ in range(8)
+        ]
+        try:
+            await until_async(lambda: sum(gate.inside for gate in gates.values()) >= 7)
+            assert not database.stats().waiting
+            await database.transact(pid, tenant="umbrella")
+            await database.transact(pid, tenant=None)
+            assert [gate.inside for gate in gates.values()] == [4, 2, 1]
+            gates["acme"].open.set()
+            await until_async(lambda: gates["globex"].inside + gates["initech"].inside >= 5)
+        finally:
+            for gate in gates.values():
+                gate.open.set()
+            await asyncio.gather(*blocked)
+
+
 async def test_waiting_for_a_connection_share_times_out(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "_shares", Shares(1, wait_s=0.1))
     gate = Gate()
@@ -323,10 +346,11 @@ async def test_a_frozen_connection_does_not_stop_the_lookup_of_credentials(
         await until_async(lambda: ingest.stats().idle == ingest.stats().connections)
 
 
+@pytest.mark.parametrize("limit", [1, 2], ids=["waits for the limit", "waits for the total"])
 @pytest.mark.parametrize("after_steps", range(6))
-async def test_a_cancelled_caller_releases_its_share(after_steps: int) -> None:
+async def test_a_cancelled_caller_releases_its_share(after_steps: int, limit: int) -> None:
     """Covers cancellation before, during and after acquisition."""
-    held = Shares(1, wait_s=5)
+    held = Shares(limit, wait_s=5, total=2)
 
     async def hold(work: Callable[[], Awaitable[object]]) -> None:
         async with held.permit("acme"):
@@ -342,6 +366,7 @@ async def test_a_cancelled_caller_releases_its_share(after_steps: int) -> None:
     second.cancel()
     await asyncio.wait({first, second})
     await hold(lambda: asyncio.sleep(0))
+    assert (held._held, held._waiting) == ({}, {})
 
 
 async def test_a_connection_is_not_closed_while_its_interrupted_work_runs(single: Database):

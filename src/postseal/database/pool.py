@@ -1,8 +1,10 @@
 """Connection pools, one database role each, for everything except group commits."""
 
 import asyncio
+import math
 import os
 import re
+from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -194,10 +196,16 @@ async def connect(conninfo: str, *, prepare: bool) -> Session:
 
 
 class Shares:
-    """A concurrency limit per tenant, so that one tenant's slow requests cannot use up a shared resource."""
+    """A concurrency limit per tenant, so that one tenant's slow requests cannot use up a shared resource.
 
-    def __init__(self, limit: int, *, wait_s: float) -> None:
+    Of `total` permits, a tenant also holds at most as many as it leaves free. Its first permit is always granted.
+    """
+
+    def __init__(self, limit: int, *, wait_s: float, total: float = math.inf) -> None:
         self._limit = limit
+        self._total = total
+        self._held = Counter[str]()
+        self._waiting: dict[asyncio.Event, str] = {}
         self._wait_s = wait_s
         self._semaphores = WeakValueDictionary[str, FairSemaphore]()  # kept alive by holders and waiters
 
@@ -214,9 +222,27 @@ class Shares:
                     # Queued requests must pause too. Otherwise the tenant stays busy and its new requests never start.
                     if await held.enter_async_context(semaphore) and current_caller.get():
                         await pause_if_busy(tenant)
+                    self._waiting[granted := asyncio.Event()] = tenant
+                    held.callback(self._release, granted, tenant)
+                    self._grant()
+                    await granted.wait()
             except TimeoutError:
                 raise Unavailable(SHARE_USED) from None
             yield
+
+    def _grant(self) -> None:
+        free = self._total - self._held.total()
+        for granted, tenant in list(self._waiting.items()):
+            if tenant not in self._held or self._held[tenant] + 1 <= free - 1:
+                del self._waiting[granted]
+                self._held[tenant] += 1
+                free -= 1
+                granted.set()
+
+    def _release(self, granted: asyncio.Event, tenant: str) -> None:
+        if self._waiting.pop(granted, None) is None:
+            self._held -= Counter([tenant])  # This form removes a count of zero.
+            self._grant()
 
 
 class _Pool(AsyncConnectionPool[Session]):
@@ -229,7 +255,7 @@ class Database:
     """A connection pool. Enter it to open it. Every call is one transaction with a deadline."""
 
     def __init__(self, conninfo: str, *, prepare: bool, size: int = POOL_SIZE) -> None:
-        self._shares = Shares(max(1, size // TENANT_SHARES), wait_s=POOL_WAIT_S)
+        self._shares = Shares(max(1, size // TENANT_SHARES), wait_s=POOL_WAIT_S, total=size)
         self._conninfo = conninfo
         self.keeps_sessions = prepare
         """False if the settings say that a pooler in transaction mode may share server sessions."""
