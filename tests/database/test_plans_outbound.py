@@ -65,6 +65,7 @@ from postseal.delivery.relay import (
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.store import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
+from postseal.fleet.health import FIND_PAGE, REJECTS_COMMANDS, find_among
 from postseal.ingest.store import FIND_ADDRESSEE
 
 FILL = """
@@ -160,6 +161,7 @@ DEAD = ("settlements_dead", {"tenant", "project", "settled_at", "stream", "seque
 DEAD_BY_CODE = "settlements_dead_by_code"
 DEAD_IN_PERIOD = {"tenant", "project", "settled_at"}
 DEAD_OF_ONE = ("settlements_dead_by_stream", {"tenant", "stream", "settled_at", "sequence"})
+DEAD_BY_BOTH = "settlements_dead_by_stream_and_code"
 NEXT_STREAM = {"tenant", "stream"}
 FOUND_IN = [HEALTH, NAME, DELIVERY, QUEUE, SETTLEMENT]
 BEHIND = {"tenant", "stream", "sequence", "destination"}
@@ -202,6 +204,12 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("page", PAGE["project"], [DEAD, DELIVERY, DESTINATION]),
     ("page of one", PAGE["destination"], [NAME, DEAD_OF_ONE, DELIVERY, DESTINATION]),
     ("page by code", PAGE["code"], [(DEAD_BY_CODE, {*DEAD[1], "code"}), DELIVERY, DESTINATION]),
+    ("page of one by code", PAGE["both"], [NAME, (DEAD_BY_BOTH, {*DEAD_OF_ONE[1], "code"}), DELIVERY, DESTINATION]),
+    (
+        "count of one by code",
+        COUNT["both"],
+        [("destinations_pkey", {"tenant"}), (DEAD_BY_BOTH, {"tenant", "stream", "code", "settled_at"})],
+    ),
     ("count", COUNT["project"], [("projects_pkey", {"tenant"}), (DEAD[0], DEAD_IN_PERIOD)]),
     ("count by code", COUNT["code"], [("projects_pkey", {"tenant"}), (DEAD_BY_CODE, {*DEAD_IN_PERIOD, "code"})]),
     (
@@ -334,6 +342,12 @@ def test_tenants_with_intents_are_found_by_index(database: Access):
     plan = planned(database, TENANTS_WITH_INTENTS)
     probes = [(node["Index Name"], columns_of(node["Index Cond"])) for node in plan.nodes if "Index Name" in node]
     assert in_order(probes) == in_order([NEW_INTENTS, RETRIES])
+
+
+def test_rejected_commands_are_found_by_their_code(database: Access):
+    for statement in (FIND_PAGE.replace("{query}", REJECTS_COMMANDS), find_among(REJECTS_COMMANDS)):
+        [node] = [each for each in planned(database, statement).nodes if each.get("Relation Name") == "settlements"]
+        assert (node["Index Name"], columns_of(node["Index Cond"])) == (DEAD_BY_BOTH, {"tenant", "stream", "code"})
 
 
 def test_locks_are_taken_in_order(database: Access):

@@ -11,10 +11,10 @@ import pytest
 from fleet import as_owner, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery.dead_letters import DeadLettersQuery, list_dead_letters
+from postseal.delivery.dead_letters import DeadFilter, DeadLettersQuery, count_dead_letters, list_dead_letters
 from postseal.feed import streams, subscriptions, webhooks
 from postseal.feed.subscriptions import SubscriptionQuery
-from postseal.fleet.health import DeviceQuery, list_devices
+from postseal.fleet.health import DeviceQuery, DeviceStatus, list_devices
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.feed import FeedKey
 from postseal.registry.keys import KeysQuery, list_keys
@@ -23,7 +23,7 @@ from postseal.settings import Settings
 
 pytestmark = pytest.mark.anyio
 
-TABLES = ["identities", "payloads", "feed_ranges", "keys", "key_uses", "streams"]
+TABLES = ["identities", "payloads", "feed_ranges", "keys", "key_uses", "streams", "settlements"]
 GROWN_ROWS = 2000
 BEGIN = """
 INSERT INTO tenants VALUES ('acme');
@@ -137,3 +137,45 @@ async def test_a_page_of_devices_does_not_probe_every_project_for_each_device(ac
 
 async def test_a_page_of_dead_letters_does_not_probe_every_destination(access: Access):
     assert await count_probes(access, list_dead_letters, DeadLettersQuery()) < 200
+
+
+# Each device has 1,000 dead letters with another code. The first device has also rejected a command, halfway through.
+DEAD_LETTERS = """
+INSERT INTO destinations (tenant, project, destination, mode, max_pending, highest)
+    SELECT tenant, project, producer, 'pull', 1, 1000 FROM streams;
+INSERT INTO destination_health (tenant, stream) SELECT tenant, stream FROM destinations;
+INSERT INTO deliveries
+    SELECT tenant, stream, n, gen_random_uuid(), gen_random_uuid(), 'key:' || n, sha256(''), sha256(''), '', now()
+    FROM destinations, generate_series(1, 1000) AS n;
+INSERT INTO settlements (tenant, stream, sequence, state, code, project, attempt, attempt_limit)
+    SELECT tenant, stream, n, 'dead',
+           CASE WHEN (destination, n) = ('device-1', 500) THEN 'rejected' ELSE 'lease_expired' END, project, 1, 8
+    FROM destinations, generate_series(1, 1000) AS n ORDER BY n;
+"""
+
+
+@pytest.mark.parametrize("analyse", ["", "ANALYZE"], ids=["never analysed", "analysed"])
+@pytest.mark.parametrize(
+    ("operation", "query", "found", "max_rows"),
+    [
+        # The page also counts the dead letters of the device that it lists.
+        (list_devices, DeviceQuery(status=DeviceStatus.REFUSING), 1, 1100),
+        (list_dead_letters, DeadLettersQuery(destination="device-1", code="rejected"), 1, 100),
+        (list_dead_letters, DeadLettersQuery(destination="device-2", code="rejected"), 0, 100),
+        (count_dead_letters, DeadFilter(destination="device-1", code="rejected"), 1, 100),
+    ],
+    ids=["refusing devices", "page", "empty page", "count"],
+)
+async def test_a_search_for_a_code_skips_a_destinations_other_dead_letters(
+    access: Access, analyse: str, operation: Operation[Any, Any], query: Any, found: int, max_rows: int
+):
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE settlements SET (autovacuum_enabled = false)")
+        owner.execute(f"{BEGIN} {GROW.format(first=1, last=3)} {DEAD_LETTERS} {analyse}".encode())
+        owner.execute("SELECT pg_stat_force_next_flush()")
+    async with Database(access.of(Part.ADMIN), prepare=True, size=1) as pool:
+        before = await count_rows_read(access, pool)
+        result = await operation(local_operator(pool), query)
+        after = await count_rows_read(access, pool)
+    assert (result.count if operation is count_dead_letters else len(result.items)) == found
+    assert after["settlements"] - before["settlements"] < max_rows

@@ -64,7 +64,7 @@ Budget = Annotated[
     Annotated[int, Meta(ge=1, le=MAX_ATTEMPTS)] | None,
     doc("Additional attempts. Default: as many as a new delivery has."),
 ]
-Index = Literal["project", "code", "destination"]
+Index = Literal["project", "code", "destination", "both"]
 """A statement that filters dead letters has a variant for each index, because a generic plan cannot choose."""
 
 
@@ -85,7 +85,9 @@ class DeadFilter(Request):
 
     @property
     def index(self) -> Index:
-        """The index of the destination or the code, if the filter names one. Otherwise the index of the project."""
+        """The index of the destination, the code or both, if the filter names them. Otherwise the project's."""
+        if self.destination and self.code:
+            return "both"
         return "destination" if self.destination else "code" if self.code else "project"
 
 
@@ -98,14 +100,15 @@ _IN_PERIOD: LiteralString = """
     s.settled_at >= coalesce(%(since)s::timestamptz, '-infinity')
     AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
 """
-_MATCHES: LiteralString = f"s.state = 'dead' AND {_IN_PERIOD} AND (%(code)s::text IS NULL OR s.code = %(code)s)"
-# Only dead letters have a code. The condition omits `state = 'dead'`, so only the index by code fits.
-_HAS_CODE: LiteralString = f"length(s.code) > 0 AND s.code = %(code)s AND {_IN_PERIOD}"
+_MATCHES: LiteralString = f"s.state = 'dead' AND {_IN_PERIOD}"
+# This condition omits `state = 'dead'`. Each variant adds the condition of one index by code, so only that index fits.
+_HAS_CODE: LiteralString = f"s.code = %(code)s AND {_IN_PERIOD}"
 # A named destination costs one index probe, however many dead letters other destinations have.
 _IN_DESTINATIONS: LiteralString = """
 FROM destinations d
 CROSS JOIN LATERAL (
-    SELECT FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream AND {matches} LIMIT %(most)s
+    SELECT FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream AND {matches}
+    ORDER BY s.settled_at LIMIT %(most)s
 ) AS dead
 WHERE {scope}
 """.replace("{scope}", IN_SCOPE)
@@ -127,8 +130,9 @@ def _variants(
     """Build a statement for each index, from its FROM clauses without and with a destination."""
     return {
         "project": template.replace("{from}", projects).replace("{matches}", _MATCHES),
-        "code": template.replace("{from}", projects).replace("{matches}", _HAS_CODE),
+        "code": template.replace("{from}", projects).replace("{matches}", f"length(s.code) > 0 AND {_HAS_CODE}"),
         "destination": template.replace("{from}", destination).replace("{matches}", _MATCHES),
+        "both": template.replace("{from}", destination).replace("{matches}", f"length(s.project) > 0 AND {_HAS_CODE}"),
     }
 
 
@@ -200,7 +204,7 @@ class DeadLetterList(Result):
     next: str | None
 
 
-# Rows come in index order. Two indexes start with the project, the third with the destination's stream.
+# Rows come in index order. Two indexes start with the project, the others with the destination's stream.
 _FILTER: LiteralString = "FROM settlements s WHERE s.tenant = %(tenant)s AND {matches}"
 _OF_PROJECT: LiteralString = f"""{_FILTER}
   AND s.project = %(project)s AND (s.settled_at, s.stream, s.sequence) > (%(settled_at)s, %(stream)s, %(sequence)s)
@@ -355,8 +359,8 @@ SCAN = _filtered(
 SELECT settled_at, stream, sequence, matches, wanted FROM (
     SELECT s.settled_at, s.stream, s.sequence,
            row_number() OVER so_far AS ordinal, lead(false, 1, true) OVER so_far AS is_last,
-           count(*) FILTER (WHERE %(wanted_code)s::text IS NULL OR s.code = %(wanted_code)s) OVER so_far AS wanted,
-           (%(wanted_code)s::text IS NULL OR s.code = %(wanted_code)s)
+           count(*) FILTER (WHERE %(code)s::text IS NULL OR s.code = %(code)s) OVER so_far AS wanted,
+           (%(code)s::text IS NULL OR s.code = %(code)s)
            AND (NOT %(needs_payload)s::boolean OR true {has_payload}) AS matches
     {from}
     WINDOW so_far AS (ORDER BY s.settled_at, s.stream, s.sequence ROWS UNBOUNDED PRECEDING)
@@ -395,7 +399,7 @@ class Scan:
         time, stream, sequence = self.after or (values["since"] or EPOCH, 0, 0)
         # The index scan may start at `since` instead of the position, so both advance.
         values |= {"since": time, "settled_at": time, "stream": stream, "sequence": sequence, "until": self.until}
-        values |= {"code": None, "wanted_code": filters.code, "rows": min(limit, MAX_CHANGED)}
+        values |= {"rows": min(limit, MAX_CHANGED)}
         scan = SCAN["destination" if filters.destination else "project"]
         rows = await (await execute_indexed(connection, scan, values)).fetchall()
         self.is_done = not rows

@@ -86,15 +86,19 @@ SELECT device, project FROM presence
 WHERE tenant = %(tenant)s
   AND (rejected > 0 OR (reported_at IS NULL AND refused > 0 AND day = (now() AT TIME ZONE 'UTC')::date))
 """
+# The condition on the project selects `settlements_dead_by_stream_and_code`.
 REJECTS_COMMANDS: LiteralString = """
 SELECT d.destination, scope.project FROM unnest(%(scope)s::text[]) AS scope (project)
 CROSS JOIN LATERAL (
     SELECT * FROM destinations WHERE tenant = %(tenant)s AND project = scope.project ORDER BY destination
 ) AS d
 WHERE mode = 'pull' AND highest > 0
-  AND (SELECT true FROM settlements s
-       WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.state = 'dead' AND s.code IN ('rejected', 'invalid')
-       ORDER BY s.settled_at DESC LIMIT 1)
+  AND (SELECT true FROM (VALUES ('rejected'), ('invalid')) AS refusal (code)
+       CROSS JOIN LATERAL (
+           SELECT FROM settlements s
+           WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.code = refusal.code AND length(s.project) > 0
+           ORDER BY s.settled_at LIMIT 1
+       ) AS dead LIMIT 1)
 """
 # A device renews its credential when a third of the lifetime is left, so a healthy device never gets this far.
 EXPIRES_SOON: LiteralString = """

@@ -871,9 +871,11 @@ CREATE TABLE settlements (
 );
 CREATE INDEX settlements_dead ON settlements (tenant, project, settled_at, stream, sequence) WHERE state = 'dead';
 CREATE INDEX settlements_dead_by_stream ON settlements (tenant, stream, settled_at, sequence) WHERE state = 'dead';
--- Only dead letters have a code. The condition reserves the index for the statements that repeat it.
+-- Only dead letters have a code and a project. Each condition reserves its index for the statements that repeat it.
 CREATE INDEX settlements_dead_by_code ON settlements (tenant, project, code, settled_at, stream, sequence)
     WHERE length(code) > 0;
+CREATE INDEX settlements_dead_by_stream_and_code ON settlements (tenant, stream, code, settled_at, sequence)
+    WHERE length(project) > 0;
 ALTER TABLE settlements ADD PRIMARY KEY (tenant, stream, sequence);
 CREATE INDEX settlements_without_expiry ON settlements (settled_at) WHERE NOT has_expiry;
 GRANT SELECT, INSERT, UPDATE (state, code, project, has_expiry), DELETE ON settlements TO {prefix}_admin;
