@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -219,6 +220,25 @@ async def test_a_claim_is_filled_from_first_attempts_and_retries(access: Access,
             assert sum(lease.attempt == 1 for lease in some) >= min(first_left, most // 2)
         leases += some
     assert stages(access) == {"leased": 50}
+
+
+async def test_a_long_poll_tries_a_project_that_the_device_has_left_only_once(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """Each poll leased the project's command and rolled back."""
+    current, left = pull_destination(access), pull_destination(access, project="gemini", queued=1)
+    sql(
+        access,
+        "INSERT INTO devices (tenant, device, account, left_projects) VALUES ('acme', 'device-01', 'o', '{gemini}')",
+    )
+    monkeypatch.setattr("postseal.delivery.pull.POLL_INTERVAL_S", 0.001)
+    pulling = pulling_on(database)
+    monkeypatch.setattr(pulling, "_claim_once", polls := AsyncMock(wraps=pulling._claim_once))
+    waiting = asyncio.create_task(pulling.claim(caller(current, "apollo", "gemini"), NUMBER, wait_s=LONG_S))
+    await until_async(lambda: polls.call_count > 5)
+    fill(access, current, 1)
+    assert [lease.project for lease in await waiting] == ["apollo"]
+    assert sum(left.stream in each.args[1] for each in polls.call_args_list) == 1
 
 
 async def test_a_long_poll_returns_when_a_delivery_arrives(

@@ -262,6 +262,7 @@ class PullQueue:
         self._take_permit(caller)
         deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)
         lease = partial(self._claim_once, number, limit=limit, token=token)
+        skip = set(skip)
         if wait_s <= 0:
             return await self._claim(caller, skip, deadline_s, lease)
         with self._waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}") as waiter:
@@ -340,7 +341,7 @@ class PullQueue:
     async def _claim(
         self,
         caller: VerifiedIdentity,
-        skip: Collection[str],
+        skip: set[str],
         deadline_s: float,
         lease: Callable[[Sequence[int]], Awaitable[Claimed]],
     ) -> list[Lease]:
@@ -357,7 +358,8 @@ class PullQueue:
             except _HasLeft as error:
                 if error.projects.issubset(skip):  # The cached stream ids are from before a restore.
                     return []
-                return await self._claim(caller, {*skip, *error.projects}, deadline_s, lease)
+                skip |= error.projects  # The later polls of this claim skip them too.
+                return await self._claim(caller, skip, deadline_s, lease)
             self._reports.add_ended(caller.tenant, claimed)
             if claimed.leases or not claimed.ended or self._waiters.has_ended or self._clock() >= deadline_s:
                 # The stream ids are cached, and a restore can give them to another device.
