@@ -276,6 +276,7 @@ async def test_processes_leave_an_old_primary_that_still_answers(pair: Pair, mon
 
         assert await choose("a,lost") == old
         del addresses["lost"]
+        await asyncio.sleep(2 * session.COMPARE_EVERY_S)  # An incomplete comparison is not repeated any sooner.
         monkeypatch.setattr(session.Session, "_last_endpoint", ("a", old, "127.0.0.1"))
         assert await choose("a,lost") == new
     async with stale_pooler(pair[0]) as old, stale_pooler(pair[1]) as new:
