@@ -74,6 +74,8 @@ class Broker:
     """A nats-server with the documented configuration."""
 
     def __init__(self, folder: Path) -> None:
+        self.program = shutil.which("nats-server", path=os.environ["PATH"] + ":/usr/sbin") or ""
+        assert self.program, "Install nats-server."
         self.port, self.store, self.config = free_port(), folder / "jetstream", folder / "nats.conf"
         self.url, self.device_url = (f"nats://{user}:secret@127.0.0.1:{self.port}" for user in ("service", "device"))
         self.config.write_text(f"""
@@ -85,9 +87,7 @@ class Broker:
 
     def start(self) -> None:
         """Start the server and wait for its port."""
-        program = shutil.which("nats-server", path=os.environ["PATH"] + ":/usr/sbin")
-        assert program, "Install nats-server."
-        self.process = subprocess.Popen([program, "-c", self.config])
+        self.process = subprocess.Popen([self.program, "-c", self.config])
         until(self._is_listening)
 
     def _is_listening(self) -> bool:
