@@ -43,6 +43,7 @@ def plane(service: Plane) -> Plane:
 def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make devices retry immediately after a failure, and keep a slow machine from changing their behaviour."""
     monkeypatch.setattr(client, "MAX_SKEW_S", 600)
+    monkeypatch.setattr(client, "FIRST_CLAIM_WAIT_S", 0.0)
     monkeypatch.setattr(client, "UPLOAD_POLL_S", 600.0)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 600.0)
     monkeypatch.setattr(batches, "MAX_QUEUE_S", 600.0)

@@ -310,8 +310,8 @@ def test_immediate_empty_claims_cause_no_busy_loop(device: Device, monkeypatch: 
         device._workers.receiver, "receive", lambda *_, **__: claims_s.append(time.monotonic()) or ReceiveReport()
     )
     with device.connected(print):
-        until(lambda: len(claims_s) >= 3)
-    assert claims_s[2] - started_s > 0.15
+        until(lambda: len(claims_s) >= 4)
+    assert claims_s[3] - started_s > 0.15
 
 
 LISTS_IMPORTS = """

@@ -54,10 +54,6 @@ REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
 RECEIVE_SUBJECTS = ("signing keys", "destination", "commands of ", "failed command ", "program in ", "results")
-RECEIVE_INTERRUPTED_ADVICE = (
-    "The next run retries. If this persists, check the network, and allow a run two minutes."
-    " A large command on a slow link can need ten minutes."
-)
 LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
@@ -330,16 +326,10 @@ class _SingleRun(Device):
         return super()._receive(handler, on_slow=self._on_slow, **options)
 
     def on_terminated(self, number: int, frame: object) -> NoReturn:
-        """Exit, and record why. A time limit may stop every run before its claim times out and shows a fault."""
-
-        def report() -> None:
-            if self._workers.receiver.is_awaiting_response and not self._home.conditions.get("receiving"):
-                text = "receiving: `postseal device receive` was stopped while it waited for the service"
-                self._home.conditions.report("receiving", "interrupted", text, RECEIVE_INTERRUPTED_ADVICE)
-
-        if not _programs:
-            with suppress(DeviceError):
-                start_timer(0, report).join(EXIT_WAIT_S)  # The interrupted code may hold a lock that `report` needs.
+        """Exit, and record a claim that was in flight."""
+        if not _programs and (receiver := self._workers.receiver).is_awaiting_response:
+            with suppress(DeviceError):  # The interrupted code may hold a lock that the report needs.
+                start_timer(0, receiver.report_interruption, "`postseal device receive` was stopped").join(EXIT_WAIT_S)
         _exit_now(number, frame)
 
 

@@ -44,6 +44,7 @@ IDLE_SYNC_S: Final = 60.0
 ERROR_PAUSE_S: Final = 60.0  # The longest pause after an error that may need a person.
 DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
 SHUTDOWN_GRACE_S: Final = 3.0
+FIRST_CLAIM_WAIT_S: Final = 15.0  # If the service responds, a block may last this long for its first commands.
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
 UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `receive` uploads.
 MAX_CLAIM_SHARE: Final = 0.25  # The share of the time that these claims may take, because the link may be slow.
@@ -379,7 +380,8 @@ class Device:
     def connected(self, handler: Handlers | None = None) -> AbstractContextManager[object]:
         """Send in the background during the block. With `handler`, also handle commands, one per project at a time.
 
-        Leaving the block waits for the handlers, and a few seconds for pending events. Forked children get no threads.
+        Leaving the block waits for the handlers, and a few seconds for pending events. A short block also waits for
+        its first claim, so that a waiting command runs. Forked children get no threads.
         Raises DeviceError if the process cannot start a thread or open a file.
         """
         try:
@@ -390,15 +392,28 @@ class Device:
 
     def _connect(self, handler: Handlers | None) -> Callable[[], None]:
         """Start the threads, and return the function that ends them."""
-        background, receiver = _Background(self._wakeup, self._store), None
+        background, receiver, started_s = _Background(self._wakeup, self._store), None, time.monotonic()
+        if handler is None or FileLock(self._home.root / "receiving").is_held():
+            background.served.set()
+
+        def limit_s() -> float:
+            return started_s + FIRST_CLAIM_WAIT_S * (self._workers.session.last_response.at_s > started_s)
 
         def disconnect() -> None:
-            self._store.is_stopping = True
-            background.draining.set()
+            self._store.is_stopping, until_s = True, time.monotonic() + SHUTDOWN_GRACE_S
+            try:
+                while receiver and receiver.is_alive() and not background.served.wait(0.05):
+                    if time.monotonic() > max(until_s, limit_s()):
+                        self._workers.receiver.report_interruption("a `connected()` block ended")
+                        break
+            finally:
+                background.draining.set()
             self._workers.receiver.abort_downloads()
             while receiver and receiver.is_alive() and self._workers.receiver.is_handling:
                 receiver.join(0.05)
-            _join(receiver, lambda: self._workers.receiver.find_connection() or self._workers.down)
+            if background.served.is_set():  # The commands must still be settled.
+                until_s = max(time.monotonic() + SHUTDOWN_GRACE_S, limit_s())
+            _join(receiver, lambda: self._workers.receiver.find_connection() or self._workers.down, until_s)
             background.flushing.set()
             _wake(self._wakeup)
             sender.join(SHUTDOWN_GRACE_S)
@@ -406,7 +421,8 @@ class Device:
                 background.aborting.set()
                 sender.join()
                 self._report_interruption()
-            _join(self._workers.upkeep.thread, lambda: self._workers.upkeep.http, background.aborting.set)
+            until_s = time.monotonic() + SHUTDOWN_GRACE_S
+            _join(self._workers.upkeep.thread, lambda: self._workers.upkeep.http, until_s, background.aborting.set)
             self._store.is_stopping = False
 
         sender = background.start(partial(background.send, self._sync, lambda: self._workers.syncer, self.outbox))
@@ -476,12 +492,11 @@ def _wake(wakeup: threading.Lock) -> None:
 
 
 def _join(
-    thread: threading.Thread | None, http: Callable[[], HttpClient], on_timeout: Callable[[], None] = lambda: None
+    thread: threading.Thread | None, http: Callable[[], HttpClient], until_s: float, on_late: Callable[[], Any] = bool
 ) -> None:
-    deadline_s = time.monotonic() + SHUTDOWN_GRACE_S
     while thread and thread.is_alive():
-        if is_late := time.monotonic() > deadline_s:
-            on_timeout()
+        if is_late := time.monotonic() > until_s:
+            on_late()
             if http().connection.is_connecting:
                 break  # Connecting cannot be aborted. The thread exits by itself afterwards.
         http().abort(only_long_poll=not is_late)
@@ -543,6 +558,8 @@ class _Background:
     def __init__(self, wakeup: threading.Lock, store: Store) -> None:
         self._wakeup, self._store, self._disk_backoff = wakeup, store, Backoff()
         self._sending_keyid: str | None = None  # The key at the start of the latest sync.
+        self._has_backlog = True  # No claim was empty yet.
+        self.served = threading.Event()  # The first claim has started a handler, or has ended without one.
         self.draining = threading.Event()  # Start no new work.
         self.flushing = threading.Event()  # No handler is running, so no more results follow.
         self.aborting = threading.Event()  # Abandon the work in flight.
@@ -611,6 +628,7 @@ class _Background:
 
     def receive(self, receive: Callable[..., ReceiveReport], handler: Handlers) -> bool:
         def handle(command: Command) -> object:
+            self.served.set()
             try:
                 return dispatch(handler, command)
             except Exception:
@@ -618,9 +636,14 @@ class _Background:
             except BaseException as error:  # SystemExit would end only this thread, not the program.
                 raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
-        started_s = time.monotonic()
-        receive = partial(receive, handle, wait_s=MAX_WAIT_S, stop=self.draining, in_threads=True)
-        if not self.draining.is_set() and not receive().claimed:
+        # A shutdown aborts a long poll at once, and a command in its response loses an attempt.
+        started_s, had_backlog = time.monotonic(), self._has_backlog
+        try:
+            report = receive(handle, wait_s=0 if had_backlog else MAX_WAIT_S, stop=self.draining, in_threads=True)
+        finally:
+            self.served.set()
+        self._has_backlog &= report.claimed > 0
+        if not (had_backlog or report.claimed):
             self.draining.wait(started_s + POLL_S - time.monotonic())  # A busy service ends long polls immediately.
         return False
 

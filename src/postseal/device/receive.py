@@ -61,6 +61,10 @@ SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are 
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
+INTERRUPTED_ADVICE: Final = (
+    "The next run retries. If this persists, check the network, and allow a run two minutes."
+    " A large command on a slow link can need ten minutes."
+)
 
 _Ended = tuple[str, Claim | None]  # A thread's project, and the claim that it has downloaded.
 
@@ -178,7 +182,8 @@ class Receiver:
             first = self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload, on_slow=on_slow)
             if first.claimed:
                 return first
-        report, is_short_poll = report or ReceiveReport(), in_threads and uptime_s() < self._claims.short_polls_until_s
+        report = report or ReceiveReport()
+        is_short_poll = in_threads and wait_s > 0 and uptime_s() < self._claims.short_polls_until_s
         if self._settlements.unconfirmed and FileLock(self._home.root / "receiving").is_held():
             self._settlements.repeat_without_lock()  # The process that has taken the lock does not know them.
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
@@ -209,6 +214,12 @@ class Receiver:
         if is_short_poll and not report.claimed:
             stop.wait(SHORT_POLL_PAUSE_S)
         return report
+
+    def report_interruption(self, cause: str) -> None:
+        """Record that a claim is abandoned. A time limit may end every run before a timeout shows a fault."""
+        if not self._conditions.get("receiving"):
+            text = f"receiving: {cause} while it waited for the service"
+            self._conditions.report("receiving", "interrupted", text, INTERRUPTED_ADVICE)
 
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.

@@ -1,0 +1,119 @@
+"""A job that runs only briefly gets its commands and uploads their results, or its status says why not."""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+
+import pytest
+from hostile import between, forward, listening
+from plane import Opened, Plane, set_url
+
+from postseal.device import Command, Device, client
+from until import WAIT_LIMIT_S, until
+
+PROJECTS = ("apollo", "zeus")
+Proxy = Callable[[Callable[[bytes], bytes | None]], None]
+
+
+@pytest.fixture
+def plane(service: Plane) -> Plane:
+    return service.with_tenant(*PROJECTS)
+
+
+@pytest.fixture
+def home(plane: Plane, tmp_path: Path) -> Path:
+    plane.enrol(tmp_path / "home", "sensor", *PROJECTS)
+    return tmp_path / "home"
+
+
+@pytest.fixture
+def may_end() -> threading.Event:
+    """Ends the requests that a proxy holds back."""
+    return threading.Event()
+
+
+@pytest.fixture
+def proxy(plane: Plane, device: Device, may_end: threading.Event) -> Iterator[Proxy]:
+    """Puts a function between the device and the service."""
+    with ExitStack() as held:
+        yield lambda intercept: set_url(
+            device, f"http://127.0.0.1:{held.enter_context(listening(between(plane.url, intercept)))}"
+        )
+        may_end.set()
+
+
+def codes(device: Device) -> list[str]:
+    return [each.code for each in device.status().conditions if each.subject != "sending"]
+
+
+def test_a_block_that_ends_during_its_first_claim_runs_the_command(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: each block aborted the claim, so the command lost an attempt in every run and never ran."""
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.0)
+    monkeypatch.setattr(client, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
+    is_leased, handled = threading.Event(), list[Command]()
+
+    def delay(request: bytes) -> bytes:
+        if b'"envelope"' in (response := forward(plane.url, request)) and not is_leased.is_set():
+            is_leased.set()
+            until(lambda: device._store.is_stopping)
+        return response
+
+    plane.deliver("sensor")
+    proxy(delay)
+    with device.connected(handled.append):
+        until(is_leased.is_set)
+    assert (len(handled), codes(device)) == (1, [])
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+
+
+def test_empty_blocks_work_off_a_queue_without_losing_attempts(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    plane.deliver("sensor", 3, attempt_limit=1)
+    for _ in range(3):
+        plane.make_due()
+        with opened(home).connected(lambda _: None):
+            pass
+    assert plane.states("sensor") == ["delivered"] * 3
+
+
+def test_a_block_starts_no_long_poll_while_commands_wait(plane: Plane, device: Device, proxy: Proxy):
+    """Leaving the block aborts a long poll, and a command in its response loses an attempt."""
+    waiting = list[int]()
+    plane.deliver("sensor", 3)
+    proxy(lambda request: waiting.append(plane.states("sensor").count("pending")) if b'"wait":10' in request else None)
+    with device.connected(lambda _: None):
+        until(lambda: waiting)
+    plane.deliver("sensor")  # This ends the long poll in the proxy.
+    assert waiting[0] == 0
+
+
+@pytest.mark.parametrize("path", [b"/v1/", b"/claim"], ids=["silent service", "slow claim"])
+def test_a_block_that_cannot_wait_for_its_first_claim_says_so(
+    device: Device, proxy: Proxy, may_end: threading.Event, monkeypatch: pytest.MonkeyPatch, path: bytes
+):
+    """Only a service that responds extends the wait."""
+    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(client, "FIRST_CLAIM_WAIT_S", 3_600.0 if path == b"/v1/" else 0.0)
+    held = list[bytes]()
+    proxy(lambda request: held.append(request) or (may_end.wait() and b"") if path in request else None)
+    with device.connected(print):
+        until(lambda: held)
+    assert codes(device) == ["interrupted"]
+
+
+@pytest.mark.parametrize("state", ["idle", "offline", "another process receives"])
+def test_a_block_without_commands_ends_at_once(device: Device, monkeypatch: pytest.MonkeyPatch, state: str):
+    for name in ("SHUTDOWN_GRACE_S", "FIRST_CLAIM_WAIT_S"):
+        monkeypatch.setattr(client, name, 3_600.0)
+    monkeypatch.setattr("postseal.device.home.LOCK_TIMEOUT_S", 3_600.0)
+    if state == "offline":
+        set_url(device, "http://127.0.0.1:1")
+    with device._home.lock("receiving") if state.startswith("another") else nullcontext(), device.connected(print):
+        pass
+    assert codes(device) == ["unreachable"] * (state == "offline")
