@@ -14,7 +14,7 @@ from plane import Opened, Plane, open_pools, running_plane
 from certificates import make_authority
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Device, batches, client, http, sender, sync
+from postseal.device import Device, batches, claims, client, http, sender, sync
 from postseal.http import device as web_device
 from postseal.limits import Rate
 from postseal.registry import enrolment
@@ -76,6 +76,12 @@ def device(home: Path, opened: Opened) -> Device:
 def unordered(plane: Plane, home: Path) -> None:
     """Let `sensor` claim several commands at once, and past a failing one."""
     plane.operate(change_destination, DestinationChange("apollo", "sensor", unordered=True))
+
+
+@pytest.fixture
+def shared_claim(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let several commands share a device's first claim."""
+    monkeypatch.setattr(claims, "FIRST_CLAIM_SIZE", 5)
 
 
 @pytest.fixture

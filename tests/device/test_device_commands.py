@@ -405,7 +405,7 @@ def test_each_running_handler_needs_room_for_its_result(
     assert not receiver._has_room()
 
 
-@pytest.mark.usefixtures("unordered")
+@pytest.mark.usefixtures("unordered", "shared_claim")
 def test_commands_wait_when_no_further_result_fits(plane: Plane, device: Device, commands: Commands):
     sent = [send(commands, number) for number in (1, 2)]
     with pytest.MonkeyPatch.context() as patched:

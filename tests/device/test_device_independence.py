@@ -315,7 +315,7 @@ def test_a_settlement_that_hangs_delays_neither_other_projects_nor_the_shutdown(
             may_end.set()
 
 
-@pytest.mark.usefixtures("brisk")
+@pytest.mark.usefixtures("brisk", "shared_claim")
 def test_all_projects_that_finish_during_a_claim_join_the_next_one(plane: Plane, device: Device):
     """Regression: each claim added one of them, so the last project waited for a round trip per project."""
     may_return, skipped = threading.Event(), list[list[str]]()

@@ -526,6 +526,7 @@ def outlasting_lease(plane: Plane, meanwhile: Callable[[], object]) -> AbstractC
     ],
     ids=["unchanged", "claimed again", "one of two expired"],
 )
+@pytest.mark.usefixtures("shared_claim")
 def test_a_command_that_arrives_after_its_lease_starts_if_the_lease_can_be_renewed(
     plane: Plane, device: Device, projects: list[str], change: str, expected: list[str]
 ):

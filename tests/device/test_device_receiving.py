@@ -81,7 +81,7 @@ def test_rejected_event_is_dead_lettered_immediately(plane: Plane, device: Devic
     assert plane.states("sensor") == ["dead"]
 
 
-@pytest.mark.usefixtures("unordered")
+@pytest.mark.usefixtures("unordered", "shared_claim")
 def test_lost_settlement_does_not_run_the_handler_again(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
@@ -148,7 +148,7 @@ def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened
     assert plane.states("sensor") == ["delivered"] * 2
 
 
-@pytest.mark.usefixtures("unordered")
+@pytest.mark.usefixtures("unordered", "shared_claim")
 def test_handler_does_not_start_near_lease_expiry(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Another process could claim the delivery before the handler finishes."""
     plane.deliver("sensor", 2)
@@ -157,7 +157,7 @@ def test_handler_does_not_start_near_lease_expiry(plane: Plane, device: Device, 
     assert (report.handled, report.deferred) == (1, 1)
 
 
-@pytest.mark.usefixtures("unordered")
+@pytest.mark.usefixtures("unordered", "shared_claim")
 def test_a_single_receive_succeeds_with_slow_handlers(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
     """Regression: it exited with 1, because the second command was released near the end of its lease."""
     plane.deliver("sensor", 2)
@@ -171,7 +171,6 @@ def test_a_single_receive_succeeds_with_slow_handlers(plane: Plane, home: Path, 
         monkeypatch.setattr(receive, "uptime_s", uptime_s)
         plane.make_due()
 
-    monkeypatch.setattr(receive.Receiver, "start_with_one_command", lambda _: None)  # Both must share a lease.
     monkeypatch.setattr(own_device, "_print_received", take_long)
     monkeypatch.setattr(own_device.signal, "signal", lambda *_: None)
     monkeypatch.setattr(own_device, "time", SimpleNamespace(sleep=skip_wait))

@@ -117,3 +117,23 @@ def test_a_block_without_commands_ends_at_once(device: Device, monkeypatch: pyte
     with device._home.lock("receiving") if state.startswith("another") else nullcontext(), device.connected(print):
         pass
     assert codes(device) == ["unreachable"] * (state == "offline")
+
+
+def test_the_first_claim_leases_one_command_and_a_failure_holds_up_no_other(plane: Plane, device: Device):
+    """Regression: the library claimed five commands, which a time-limited job on a slow link never received."""
+    leased = list[int]()
+
+    def fail(_command: Command) -> None:
+        leased.append(len(plane.query("SELECT 1 FROM queue WHERE tenant = %s AND attempt > 0")))
+        plane.query("UPDATE queue SET attempt_limit = 1 WHERE tenant = %s")  # A slow machine must see no retry.
+        raise ValueError
+
+    for project in PROJECTS:
+        plane.deliver("sensor", project=project)
+    assert (device.receive(fail).deferred, leased[0]) == (2, 1)
+
+
+@pytest.mark.usefixtures("unordered")
+def test_claims_grow_until_the_waiting_commands_are_handled(plane: Plane, device: Device):
+    plane.deliver("sensor", 12)
+    assert device.receive(lambda _: None).handled == 12

@@ -81,7 +81,7 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
     assert [entry.data["uptimeMs"] for entry in device.outbox.entries("rejected")] == [1] * numbers.count(0)
 
 
-@pytest.mark.usefixtures("unordered")
+@pytest.mark.usefixtures("unordered", "shared_claim")
 def test_a_settlement_that_never_gets_through_holds_back_no_others(plane: Plane, device: Device):
     def refuses(request: bytes) -> bool:
         items = json.loads(body(request))["items"] if b"/settle" in request else []

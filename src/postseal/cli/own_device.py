@@ -320,7 +320,6 @@ class _SingleRun(Device):
     def __init__(self, home: Path | None, connection: ExitStack, *, has_programs: bool) -> None:
         super().__init__(home)
         self._on_slow = cache(lambda: connection.enter_context(self.connected())) if has_programs else None
-        self._workers.receiver.start_with_one_command()
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
         return super()._receive(handler, on_slow=self._on_slow, **options)

@@ -37,7 +37,7 @@ from postseal.device.system import uptime_s
 from postseal.errors import NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 
-FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
+FIRST_CLAIM_SIZE: Final = 1  # On a slow link, a time limit could end every run before a larger response arrives.
 DOWNLOAD_TRIES: Final = 8
 CUT_DOWNLOAD_TRIES: Final = 3  # A single broken connection does not show that a firewall blocks the command.
 BRIEF_STATUSES: Final = (429, *range(500, 600))  # A gateway's rate limit or outage.

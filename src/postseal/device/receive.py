@@ -229,10 +229,6 @@ class Receiver:
         self._left_to_application, self._claims.size = set(skip), 1
         return self.receive(None, wait_s=0, stop=stop).handled > 0
 
-    def start_with_one_command(self) -> None:
-        """Make the next claim small. A time limit could end every run before a claim of several commands arrives."""
-        self._claims.size = 1
-
     def abort_downloads(self) -> None:
         """End the downloads in the projects' threads. The caller has set `stop`."""
         for http in self._call.downloads.copy().values():
@@ -273,7 +269,7 @@ class Receiver:
             raise failure
 
     def _claim_and_handle(self, wait_s: int) -> None:
-        """Claim again for as long as a settlement may have freed the next command."""
+        """Claim again while the claims are full and grow, or a settlement may have freed the next command."""
         self._keys.resume(identity := read_identity(self._store))
         with self._call.lock:
             self._results.resume(identity)
@@ -302,7 +298,9 @@ class Receiver:
             may_have_more = self._watcher.crashed_projects or any(item.ordered for item in claim.items)
             all_deferred = self._call.report.deferred + len(claim.items)
             self._handle_claim(claim)
-            is_stuck = self._call.report.deferred == all_deferred or self._call.errors.keys() >= self._list_projects()
+            is_growing = self._claims.size == len(claim.items) + 1
+            may_have_more = is_growing or (may_have_more and self._call.report.deferred < all_deferred)
+            is_stuck = self._call.errors.keys() >= self._list_projects()
             if is_stuck or self._call.handler is None or self._call.has_threads or not may_have_more:
                 return
 
