@@ -1,15 +1,17 @@
 """A job that runs only briefly gets its commands and uploads their results, or its status says why not."""
 
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hostile import between, forward, listening
 from plane import Opened, Plane, set_url
 
-from postseal.device import Command, Device, client
+from postseal.device import Command, Device, claims, client
 from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "zeus")
@@ -137,3 +139,39 @@ def test_the_first_claim_leases_one_command_and_a_failure_holds_up_no_other(plan
 def test_claims_grow_until_the_waiting_commands_are_handled(plane: Plane, device: Device):
     plane.deliver("sensor", 12)
     assert device.receive(lambda _: None).handled == 12
+
+
+def test_a_lost_command_stays_in_the_status_until_it_arrives(
+    plane: Plane, home: Path, device: Device, opened: Opened, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the next run's claim was empty because the lease still ran, and it cleared the condition."""
+    plane.deliver("sensor")
+    proxy(lambda request: b"" if b'"envelope"' in (response := forward(plane.url, request)) else response)
+    with monkeypatch.context() as patched:
+        patched.setattr(claims.Claims, "download", Mock(side_effect=SystemExit))
+        with pytest.raises(SystemExit):
+            device.receive(print)
+    set_url(device, plane.url)
+    assert opened(home).receive(print).claimed == 0
+    assert ["lost in transit" in each.text for each in device.status().conditions] == [True]
+    plane.make_due()
+    assert (opened(home).receive(print).handled, codes(device)) == (1, [])
+
+
+def test_an_interrupted_claim_stays_in_the_status_while_its_leases_may_run(home: Path, device: Device):
+    device._workers.receiver.report_interruption("a run was stopped")
+    device.receive(print)
+    assert codes(device) == ["interrupted"]
+    os.utime(next(home.glob("condition.*")), (0, 0))
+    device.receive(print)
+    assert codes(device) == []
+
+
+def test_a_duplicate_ends_the_condition_of_its_command(plane: Plane, home: Path, device: Device, opened: Opened):
+    plane.deliver("sensor")
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(device._workers.receiver, "_settle", lambda _: None)
+        device._workers.receiver.receive(print, wait_s=0, stop=threading.Event())  # This does not sync.
+    device._home.conditions.report("commands of apollo", "unreachable", "a command was lost in transit")
+    plane.make_due()
+    assert (opened(home).receive(print).duplicates, codes(device)) == (1, [])

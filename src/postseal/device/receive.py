@@ -219,7 +219,7 @@ class Receiver:
         """Record that a claim is abandoned. A time limit may end every run before a timeout shows a fault."""
         if not self._conditions.get("receiving"):
             text = f"receiving: {cause} while it waited for the service"
-            self._conditions.report("receiving", "interrupted", text, INTERRUPTED_ADVICE)
+            self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
 
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.
@@ -347,12 +347,14 @@ class Receiver:
             problem = "too many results of commands wait outside the outbox"
             raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
 
-    def _record(self, result: Result) -> str:
+    def _record(self, delivery: Delivery, result: Result) -> str:
         """Store a result and return its verdict. The service must keep a command that the disk does not record."""
         with self._call.lock:
-            if not self._results.store(result):
-                return "retry"
-        return "reject" if result.is_rejected else "delivered"
+            is_stored = self._results.store(result)
+        self._conditions.clear(_own_subject(delivery))
+        if not self._has_other_failure(delivery):
+            self._conditions.clear(f"commands of {delivery.project}")
+        return ("reject" if result.is_rejected else "delivered") if is_stored else "retry"
 
     def _has_room(self) -> bool:
         with self._call.lock:
@@ -407,6 +409,7 @@ class Receiver:
             self._conditions.clear("destination")
         if call.handler is not None:
             self._conditions.clear("receiver")
+            self._conditions.expire("claiming", claim.lease_s)  # Until then, an abandoned lease may hide a command.
         if not claim.items:
             self._forget_ended_commands(skipped | set(claim.disabled))
         return claim
@@ -446,10 +449,6 @@ class Receiver:
     def _recover_claim(self) -> bool:
         """Download and handle the commands of lost claims, and return whether there are any."""
         downloads = {each.first.project: each for each in self._claims.recover(self._find_paused_projects())}
-        if downloads and not self._call.has_threads:  # Each download may hang. A thread reports its own failure.
-            text = f"receiving: commands of {name_projects(downloads)} were lost in transit"
-            advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
-            self._conditions.report("receiving", "unreachable", text, advice)
         # A project that failed before goes last, because its request may take until the other leases end.
         for project in sorted(downloads, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
             if self._call.has_threads:
@@ -466,9 +465,12 @@ class Receiver:
             self._call.downloads.pop(download.first.project).close()
 
     def _download(self, download: Download, http: HttpClient) -> Claim | None:
-        project = download.first.project
+        project, subject = download.first.project, f"commands of {download.first.project}"
+        if is_first_fault := not self._conditions.get(subject):  # The process may end during the download.
+            advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
+            self._conditions.report(subject, "unreachable", f"a command was lost in transit: {download.first}", advice)
         try:
-            return self._claims.download(download, http)
+            claim = self._claims.download(download, http)
         except Unreachable as error:
             if project not in self._claims.downloads:
                 self._skip_project(download.first, error)
@@ -477,6 +479,9 @@ class Receiver:
             else:
                 self._call.errors[project] = error
             return None
+        if is_first_fault and project not in self._claims.downloads:
+            self._conditions.clear(subject)
+        return claim
 
     def _skip_project(self, attempt: Attempt, error: Unreachable) -> None:
         """Report a command that does not get through, and leave its project out of the claims for one lease.
@@ -648,7 +653,7 @@ class Receiver:
         if (earlier := self._find_result(command, digest)) is not None:
             report.duplicates += 1
             # A restored service may lack the result. Otherwise the first one stands.
-            return self._record(Result(command.sequence, identity, digest, result_event(command, earlier)))
+            return self._record(delivery, Result(command.sequence, identity, digest, result_event(command, earlier)))
         if command.kind == OUTBOX_RETRY:
             handler = self._retry_rejected
         if handler is None or lease.is_late:  # The verification may have waited for the key set.
@@ -665,10 +670,7 @@ class Receiver:
                 self._report_failure(delivery, "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"
-        verdict = self._record(result)
-        self._conditions.clear(_own_subject(delivery))
-        if not self._has_other_failure(delivery):
-            self._conditions.clear(f"commands of {delivery.project}")
+        verdict = self._record(delivery, result)
         report.rejected += result.is_rejected
         report.handled += not result.is_rejected
         return verdict
