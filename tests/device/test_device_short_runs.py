@@ -11,7 +11,9 @@ import pytest
 from hostile import between, forward, listening
 from plane import Opened, Plane, set_url
 
+from postseal.cli import own_device
 from postseal.device import Command, Device, claims, client
+from postseal.device.commands import Handler
 from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "zeus")
@@ -175,3 +177,25 @@ def test_a_duplicate_ends_the_condition_of_its_command(plane: Plane, home: Path,
     device._home.conditions.report("commands of apollo", "unreachable", "a command was lost in transit")
     plane.make_due()
     assert (opened(home).receive(print).duplicates, codes(device)) == (1, [])
+
+
+def test_a_single_receive_succeeds_if_it_has_retried_a_failed_command(
+    plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: it exited with 1, and said that the command would be retried later."""
+    failures, receive = [ValueError()], Device.receive
+
+    def fail_once(_args: object, _command: Command) -> None:
+        if failures:
+            raise failures.pop()
+
+    def receive_when_due(device: Device, handler: Handler, wait_s: int = 0) -> object:
+        plane.make_due()
+        return receive(device, handler, wait_s=wait_s)
+
+    plane.deliver("sensor")
+    monkeypatch.setattr(Device, "receive", receive_when_due)
+    monkeypatch.setattr(own_device, "_print_received", fail_once)
+    monkeypatch.setattr(own_device.signal, "signal", lambda *_: None)
+    own_device._receive(own_device.parser().parse_args(["receive", "--home", str(home)]))
+    assert (failures, plane.states("sensor")) == ([], ["delivered"])

@@ -333,14 +333,14 @@ class _SingleRun(Device):
 
 
 def _receive_waiting(device: Device, handler: Handler, wait_s: int) -> int:
-    """Receive until no command is due. Return the number of failed attempts."""
-    report, deferred = device.receive(handler, wait_s=wait_s), 0
+    """Receive until no command is due. Return the number of commands whose last attempt has failed."""
+    report, total = device.receive(handler, wait_s=wait_s), ReceiveReport()
     while report.claimed:
-        deferred += report.deferred - report.released
+        total.add(report)
         if report.released:
             time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
         report = device.receive(handler)
-    return deferred
+    return sum(total.has_failed.values())
 
 
 @tracing.enabled("postseal-device")

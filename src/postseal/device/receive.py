@@ -61,6 +61,7 @@ SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are 
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
+RETRY_VERDICTS: Final = ("retry", "untrusted")
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
     " A large command on a slow link can need ten minutes."
@@ -81,6 +82,8 @@ class ReceiveReport:
     rejected: int = 0
     released: int = 0  # The deferred commands that did not start, usually because an earlier handler was slow.
     projects: set[str] = field(default_factory=set[str], compare=False, repr=False)  # The projects of these commands.
+    # By project and sequence, whether the command's latest attempt has failed.
+    has_failed: dict[tuple[str, int], bool] = field(default_factory=dict[Any, bool], compare=False, repr=False)
 
     @property
     def claimed(self) -> int:
@@ -95,6 +98,7 @@ class ReceiveReport:
         self.rejected += other.rejected
         self.released += other.released
         self.projects |= other.projects
+        self.has_failed |= other.has_failed
 
 
 def _own_subject(attempt: Attempt) -> str:
@@ -546,7 +550,11 @@ class Receiver:
             report.deferred += released
             started = len(leases) - released
             has_started |= started > 0
-            report.released += released if has_started or self._claims.stop.is_set() else 0
+            is_excused = has_started or self._claims.stop.is_set()
+            report.released += released * is_excused
+            for _, item in settlements:
+                has_failed = not is_excused if item["verdict"] == "release" else item["verdict"] in RETRY_VERDICTS
+                report.has_failed[item["project"], item["sequence"]] = has_failed
             self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
             with suppress(OutboxFull, HomeUnusable):
                 prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
