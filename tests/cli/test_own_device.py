@@ -200,7 +200,7 @@ def test_receive_fails_until_it_can_send_a_result(device: Machine, decide: Decid
                 ),
             )
         patch.setattr("postseal.device.claims.Claims.claim", Mock(side_effect=Unreachable("an outage")))
-        assert re.fullmatch(".* still pending in apollo .*\npostseal: an outage\n", device("receive").err)
+        assert re.fullmatch(".*\n.* still pending in apollo .*\npostseal: an outage\n", device("receive").err)
     assert device("receive", "--exec", "false").code == 0
 
 

@@ -113,7 +113,7 @@ def test_receive_does_not_wait_for_the_backlog_of_another_sync(plane: Plane, dev
     plane.deliver("sensor")
     attempts = other_sync(lambda: acknowledge(device), 50)
     assert device.receive(print).handled == 1
-    assert len(attempts) <= 3
+    assert len(attempts) <= 4
 
 
 def test_receive_returns_once_another_sync_has_sent_its_result(

@@ -8,11 +8,11 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from hostile import between, forward, listening
+from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, set_url
 
 from postseal.cli import own_device
-from postseal.device import Command, Device, claims, client
+from postseal.device import Command, Device, Unreachable, claims, client
 from postseal.device.commands import Handler
 from until import WAIT_LIMIT_S, until
 
@@ -199,3 +199,52 @@ def test_a_single_receive_succeeds_if_it_has_retried_a_failed_command(
     monkeypatch.setattr(own_device.signal, "signal", lambda *_: None)
     own_device._receive(own_device.parser().parse_args(["receive", "--home", str(home)]))
     assert (failures, plane.states("sensor")) == ([], ["delivered"])
+
+
+@pytest.fixture
+def stored_result(plane: Plane, device: Device) -> None:
+    """Leave the result of a command of apollo in the outbox."""
+    plane.deliver("sensor")
+    device._workers.receiver.receive(print, wait_s=0, stop=threading.Event())
+
+
+@pytest.mark.usefixtures("stored_result")
+def test_earlier_results_do_not_wait_for_the_first_claim(plane: Plane, device: Device, proxy: Proxy):
+    """Regression: a time limit stopped every run during its claim, so no run uploaded them."""
+    proxy(lambda request: (until(lambda: plane.cursor("sensor") == (1, 1)) and None) if b"/claim" in request else None)
+    assert (device.receive(print).claimed, codes(device)) == (0, [])
+
+
+@pytest.mark.usefixtures("stored_result")
+def test_earlier_results_are_uploaded_although_claims_fail(plane: Plane, device: Device, proxy: Proxy):
+    proxy(lambda request: answer("403 Forbidden", b"<html>") if b"/claim" in request else None)
+    with pytest.raises(Unreachable):
+        device.receive(print)
+    assert plane.cursor("sensor") == (1, 1)
+
+
+@pytest.mark.usefixtures("stored_result")
+def test_the_first_claim_does_not_wait_for_earlier_results(
+    plane: Plane, device: Device, proxy: Proxy, may_end: threading.Event, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    plane.deliver("sensor", project="zeus")
+    proxy(lambda request: (may_end.wait() and None) if b"/envelopes" in request else None)
+    assert device.receive(lambda _: may_end.set()).handled == 1
+    assert [plane.cursor("sensor", project) for project in PROJECTS] == [(1, 1)] * 2
+
+
+@pytest.mark.usefixtures("stored_result")
+def test_a_failed_claim_is_no_error_if_its_repeat_during_the_upload_works(
+    plane: Plane, device: Device, proxy: Proxy, may_end: threading.Event, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(client, "UPLOAD_POLL_S", 0.02)
+    refusals = [answer("503 X", problem("unavailable", retryable=True))]
+
+    def refuse_once(request: bytes) -> bytes | None:
+        may_end.wait(WAIT_LIMIT_S * (b"/envelopes" in request))
+        return refusals.pop() if refusals and b"/claim" in request else None
+
+    plane.deliver("sensor", project="zeus")
+    proxy(refuse_once)
+    assert (device.receive(lambda _: may_end.set()).handled, refusals, codes(device)) == (1, [], [])

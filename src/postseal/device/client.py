@@ -303,10 +303,7 @@ class Device:
         the upload are handled meanwhile. A result that cannot be sent stays in the outbox, and `status` shows why.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
-        stop, is_late = threading.Event(), threading.Event()
-
-        def renew() -> None:
-            self._workers.upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop, waits=True)
+        report, stop, is_late = ReceiveReport(), threading.Event(), threading.Event()
 
         def upload() -> None:  # The upkeep does not run, because it may need the `receiving` lock.
             with suppress(DeviceError):  # The results stay in the outbox.
@@ -318,30 +315,35 @@ class Device:
                     finally:
                         timer.cancel()
 
-        try:
-            report = self._receive(handler, wait_s=math.ceil(min(max(wait_s, 0), MAX_WAIT_S)), stop=stop, upload=upload)
-        except (Unreachable, OutboxFull, HomeUnusable):
-            renew()
-            raise
-        renew()
+        def find_unsent() -> set[str]:
+            with suppress(DeviceError):
+                if not FileLock(self._home.root / "syncing").is_held():  # A running sync sends the results.
+                    return self.outbox.projects_with_results()
+            return set()
+
+        # A time limit may end every call during its claim, so the results of earlier calls do not wait for it.
+        earlier, wait_s = find_unsent(), math.ceil(min(max(wait_s, 0), MAX_WAIT_S))
+        claim = partial(self._receive, handler, wait_s=wait_s, stop=stop, upload=upload, report=report)
+        failure = self._upload_while_receiving(earlier, handler, report, claim)
+        self._workers.upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop, waits=True)
+        if failure:
+            raise failure
+        projects = (find_unsent() - earlier).union(report.projects if report.claimed > report.deferred else ())
         with suppress(DeviceError):  # The results stay in the outbox, and the next call tries again.
-            # A running sync also sends the results of earlier calls.
-            is_syncing = FileLock(self._home.root / "syncing").is_held()
-            unsent = set[str]() if is_syncing else self.outbox.projects_with_results()
-            if unsent or report.claimed > report.deferred:
-                projects = report.projects | unsent
-                for _ in range(MAX_UPLOADS):
-                    report.add(later := self._upload_while_receiving(projects, handler))
-                    if not later.claimed or not (projects := later.projects & self.outbox.projects_with_results()):
-                        break
+            for _ in range(MAX_UPLOADS):
+                self._upload_while_receiving(projects, handler, later := ReceiveReport())
+                report.add(later)
+                projects = later.projects and later.projects & self.outbox.projects_with_results()
         return report
 
-    def _upload_while_receiving(self, projects: set[str], handler: Handlers) -> ReceiveReport:
+    def _upload_while_receiving(
+        self, projects: set[str], handler: Handlers, report: ReceiveReport, first_claim: Callable[[], object] = bool
+    ) -> DeviceError | None:
         """Sync the projects' results in another thread. Handle commands until it ends, because an upload may hang.
 
-        Failures of the sync and of the claims become conditions.
+        Failures become conditions. Returns the error of `first_claim`, unless a later claim has worked.
         """
-        report, stop, errors = ReceiveReport(), threading.Event(), list[BaseException]()
+        stop, has_ended, errors = threading.Event(), threading.Event(), list[BaseException]()
 
         def upload() -> None:
             try:
@@ -351,31 +353,37 @@ class Device:
                 errors.append(error)
             has_ended.set()
 
-        has_ended, pause_s, backoff = threading.Event(), UPLOAD_POLL_S, Backoff()
-        with suppress(OSError):  # The sync reports it.
-            load_lazy_modules()  # A child that a handler forks during a thread's import deadlocks on it.
-        start_timer(0, copy_context().run, upload)  # The context holds the current span.
+        thread, failure, pause_s, backoff = None, None, UPLOAD_POLL_S, Backoff()
+        if projects:
+            with suppress(OSError):  # The sync reports it.
+                load_lazy_modules()  # A child that a handler forks during a thread's import deadlocks on it.
+            with suppress(Unreachable):  # A claim needs threads too, and reports this.
+                thread = start_timer(0, copy_context().run, upload)  # The context holds the current span.
         try:
-            while not has_ended.wait(pause_s):
-                started_s, pause_s = time.monotonic(), UPLOAD_POLL_S
+            try:
+                first_claim()
+            except (Unreachable, OutboxFull, HomeUnusable) as error:
+                failure = error
+            while thread and not has_ended.wait(pause_s):
+                started_s, pause_s, claimed = time.monotonic(), UPLOAD_POLL_S, report.claimed
                 if FileLock(self._home.root / "receiving").is_held():
                     continue  # Another receiver serves the commands.
-                later = ReceiveReport()
                 try:
-                    self._receive(handler, wait_s=0, stop=has_ended, report=later, skips_crashed=True)
+                    self._receive(handler, wait_s=0, stop=has_ended, report=report, skips_crashed=True)
                 except DeviceError as error:
                     pause_s += _pause_after(error, backoff, 1)
                 else:
                     claim_s, backoff = time.monotonic() - started_s, Backoff()
-                    pause_s = 0 if later.claimed else max(pause_s, claim_s / MAX_CLAIM_SHARE - claim_s)
-                report.add(later)
+                    failure = failure if has_ended.is_set() and report.claimed == claimed else None
+                    pause_s = 0 if report.claimed > claimed else max(pause_s, claim_s / MAX_CLAIM_SHARE - claim_s)
         except BaseException:
             stop.set()
-            has_ended.wait(SHUTDOWN_GRACE_S)  # The sync ends at once, but its thread may still wait for the upkeep.
+            if thread:
+                thread.join(SHUTDOWN_GRACE_S)  # The sync ends at once, but its thread may still wait for the upkeep.
             raise
         if errors:
             raise errors[0]
-        return report
+        return failure
 
     def connected(self, handler: Handlers | None = None) -> AbstractContextManager[object]:
         """Send in the background during the block. With `handler`, also handle commands, one per project at a time.

@@ -182,11 +182,11 @@ class Receiver:
         With `skips_crashed`, they wait for a later call. A given `report` keeps the counts even if the call raises.
         With `on_slow`, handlers run outside the calling thread. Once a handler is slow, the call ignores `stop`.
         """
-        if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would show the recovery only when it ends.
-            first = self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload, on_slow=on_slow)
-            if first.claimed:
-                return first
         report = report or ReceiveReport()
+        if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would show the recovery only when it ends.
+            again = partial(self.receive, in_threads=in_threads, upload=upload, on_slow=on_slow, report=report)
+            if again(handler, wait_s=0, stop=stop).claimed:
+                return report
         is_short_poll = in_threads and wait_s > 0 and uptime_s() < self._claims.short_polls_until_s
         if self._settlements.unconfirmed and FileLock(self._home.root / "receiving").is_held():
             self._settlements.repeat_without_lock()  # The process that has taken the lock does not know them.
