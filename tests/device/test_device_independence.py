@@ -276,7 +276,8 @@ def test_a_download_that_hangs_holds_up_only_its_project(
             may_end.set()
     assert handled == ["zeus", "zeus"] + ["apollo"] * ending.startswith("arrives")
     assert plane.query("SELECT DISTINCT attempt FROM settlements WHERE tenant = %s") == [(1,)]
-    assert [each.code for each in device.status().conditions] == ["command_blocked"] * (ending == "breaks off")
+    codes = {"breaks off": ["command_blocked"], "shutdown": ["unreachable"]}.get(ending, [])
+    assert [each.code for each in device.status().conditions] == codes
     assert "receiving works again" not in caplog.messages
 
 
