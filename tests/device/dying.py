@@ -99,7 +99,8 @@ def send(device: Device, number: int) -> None:
 
 def receive(device: Device, on_sequence: Callable[[int], None]) -> None:
     """Receive without the sync that follows, whose steps have their own test."""
-    device._workers.receiver.receive(lambda command: on_sequence(command.sequence), wait_s=0, stop=threading.Event())
+    receiver, stop = device._workers.receiver, threading.Event()
+    receiver.receive(lambda command: on_sequence(command.sequence), wait_s=0, stop=stop, upload=bool)
 
 
 WORKS: dict[str, Callable[[Device, int], object]] = {

@@ -32,12 +32,11 @@ from postseal.cli.output import age, echo, fail, one_line_errors, print_json, pr
 from postseal.device import Command, Device, Event, Reject, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
-from postseal.device.commands import Handler, Handlers
+from postseal.device.commands import Handler
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.handling import remove_markers
-from postseal.device.home import Condition, FileLock, Home, condition_log, file_error
+from postseal.device.home import FileLock, Home, condition_log, file_error
 from postseal.device.identity import read_identity
-from postseal.device.receive import ReceiveReport
 from postseal.device.repair import can_repair
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
@@ -54,6 +53,7 @@ REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
 RECEIVE_SUBJECTS = ("signing keys", "destination", "commands of ", "failed command ", "program in ", "results")
+STUCK_SYNC = ("sending", "stuck")
 LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
@@ -294,7 +294,8 @@ def _sync(args: Namespace) -> None:
             advice = error.advice.replace(RETRIES, "Sync again. If this persists,")
             fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
         # Pending events are already signed, so a sync works without the private key.
-        problems = [each for each in device.status().conditions if each.subject == "key" or _is_sync_stuck(each)]
+        conditions = device.status().conditions
+    problems = [each for each in conditions if each.subject == "key" or (each.subject, each.code) == STUCK_SYNC]
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
     _print(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
     for project, reason in report.blocked.items():
@@ -307,10 +308,6 @@ def _sync(args: Namespace) -> None:
         sys.exit(1)
 
 
-def _is_sync_stuck(condition: Condition) -> bool:
-    return (condition.subject, condition.code) == ("sending", "stuck")
-
-
 class _SingleRun(Device):
     """The device of one `receive` without `--follow`, which may have a time limit.
 
@@ -320,9 +317,6 @@ class _SingleRun(Device):
     def __init__(self, home: Path | None, connection: ExitStack, *, has_programs: bool) -> None:
         super().__init__(home)
         self._on_slow = cache(lambda: connection.enter_context(self.connected())) if has_programs else None
-
-    def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
-        return super()._receive(handler, on_slow=self._on_slow, **options)
 
     def on_terminated(self, number: int, frame: object) -> NoReturn:
         """Exit, and record a claim that was in flight."""
@@ -334,13 +328,13 @@ class _SingleRun(Device):
 
 def _receive_waiting(device: Device, handler: Handler, wait_s: int) -> int:
     """Receive until no command is due. Return the number of commands whose last attempt has failed."""
-    report, total = device.receive(handler, wait_s=wait_s), ReceiveReport()
+    report, has_failed = device.receive(handler, wait_s=wait_s), dict[object, bool]()
     while report.claimed:
-        total.add(report)
+        has_failed |= report.has_failed
         if report.released:
             time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
         report = device.receive(handler)
-    return sum(total.has_failed.values())
+    return sum(has_failed.values())
 
 
 @tracing.enabled("postseal-device")

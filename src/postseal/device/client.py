@@ -175,6 +175,8 @@ class Device:
 
     """
 
+    _on_slow: Callable[[], object] | None = None  # A subclass may set this option of `Receiver.receive`.
+
     def __init__(
         self, home: Path | str | None = None, *, max_pending: int = MAX_PENDING, nats: str | None = None
     ) -> None:
@@ -292,7 +294,7 @@ class Device:
         return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits))
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
-        return self._with_workers(lambda workers: workers.receiver.receive(handler, **options))
+        return self._with_workers(lambda workers: workers.receiver.receive(handler, on_slow=self._on_slow, **options))
 
     def receive(self, handler: Handlers, *, wait_s: float = 0) -> ReceiveReport:
         """Handle the due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
@@ -331,9 +333,9 @@ class Device:
         projects = (find_unsent() - earlier).union(report.projects if report.claimed > report.deferred else ())
         with suppress(DeviceError):  # The results stay in the outbox, and the next call tries again.
             for _ in range(MAX_UPLOADS):
-                self._upload_while_receiving(projects, handler, later := ReceiveReport())
-                report.add(later)
-                projects = later.projects and later.projects & self.outbox.projects_with_results()
+                report.projects.clear()
+                self._upload_while_receiving(projects, handler, report)
+                projects = report.projects and report.projects & self.outbox.projects_with_results()
         return report
 
     def _upload_while_receiving(
@@ -369,7 +371,7 @@ class Device:
                 if FileLock(self._home.root / "receiving").is_held():
                     continue  # Another receiver serves the commands.
                 try:
-                    self._receive(handler, wait_s=0, stop=has_ended, report=report, skips_crashed=True)
+                    self._receive(handler, wait_s=0, stop=has_ended, report=report)
                 except DeviceError as error:
                     pause_s += _pause_after(error, backoff, 1)
                 else:

@@ -61,7 +61,6 @@ SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are 
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
-RETRY_VERDICTS: Final = ("retry", "untrusted")
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
     " A large command on a slow link can need ten minutes."
@@ -81,24 +80,14 @@ class ReceiveReport:
     deferred: int = 0
     rejected: int = 0
     released: int = 0  # The deferred commands that did not start, usually because an earlier handler was slow.
-    projects: set[str] = field(default_factory=set[str], compare=False, repr=False)  # The projects of these commands.
+    projects: set[str] = field(default_factory=set[str], compare=False, repr=False)  # Those with results to upload.
     # By project and sequence, whether the command's latest attempt has failed.
-    has_failed: dict[tuple[str, int], bool] = field(default_factory=dict[Any, bool], compare=False, repr=False)
+    has_failed: dict[object, bool] = field(default_factory=dict[object, bool], compare=False, repr=False)
 
     @property
     def claimed(self) -> int:
         """The total."""
         return self.handled + self.duplicates + self.deferred + self.rejected
-
-    def add(self, other: "ReceiveReport") -> None:
-        """Add the commands of `other`."""
-        self.handled += other.handled
-        self.duplicates += other.duplicates
-        self.deferred += other.deferred
-        self.rejected += other.rejected
-        self.released += other.released
-        self.projects |= other.projects
-        self.has_failed |= other.has_failed
 
 
 def _own_subject(attempt: Attempt) -> str:
@@ -173,13 +162,12 @@ class Receiver:
         in_threads: bool = False,
         upload: Callable[[], object] | None = None,
         on_slow: Callable[[], object] | None = None,
-        skips_crashed: bool = False,
         report: ReceiveReport | None = None,
     ) -> ReceiveReport:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled.
 
-        With `upload`, the crashed projects go last, and `upload` runs before each claim that includes them.
-        With `skips_crashed`, they wait for a later call. A given `report` keeps the counts even if the call raises.
+        Unless `in_threads`, the crashed projects go last, and `upload` runs before each claim that includes them.
+        Without `upload`, they wait for a later call. The call adds to a given `report`, even if it raises.
         With `on_slow`, handlers run outside the calling thread. Once a handler is slow, the call ignores `stop`.
         """
         report = report or ReceiveReport()
@@ -200,10 +188,8 @@ class Receiver:
                 self._watcher.resume()
                 self._settlements.connections.clear()  # A forked child inherits these, but not the threads.
                 try:
-                    if skips_crashed:
-                        self._call.postponed = self._watcher.crashed_projects
-                    elif upload and self._watcher.crashed_projects:
-                        self._call.postponed = self._watcher.crashed_projects
+                    self._call.postponed = set() if in_threads or handler is None else self._watcher.crashed_projects
+                    if upload and self._call.postponed:
                         self._claim_and_handle(0)
                         self._call.postponed = set()
                     wait_s = 0 if report.claimed or is_short_poll else min(wait_s, self._claims.max_wait_s)
@@ -552,9 +538,8 @@ class Receiver:
             has_started |= started > 0
             is_excused = has_started or self._claims.stop.is_set()
             report.released += released * is_excused
-            for _, item in settlements:
-                has_failed = not is_excused if item["verdict"] == "release" else item["verdict"] in RETRY_VERDICTS
-                report.has_failed[item["project"], item["sequence"]] = has_failed
+            failed = ("retry", "untrusted") if is_excused else ("retry", "untrusted", "release")
+            report.has_failed |= {(it["project"], it["sequence"]): it["verdict"] in failed for _, it in settlements}
             self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
             with suppress(OutboxFull, HomeUnusable):
                 prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
