@@ -74,7 +74,7 @@ class Usage:
                 continue
             usage.options[name] = field
             if field.null_option:
-                usage.flags[_flag_name(field.null_option)] = f"Remove the value set with {_option(field)}."
+                usage.flags[_flag_name(field.null_option)] = field.null_help
             elif field.is_required:
                 usage.required.add(name)
         return usage

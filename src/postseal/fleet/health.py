@@ -342,7 +342,8 @@ class NewSilence(Request):
 
     project: ProjectId
     minutes: Annotated[
-        Annotated[int, Meta(ge=5, le=366 * 24 * 60)] | None, doc("The time without a request.", null_option="--never")
+        Annotated[int, Meta(ge=5, le=366 * 24 * 60)] | None,
+        doc("The time without a request.", null_option="--never", null_help="Never count the devices as silent."),
     ]
 
 

@@ -75,6 +75,7 @@ class Field:
     """The command-line option, if it is not named after the field."""
     null_option: str = ""
     """A command-line flag that sets the field to null."""
+    null_help: str = ""
     metavar: str = ""
     """The name of the value in the command's usage, if it is not the field's name in capitals."""
     parse: Callable[[str], Any] | None = None

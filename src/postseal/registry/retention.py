@@ -185,7 +185,9 @@ async def show_retention(operator: Operator, _: Request) -> TenantRetention:
 class NewRetention(Request):
     """A retention period. Null restores the inherited period."""
 
-    days: Annotated[Days | None, doc("Days to keep payloads.", null_option="--default")]
+    days: Annotated[
+        Days | None, doc("Days to keep payloads.", null_option="--default", null_help="Use the inherited period.")
+    ]
     project: ProjectFilter = None
 
 
