@@ -119,7 +119,8 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         _meta("Directory of private keys, `<tenant>/<key id>.pem` (0600); defaults to signing in `data_dir`"),
     ] = None
     deployment_key_file: Annotated[
-        str | None, _meta("Key file (0600) that encrypts destination secrets; defaults to deployment.key in `data_dir`")
+        str | None,
+        _meta("Key file (0600) that encrypts the secrets of pushes; defaults to deployment.key in `data_dir`"),
     ] = None
     max_pending: Annotated[int, _meta("Pending delivery limit of a new destination", ge=1, le=100_000_000)] = 100_000
     attempt_limit: Annotated[

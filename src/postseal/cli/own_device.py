@@ -175,7 +175,7 @@ def parser() -> ArgumentParser:
     option("--retry-for", metavar="S", type=_between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
 
     option = add("receive", _receive)
-    option("--exec", metavar="PROGRAM", help="Pass each command to a program on stdin. Exit code 65 rejects it.")
+    option("--exec", metavar="PROGRAM", help="Pass each command as JSON to a program's stdin. Exit code 65 rejects it.")
     option("--timeout", metavar="S", type=_between(1, 86_400), help="Kill the program after S seconds and retry.")
     option("--follow", action="store_true", help="Keep receiving and sending until interrupted.")
     option("--wait", metavar="S", type=_between(0, MAX_WAIT_S), default=0, help="Seconds to wait for a command.")

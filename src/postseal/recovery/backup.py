@@ -55,7 +55,7 @@ GZIP = 16 + zlib.MAX_WBITS  # selects the gzip format in zlib
 COMPRESSION = 1  # the fastest level, because signatures and digests hardly compress
 LOCK_WAIT_MS = 60_000
 MAX_MANIFEST_BYTES = 16 * 1024 * 1024
-NOT_EMPTY = "The database {} is not empty. Restore into a new one."
+NOT_EMPTY = "The database {} is not empty. Restore into a new database, or use a new --data-dir."
 YEAR_2100_MS = 4_102_444_800_000
 MAX_SEQUENCE_VALUE = 2**53  # above the stream ids of the last cell, and far from overflow
 
