@@ -341,8 +341,10 @@ def connected(handler):
     sys.settrace(interrupt)
     signal.raise_signal(signal.SIGTERM)
     sys.settrace(None)
-    yield
-    print("disconnected")
+    try:
+        yield
+    finally:
+        print("disconnected")
 
 own_device._stay_connected(SimpleNamespace(connected=connected), None)
 """

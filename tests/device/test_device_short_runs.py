@@ -1,9 +1,10 @@
 """A job that runs only briefly gets its commands and uploads their results, or its status says why not."""
 
 import os
+import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -71,6 +72,52 @@ def test_a_block_that_ends_during_its_first_claim_runs_the_command(
         until(is_leased.is_set)
     assert (len(handled), codes(device)) == (1, [])
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+
+
+@pytest.mark.parametrize("cause", [KeyboardInterrupt, SystemExit, ValueError, signal.SIGTERM])
+def test_an_exception_or_a_signal_starts_no_further_command(
+    plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, cause: type[BaseException] | int
+):
+    """Regression: the block waited for its first claim, started the handler and then waited for that too."""
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    is_leased, handled, on_signal = threading.Event(), list[Command](), Mock()
+
+    def delay(request: bytes) -> bytes:
+        if b'"envelope"' in (response := forward(plane.url, request)):
+            is_leased.set()
+            until(lambda: device._store.is_stopping)
+        return response
+
+    def send_signal(_seconds: float) -> None:
+        until(is_leased.is_set)
+        on_signal.call_args.args[1](cause, None)
+
+    plane.deliver("sensor")
+    proxy(delay)
+    if isinstance(cause, int):
+        monkeypatch.setattr(own_device.signal, "signal", on_signal)
+        monkeypatch.setattr(own_device, "time", Mock(sleep=send_signal))
+        own_device._stay_connected(device, handled.append)
+    else:
+        with suppress(cause), device.connected(handled.append):
+            until(is_leased.is_set)
+            raise cause
+    assert (handled, codes(device)) == ([], [])
+    assert plane.query("SELECT stage FROM queue WHERE tenant = %s") == [("fresh",)]
+
+
+def test_an_exception_does_not_wait_for_a_slow_first_claim(
+    device: Device, proxy: Proxy, may_end: threading.Event, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(client, "FIRST_CLAIM_WAIT_S", 3_600.0)
+    held = list[bytes]()
+    proxy(lambda request: held.append(request) or (may_end.wait() and b"") if b"/claim" in request else None)
+    with suppress(KeyboardInterrupt), device.connected(print):
+        until(lambda: bool(held) and device._workers.session.last_response.at_s > 0)
+        raise KeyboardInterrupt
+    assert codes(device) == ["interrupted"]
 
 
 def test_empty_blocks_work_off_a_queue_without_losing_attempts(

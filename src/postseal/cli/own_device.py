@@ -502,7 +502,7 @@ def _stay_connected(device: Device, handler: Handler | None) -> None:
     received, signals = list[int](), (signal.SIGINT, signal.SIGTERM)  # Nested handlers would deadlock on an Event.
     for number in signals:
         signal.signal(number, lambda number, _frame: received.append(number))
-    with device.connected(handler):
+    with suppress(KeyboardInterrupt), device.connected(handler):
         # A signal that the kernel delivers to another thread does not end a wait, and only this thread runs handlers.
         while not received:
             time.sleep(0.2)
@@ -510,6 +510,7 @@ def _stay_connected(device: Device, handler: Handler | None) -> None:
             signal.signal(number, _exit_now)
         if _programs:
             logging.getLogger("postseal.device").info("waiting for the program to end. A second signal kills it.")
+        raise KeyboardInterrupt  # A block that ends normally may still start its first command.
 
 
 def _status(args: Namespace) -> None:

@@ -391,7 +391,8 @@ class Device:
         """Send in the background during the block. With `handler`, also handle commands, one per project at a time.
 
         Leaving the block waits for the handlers, and a few seconds for pending events. A short block also waits for
-        its first claim, so that a waiting command runs. Forked children get no threads.
+        its first claim, so that a waiting command runs. After an exception, no further command starts.
+        Forked children get no threads.
         Raises DeviceError if the process cannot start a thread or open a file.
         """
         try:
@@ -400,16 +401,19 @@ class Device:
             raise file_error(self._home.root, "read", error) from None
         return _Connection(partial(self._connect, handler))
 
-    def _connect(self, handler: Handlers | None) -> Callable[[], None]:
+    def _connect(self, handler: Handlers | None) -> Callable[[bool], None]:
         """Start the threads, and return the function that ends them."""
         background, receiver, started_s = _Background(self._wakeup, self._store), None, time.monotonic()
         if handler is None or FileLock(self._home.root / "receiving").is_held():
             background.served.set()
 
-        def limit_s() -> float:
-            return started_s + FIRST_CLAIM_WAIT_S * (self._workers.session.last_response.at_s > started_s)
+        def disconnect(has_raised: bool) -> None:
+            def limit_s() -> float:
+                is_patient = not has_raised and self._workers.session.last_response.at_s > started_s
+                return started_s + FIRST_CLAIM_WAIT_S * is_patient
 
-        def disconnect() -> None:
+            if has_raised:  # A command that still arrives is released, and keeps its attempt.
+                background.draining.set()
             self._store.is_stopping, until_s = True, time.monotonic() + SHUTDOWN_GRACE_S
             try:
                 while receiver and receiver.is_alive() and not background.served.wait(0.05):
@@ -440,7 +444,7 @@ class Device:
             try:
                 receiver = background.start(partial(background.receive, self._receive, handler))
             except Unreachable:
-                disconnect()
+                disconnect(has_raised=True)
                 raise
         return disconnect
 
@@ -516,14 +520,14 @@ def _join(
 class _Connection:
     """Starts new threads each time that it is entered."""
 
-    def __init__(self, connect: Callable[[], Callable[[], None]]) -> None:
-        self._connect, self._disconnects = connect, list[Callable[[], None]]()
+    def __init__(self, connect: Callable[[], Callable[[bool], None]]) -> None:
+        self._connect, self._disconnects = connect, list[Callable[[bool], None]]()
 
     def __enter__(self) -> None:
         self._disconnects.append(self._connect())
 
-    def __exit__(self, *error: object) -> None:
-        self._disconnects.pop()()
+    def __exit__(self, error_type: object = None, *_: object) -> None:
+        self._disconnects.pop()(error_type is not None)
 
 
 class _Upkeep:
