@@ -216,6 +216,19 @@ def test_an_interrupted_claim_stays_in_the_status_while_its_leases_may_run(home:
     assert codes(device) == []
 
 
+def test_an_interrupted_claim_leaves_the_status_of_a_device_that_no_longer_receives(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: only a later claim ended the condition, so it stayed forever."""
+    device._workers.receiver.report_interruption("a run was stopped")
+    monkeypatch.setattr("postseal.device.system.is_running", lambda _: False)
+    device.sync()
+    assert codes(device) == ["interrupted"]
+    os.utime(next(home.glob("condition.*")), (0, 0))
+    device.sync()
+    assert codes(device) == []
+
+
 def test_a_duplicate_ends_the_condition_of_its_command(plane: Plane, home: Path, device: Device, opened: Opened):
     plane.deliver("sensor")
     with pytest.MonkeyPatch.context() as patched:
