@@ -190,6 +190,16 @@ def test_claims_grow_until_the_waiting_commands_are_handled(plane: Plane, device
     assert device.receive(lambda _: None).handled == 12
 
 
+@pytest.mark.usefixtures("unordered")
+def test_a_result_is_uploaded_although_the_next_claim_fails(plane: Plane, device: Device, proxy: Proxy):
+    handled, refusal = list[Command](), answer("503 X", problem("unavailable", retryable=True))
+    plane.deliver("sensor")
+    proxy(lambda request: refusal if handled and b"/claim" in request else None)
+    with suppress(Unreachable):
+        device.receive(handled.append)
+    assert (len(handled), device.outbox.projects_with_results()) == (1, set())
+
+
 def test_a_lost_command_stays_in_the_status_until_it_arrives(
     plane: Plane, home: Path, device: Device, opened: Opened, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):

@@ -327,6 +327,8 @@ class Device:
         earlier, wait_s = find_unsent(), math.ceil(min(max(wait_s, 0), MAX_WAIT_S))
         claim = partial(self._receive, handler, wait_s=wait_s, stop=stop, upload=upload, report=report)
         failure = self._upload_while_receiving(earlier, handler, report, claim)
+        if failure and report.claimed:  # The results of the handled commands must not wait for a later call.
+            upload()
         self._workers.upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop, waits=True)
         if failure:
             raise failure

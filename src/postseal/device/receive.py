@@ -198,8 +198,6 @@ class Receiver:
                 finally:
                     self._follow_threads()
                 if error := next(iter(self._call.errors.values()), None):
-                    if upload and report.claimed:  # The other projects' results must not wait.
-                        upload()
                     raise error
         if is_short_poll and not report.claimed:
             stop.wait(SHORT_POLL_PAUSE_S)
