@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from unittest.mock import Mock
+from uuid import uuid4
 
 import pytest
 from hostile import answer, between, forward, listening, problem
@@ -198,6 +199,14 @@ def test_a_result_is_uploaded_although_the_next_claim_fails(plane: Plane, device
     with suppress(Unreachable):
         device.receive(handled.append)
     assert (len(handled), device.outbox.projects_with_results()) == (1, set())
+
+
+def test_a_failure_ends_the_call_while_a_crash_keeps_the_claims_small(plane: Plane, device: Device, proxy: Proxy):
+    """Regression: every claim of one command counted as growing, so one call used up all attempts."""
+    device._home.conditions.report(f"command {uuid4()} in zeus", "handler_died", "a process ended")
+    plane.deliver("sensor")
+    proxy(lambda request: plane.make_due() if b"/claim" in request else None)
+    assert device.receive(Mock(side_effect=ValueError)).deferred <= 2  # The crashed projects have their own claim.
 
 
 def test_a_lost_command_stays_in_the_status_until_it_arrives(

@@ -286,7 +286,7 @@ class Receiver:
             may_have_more = self._watcher.crashed_projects or any(item.ordered for item in claim.items)
             all_deferred = self._call.report.deferred + len(claim.items)
             self._handle_claim(claim)
-            is_growing = self._claims.size == len(claim.items) + 1
+            is_growing = self._claims.size == len(claim.items) + 1 and not self._watcher.crashed_projects
             may_have_more = is_growing or (may_have_more and self._call.report.deferred < all_deferred)
             is_stuck = self._call.errors.keys() >= self._list_projects()
             if is_stuck or self._call.handler is None or self._call.has_threads or not may_have_more:
