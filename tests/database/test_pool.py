@@ -290,21 +290,43 @@ async def test_three_blocked_tenants_leave_a_connection_to_the_others(shared_acc
     async with Database(shared_access.of(Part.DELIVERY), prepare=True) as database:
         blocked = [
             asyncio.create_task(database.transact(gate.wait, tenant=tenant))
-            for tenant, gate in gates.items()
             for _ in range(8)
+            for tenant, gate in gates.items()
         ]
         try:
             await until_async(lambda: sum(gate.inside for gate in gates.values()) >= 7)
             assert not database.stats().waiting
             await database.transact(pid, tenant="umbrella")
             await database.transact(pid, tenant=None)
-            assert [gate.inside for gate in gates.values()] == [4, 2, 1]
+            assert sum(gate.inside for gate in gates.values()) == 7
             gates["acme"].open.set()
-            await until_async(lambda: gates["globex"].inside + gates["initech"].inside >= 5)
+            await until_async(lambda: gates["globex"].inside + gates["initech"].inside == 7)
         finally:
             for gate in gates.values():
                 gate.open.set()
             await asyncio.gather(*blocked)
+
+
+async def test_a_late_tenant_uses_the_reserved_permit_only_until_another_is_released() -> None:
+    shares, holders = Shares(4, wait_s=600, total=8), dict[str, list[asyncio.Task[None]]]()
+
+    async def hold(tenant: str) -> None:
+        async with shares.permit(tenant):
+            await asyncio.Event().wait()
+
+    try:
+        for tenant, total in ("acme", 4), ("globex", 7), ("initech", 8):
+            holders[tenant] = [asyncio.create_task(hold(tenant)) for _ in range(4)]
+            await until_async(lambda total=total: shares._held.total() == total)
+        for tenant in ("acme", "initech"):  # Their requests reach the lock timeout.
+            holders[tenant][0].cancel()
+            await asyncio.wait([holders[tenant][0]])
+            assert shares._held == {"acme": 3, "globex": 3, "initech": 1}
+    finally:
+        tasks = [task for each in holders.values() for task in each]
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
 
 
 async def test_waiting_for_a_connection_share_times_out(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -198,7 +198,7 @@ async def connect(conninfo: str, *, prepare: bool) -> Session:
 class Shares:
     """A concurrency limit per tenant, so that one tenant's slow requests cannot use up a shared resource.
 
-    Of `total` permits, a tenant also holds at most as many as it leaves free. Its first permit is always granted.
+    The last of `total` permits is reserved for tenants that hold none. A tenant's first permit is always granted.
     """
 
     def __init__(self, limit: int, *, wait_s: float, total: float = math.inf) -> None:
@@ -231,13 +231,14 @@ class Shares:
             yield
 
     def _grant(self) -> None:
-        free = self._total - self._held.total()
-        for granted, tenant in list(self._waiting.items()):
-            if tenant not in self._held or self._held[tenant] + 1 <= free - 1:
-                del self._waiting[granted]
-                self._held[tenant] += 1
-                free -= 1
-                granted.set()
+        """Serve the tenants with the fewest permits first, so that none of them needs the reserved permit for long."""
+        while self._waiting:
+            granted, tenant = min(self._waiting.items(), key=lambda each: self._held[each[1]])
+            if self._held[tenant] and self._held.total() + 1 >= self._total:
+                return
+            del self._waiting[granted]
+            self._held[tenant] += 1
+            granted.set()
 
     def _release(self, granted: asyncio.Event, tenant: str) -> None:
         if self._waiting.pop(granted, None) is None:
