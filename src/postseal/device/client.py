@@ -337,11 +337,17 @@ class Device:
             for _ in range(MAX_UPLOADS):
                 report.projects.clear()
                 self._upload_while_receiving(projects, handler, report)
-                projects = report.projects and report.projects & self.outbox.projects_with_results()
+                if not report.projects:  # No command has arrived during the upload.
+                    break
+                projects = report.projects & self.outbox.projects_with_results()
         return report
 
     def _upload_while_receiving(
-        self, projects: set[str], handler: Handlers, report: ReceiveReport, first_claim: Callable[[], object] = bool
+        self,
+        projects: set[str],
+        handler: Handlers,
+        report: ReceiveReport,
+        first_claim: Callable[[], Any] = lambda: None,
     ) -> DeviceError | None:
         """Sync the projects' results in another thread. Handle commands until it ends, because an upload may hang.
 
@@ -378,7 +384,8 @@ class Device:
                     pause_s += _pause_after(error, backoff, 1)
                 else:
                     claim_s, backoff = time.monotonic() - started_s, Backoff()
-                    failure = failure if has_ended.is_set() and report.claimed == claimed else None
+                    may_be_aborted = has_ended.is_set() and report.claimed == claimed
+                    failure = failure if may_be_aborted else None
                     pause_s = 0 if report.claimed > claimed else max(pause_s, claim_s / MAX_CLAIM_SHARE - claim_s)
         except BaseException:
             stop.set()

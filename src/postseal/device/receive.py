@@ -81,7 +81,7 @@ class ReceiveReport:
     rejected: int = 0
     released: int = 0  # The deferred commands that did not start, usually because an earlier handler was slow.
     projects: set[str] = field(default_factory=set[str], compare=False, repr=False)  # Those with results to upload.
-    # By project and sequence, whether the command's latest attempt has failed.
+    # By project and sequence, whether the latest attempt has failed. Successful first attempts are left out.
     has_failed: dict[object, bool] = field(default_factory=dict[object, bool], compare=False, repr=False)
 
     @property
@@ -537,7 +537,9 @@ class Receiver:
             is_excused = has_started or self._claims.stop.is_set()
             report.released += released * is_excused
             failed = ("retry", "untrusted") if is_excused else ("retry", "untrusted", "release")
-            report.has_failed |= {(it["project"], it["sequence"]): it["verdict"] in failed for _, it in settlements}
+            for _, each in settlements:
+                if each["verdict"] in failed or each["attempt"] > 1:  # A connected call can last for days.
+                    report.has_failed[each["project"], each["sequence"]] = each["verdict"] in failed
             self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
             with suppress(OutboxFull, HomeUnusable):
                 prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
