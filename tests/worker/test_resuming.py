@@ -11,6 +11,7 @@ from fleet import local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import pending, queue
+from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.destinations import DestinationChange, DestinationName, change_destination, enable_destination
 from postseal.delivery.pending import PendingDeliveries, send_all_now
 from postseal.delivery.push.http import PushRequest
@@ -75,6 +76,18 @@ async def test_a_call_that_changes_nothing_keeps_the_pause(
     clock.now_s += 0.5
     assert await one.run_once() is None
     assert sql(access, schedule) == before
+
+
+async def test_a_redrive_keeps_the_pause(access: Access, database: Database, operator: Operator):
+    """Each redrive overrode the receiver's Retry-After, for all of the destination's deliveries."""
+    make_destination(access, queued=1)
+    sql(access, "UPDATE queue SET attempt_limit = 1")
+    clock = StillClock()
+    await run_batch(batch_worker(database, answering(AttemptResult(Code.SEND_TIMEOUT)), clock=clock))
+    sql(access, "UPDATE destination_health SET paused_until = now() + interval '1 hour'")
+    assert (await redrive_all(operator, RedriveAll(project="apollo"))).redriven == 1
+    assert await batch_worker(database, answering(AttemptResult()), clock=clock).run_once() is None
+    assert sql(access, "SELECT paused_until > now(), resumes FROM destination_health") == [(True, 0)]
 
 
 async def test_setting_the_same_url_stops_at_a_pause_that_begins_between_its_batches(

@@ -324,7 +324,7 @@ WITH found AS MATERIALIZED (
     JOIN destination_health h ON h.tenant = ANY (ARRAY[r.tenant]) AND h.stream = r.stream
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 ), counted AS (
-    UPDATE destination_health h SET settled = h.settled - f.number, paused_until = NULL, resumes = h.resumes + 1
+    UPDATE destination_health h SET settled = h.settled - f.number
     FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
 SELECT count(*) FROM removed
