@@ -1,9 +1,12 @@
 """`postseal device receive --exec` without `--follow`, while a program is slow or hangs."""
 
+import os
 import shlex
+import signal
 import subprocess
+import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -11,6 +14,7 @@ from plane import Plane, program
 
 from family import stat_of
 from postseal.device import Device
+from postseal.device.system import child_options
 from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "zeus")
@@ -108,11 +112,74 @@ subprocess.Popen.wait = wait"""
         errors = process.communicate(timeout=WAIT_LIMIT_S)[1]
     assert (process.returncode, "secret" in errors) == (1, False)
     assert "will be retried: Command 'sh' timed out after 1 seconds" in errors
-    until(lambda: not (stat := stat_of(int(runs(home)[0]))) or stat[0] in "ZX")
+    until(lambda: has_ended(int(runs(home)[0])))
     plane.make_due()
     with receiving(home, script=script) as process:
         assert process.wait(WAIT_LIMIT_S) == 0
     assert plane.states("sensor") == ["delivered"]
+
+
+def has_ended(pid: int) -> bool:
+    return not (stat := stat_of(pid)) or stat[0] in "ZX"
+
+
+def days_later(days: int) -> str:
+    """Return the setup of a receiver for which the running programs have started that many days ago."""
+    return f"""
+import types
+from postseal.device import system
+system.time = types.SimpleNamespace(**vars(time) | dict(monotonic=lambda: time.monotonic() + {days} * 86_400))"""
+
+
+@pytest.mark.parametrize("options", [[], ["--follow"]], ids=str)
+def test_a_timeout_kills_a_program_that_has_outlived_its_receiver(plane: Plane, home: Path, options: list[str]):
+    """Regression: the program ran forever, and its project's commands waited."""
+    plane.deliver("sensor")
+    script = '[ -s "$1/runs" ] && exit; exec 2>&-; sleep 600 & echo $$ $! > "$1/runs"; wait'
+    with receiving(home, script=script):
+        until(lambda: runs(home))
+    orphan, child = map(int, runs(home))
+    try:
+        plane.make_due()
+        for limit, days in (([], 2), (["--timeout", "86400"], 0)):
+            with receiving(home, *limit, script=script, setup=days_later(days)) as process:
+                assert f"end process {orphan}" in process.communicate(timeout=WAIT_LIMIT_S)[1]
+            assert not has_ended(orphan)
+        setup = f"{days_later(2)}; from postseal.device import handling; handling.KILL_WAIT_S = 600"
+        with receiving(home, "--timeout", "86400", *options, script=script, setup=setup) as process:
+            until(lambda: plane.states("sensor") == ["delivered"] and has_ended(orphan) and has_ended(child))
+            process.kill()
+            assert f"killed process {orphan}" in process.communicate(timeout=WAIT_LIMIT_S)[1]
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(orphan, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("holder", ["no program", "in another's file", "in an open file", "in another PID namespace"])
+def test_a_timeout_kills_no_process_that_may_be_unrelated(home: Path, holder: str):
+    """Even `postseal device status` holds a program's lock for a moment. The id in the file proves nothing."""
+    file, setup, prefix = home / "program.apollo", days_later(2), list[str]()
+    code = "import time; print(flush=True); time.sleep(600)"
+    if holder == "no program":  # This replaces the program's lock with an ordinary one.
+        code = f"import fcntl; fcntl.lockf(file := open({str(file)!r}, 'r+'), fcntl.LOCK_EX); {code}"
+    if holder == "in another's file":
+        setup += "; system.os = types.SimpleNamespace(**vars(os) | dict(geteuid=lambda: os.geteuid() + 1))"
+    if holder == "in another PID namespace":
+        prefix = ["unshare", "-r", "--pid", "--kill-child"]
+    setup += "; system.kill_child = lambda pid: os._exit(99)"
+    with child_options(file) as options:
+        other = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, **options)
+    with other:
+        try:
+            assert other.stdout
+            other.stdout.readline()
+            file.chmod(0o666 if holder == "in an open file" else 0o600)
+            words = ["receive", "--home", str(home), "--exec", "true", "--timeout", "1"]
+            command = program(home, f"from postseal.cli import own_device{setup}\nown_device.run({words!r})")
+            ran = subprocess.run([*prefix, *command], capture_output=True, text=True, check=False)
+            assert (ran.returncode, "wait until the program" in ran.stderr, other.poll()) == (1, True, None)
+        finally:
+            other.kill()
 
 
 def test_an_unexpected_error_in_a_programs_thread_fails_the_run(plane: Plane, home: Path):
@@ -201,4 +268,4 @@ def start(*arguments, start=subprocess.Popen, **options):
 own_device._exit_now, subprocess.Popen = exit_now, start"""
     with receiving(home, script="exec sleep 60 2>&-", setup=setup) as process:
         assert process.wait(WAIT_LIMIT_S) == 143
-    until(lambda: not (stat := stat_of(int((home.parent / "pid").read_text()))) or stat[0] in "ZX", within_s=30)
+    until(lambda: has_ended(int((home.parent / "pid").read_text())), within_s=30)

@@ -308,15 +308,23 @@ def _sync(args: Namespace) -> None:
         sys.exit(1)
 
 
-class _SingleRun(Device):
+class _Receiver(Device):
+    """The device of `receive`. Its time limit also applies to the programs that have outlived an earlier receiver."""
+
+    def __init__(self, args: Namespace) -> None:
+        super().__init__(args.home)
+        self._home.program_timeout_s = args.timeout
+
+
+class _SingleRun(_Receiver):
     """The device of one `receive` without `--follow`, which may have a time limit.
 
     Once programs are slow, the device connects in order to serve the other projects. Closing `connection` ends that.
     """
 
-    def __init__(self, home: Path | None, connection: ExitStack, *, has_programs: bool) -> None:
-        super().__init__(home)
-        self._on_slow = cache(lambda: connection.enter_context(self.connected())) if has_programs else None
+    def __init__(self, args: Namespace, connection: ExitStack) -> None:
+        super().__init__(args)
+        self._on_slow = cache(lambda: connection.enter_context(self.connected())) if args.exec else None
 
     def on_terminated(self, number: int, frame: object) -> NoReturn:
         """Exit, and record a claim that was in flight."""
@@ -346,11 +354,11 @@ def _receive(args: Namespace) -> None:
     home = Home(args.home)
     handler = _program_handler(args.exec, home, args.timeout) if args.exec else partial(_print_received, args)
     if args.follow:
-        with Device(args.home) as device:
+        with _Receiver(args) as device:
             _stay_connected(device, handler)
         return
     connection = ExitStack()
-    with _SingleRun(args.home, connection, has_programs=bool(args.exec)) as device:
+    with _SingleRun(args, connection) as device:
         signal.signal(signal.SIGTERM, device.on_terminated)
         try:
             with connection:

@@ -22,11 +22,13 @@ from uuid import UUID
 
 import msgspec
 
-from postseal.device.home import Condition, FileLock, Home, read_stamp_age_s, stamp
-from postseal.device.system import start_timer
+from postseal.device import system
+from postseal.device.home import LOCK_POLL_S, Condition, FileLock, Home, read_stamp_age_s, stamp
+from postseal.device.logs import get_logger
 from postseal.wire.payload import Id
 
 HANG_REPORT_S: Final = 5.0  # The time between reports of a hang. A full disk or an enrolment may lose a report.
+KILL_WAIT_S: Final = 1.0  # How long a claim waits for a killed program to end.
 MARKER: Final = re.compile(r"handling\.(\d+)\.([0-9a-f]{32})\.(.+)")  # Attempt, delivery and project.
 CRASH_SUBJECT: Final = re.compile(r"command (\S+) in (.+)")  # Delivery and project.
 
@@ -74,7 +76,7 @@ class Watcher:
         """Report a block that outlasts the lease, or that ends the process."""
         marker = self._home.root / f"handling.{attempt.attempt}.{attempt.delivery.hex}.{attempt.project}"
         has_ended = threading.Event()
-        timer = start_timer(lease_s, self._report_hang, attempt.project, lease_s, has_ended)
+        timer = system.start_timer(lease_s, self._report_hang, attempt.project, lease_s, has_ended)
         try:
             self.running.add(attempt.project)
             if attempt.attempt == 1:
@@ -122,6 +124,17 @@ def remove_markers() -> None:
     """Keep the exit of this process from counting as a crash of the handlers that are in their first attempt."""
     for marker in _markers.copy():
         _remove_marker(marker)
+
+
+def end_overdue_orphan(home: Home, project: str) -> bool:
+    """Kill an earlier receiver's program if it has exceeded `--timeout`. Return whether that has ended it."""
+    file, limit_s = home.program_lock(project), home.program_timeout_s
+    if limit_s and (pid := system.find_overdue_child(file, limit_s)) and system.kill_child(pid):
+        with suppress(OSError), FileLock(file).hold(KILL_WAIT_S, LOCK_POLL_S):
+            text = "%s: killed process %d, the program of an earlier receiver, because it has exceeded --timeout"
+            get_logger("postseal.device").warning(text, project, pid)
+            return True
+    return False
 
 
 def check_handlers(home: Home) -> list[Condition]:

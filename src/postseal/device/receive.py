@@ -31,7 +31,7 @@ from postseal.device.claims import Claim, Claims, Delivery, Download
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
-from postseal.device.handling import Attempt, Watcher
+from postseal.device.handling import Attempt, Watcher, end_overdue_orphan
 from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
@@ -420,7 +420,7 @@ class Receiver:
         orphaned: set[str] = set()
         for project in self._list_projects() - {*self._call.threads}:
             file, subject = self._home.program_lock(project), f"program in {project}"
-            if (lock := FileLock(file)).is_held(is_strict=True):
+            if (lock := FileLock(file)).is_held(is_strict=True) and not end_overdue_orphan(self._home, project):
                 orphaned.add(project)
                 problem = f"commands of {project} wait until the program of an earlier receiver has ended"
                 advice = f"If it hangs, end process {lock.holder_pid or f'that has {file} open'}."

@@ -1,6 +1,7 @@
 """The device client's clocks, threads, processes, locks and disks, on POSIX and Windows. See also `private_files`."""
 
 import errno
+import math
 import os
 import re
 import shutil
@@ -32,8 +33,16 @@ if sys.platform == "win32":
 else:
     import fcntl
 
+    def _query_lock(descriptor: int) -> tuple[int, int]:
+        """Return the process id (0 if unknown) and the length of another process's lock. This needs Linux."""
+        query = struct.pack(LINUX_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+        *_, length, pid = struct.unpack(LINUX_FLOCK, fcntl.fcntl(descriptor, fcntl.F_GETLK, query))
+        return max(pid, 0), length
+
+
 LOCKED_BYTE = 1024  # Windows refuses to read a locked range, so the lock lies beyond the file's content.
 LINUX_FLOCK = "hhqqi0q"  # The C structure: type, whence, start, length and process id.
+PROGRAM_LOCK_BYTES = 1 << 40  # A program locks this many bytes plus its start time. No other lock has such a length.
 POSIX_LOCK = re.compile(r"\d: POSIX +ADVISORY +(\w+) +(\d+) (\w+:\w+:\d+) (\d+)")  # A line of /proc/locks.
 WAL_READ_LOCKS = range(123, 128)
 FIRST_FREE_DESCRIPTOR = 100  # Shell scripts use low numbers for their own redirections.
@@ -165,8 +174,7 @@ def find_lock_holder(descriptor: int, recorded_pid: int) -> int:
     """
     if sys.platform == "linux":
         with suppress(OSError):
-            query = struct.pack(LINUX_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-            return max(struct.unpack(LINUX_FLOCK, fcntl.fcntl(descriptor, fcntl.F_GETLK, query))[-1], 0)
+            return _query_lock(descriptor)[0]
         return 0
     return recorded_pid
 
@@ -193,7 +201,8 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
             descriptor = fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, FIRST_NON_POSIX_DESCRIPTOR)
 
     def lock() -> None:
-        if try_lock(descriptor):
+        with suppress(BlockingIOError, PermissionError):
+            fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, PROGRAM_LOCK_BYTES + math.ceil(time.monotonic()))
             with suppress(OSError):  # The lock also works on a full disk.
                 os.write(descriptor, b"%d 0" % os.getpid())  # The format of `FileLock`.
 
@@ -201,6 +210,22 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
         yield {"process_group": 0, "pass_fds": [descriptor], "preexec_fn": lock}
     finally:
         os.close(descriptor)
+
+
+def find_overdue_child(lock_file: Path, limit_s: float) -> int:
+    """Return the child that `child_options` started for this file more than `limit_s` ago, or 0. This needs Linux.
+
+    The kernel reports the id and the start time from the lock itself, which ends with the child. So the id is not
+    reused, and it is valid in this PID namespace. A file that another user can lock proves nothing.
+    """
+    if sys.platform != "linux":
+        return 0
+    with suppress(OSError), os.fdopen(open_private(lock_file)) as file:
+        status, (pid, length) = os.fstat(file.fileno()), _query_lock(file.fileno())
+        is_own = status.st_uid == os.geteuid() and not status.st_mode & 0o022
+        if is_own and pid > 1 and 0 < length - PROGRAM_LOCK_BYTES < time.monotonic() - limit_s:
+            return pid  # To `killpg`, 0 means this process's group, and 1 means all processes.
+    return 0
 
 
 def kill_child(pid: int) -> bool:
