@@ -12,6 +12,7 @@ from plane import Plane, beat, set_url
 
 from postseal.device import Device, Event, Unreachable, batches, connection, http, sender, sync
 from postseal.device.events import PendingEvent
+from postseal.device.responses import foreign_response
 from postseal.wire.envelope import unwrap
 
 LARGE = Event("acme.note", {"text": "x" * 20_000})
@@ -156,4 +157,61 @@ def test_the_error_names_the_size_and_the_time_that_an_event_needs(device: Devic
     device.send_all([LARGE, *beats(1)])
     cron.duration_s, cron.ends_s = large_takes(math.inf), math.inf
     with pytest.raises(Unreachable, match=r"event 1 of apollo: .* 27 kB.* 3 minutes"):
+        device.sync(retry_for_s=0)
+
+
+def limit_bodies(cron: Cron, max_bytes: int, status: int | None) -> None:
+    """Simulate a gateway that responds to a larger body with `status`, or else drops the request."""
+
+    def duration_s(events: Sequence[PendingEvent]) -> float:
+        if sum(len(event.envelope) for event in events) <= max_bytes:
+            return 0.0
+        if status:
+            raise foreign_response(status)
+        return math.inf
+
+    cron.duration_s, cron.ends_s = duration_s, math.inf
+
+
+@pytest.mark.parametrize("status", [403, None])
+@pytest.mark.parametrize(("large", "small"), [(1, 0), (1, 2), (4, 0), (4, 2)])
+def test_every_process_names_the_size_if_only_smaller_requests_arrive(
+    device: Device, cron: Cron, status: int | None, large: int, small: int
+):
+    """Regression: below 16 KiB, the advice named only a login page or the network."""
+    device.send_all([*[Event("acme.note", {"text": "x" * 9_000})] * large, *beats(small)])
+    limit_bodies(cron, 8_192, status)
+    for _ in range(4):
+        with Device(cron.home) as process, pytest.raises(Unreachable, match=r"has 13 kB, .* requests of this size\.$"):
+            process.sync(retry_for_s=0)
+        assert "13 kB" in str(device.status().conditions)
+
+
+@pytest.mark.parametrize(
+    ("size", "has_arrived", "status"),
+    [(1, False, 403), (9_000, True, 403), (9_000, False, 413)],
+    ids=["small event", "this size has just arrived", "the size is the known cause"],
+)
+def test_the_size_is_not_always_a_possible_cause(device: Device, cron: Cron, size: int, has_arrived: bool, status: int):
+    event, cron.ends_s = Event("acme.note", {"text": "x" * size}), math.inf
+    if has_arrived:
+        device.send_all([event])
+        device.sync(retry_for_s=0)
+    device.send_all([event])
+    limit_bodies(cron, 0, status)
+    with pytest.raises(Unreachable) as caught:
+        device.sync(retry_for_s=0)
+    assert "kB" not in str(caught.value)
+
+
+def test_a_running_process_names_the_size_after_a_limit_is_introduced(device: Device, cron: Cron):
+    event, cron.ends_s = Event("acme.note", {"text": "x" * 9_000}), math.inf
+    device.send_all([event])
+    device.sync(retry_for_s=0)
+    device.send_all([event, *beats(1)])
+    limit_bodies(cron, 8_192, 403)
+    with pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    cron.now_s += batches.MAX_EVENT_PAUSE_S
+    with pytest.raises(Unreachable, match="13 kB"):
         device.sync(retry_for_s=0)

@@ -29,6 +29,7 @@ CEILING_FACTOR: Final = 10  # After a timeout, batches keep a size that worked f
 QUICK_REPEATS: Final = 2  # How often a batch that is lost without a timeout is repeated at the same size.
 MAX_EVENT_PAUSE_S: Final = 600.0
 SMALLEST_BATCH_BYTES: Final = 512
+SMALL_REQUEST_BYTES: Final = 1_024  # No plausible size limit refuses such a request.
 
 
 class Verdict(msgspec.Struct, frozen=True, rename="camel"):
@@ -128,6 +129,7 @@ class Batcher:
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
         self._worked_bytes = 0  # The largest batch that arrived since the last timeout.
+        self._arrived_bytes = 0  # A size that is known to get through. At first, only the stream check has arrived.
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
         self._timed_out_bytes = math.inf  # The last batch that timed out, until a similar one arrives quickly.
         self._timed_out_event = 0  # The number of a large event that has not had more time yet.
@@ -149,7 +151,7 @@ class Batcher:
         self._tried_probes = self._stored.keys() - self.stuck.keys()
         for number, sequence, size_bytes, _ in (row for row in rows if row[0] in self.stuck):
             problem = f"event {sequence} of {self.project}: an earlier attempt to send it failed"
-            advice = f"{RETRIES} check this machine's network.{_advise_on_size(size_bytes)}"
+            advice = f"{RETRIES} check this machine's network.{self._advise_on_size(size_bytes, is_slow=True)}"
             self.paused.setdefault(number, Pause(Unreachable(problem, advice=advice), Backoff()))
 
     def store_stuck(self) -> None:
@@ -247,6 +249,7 @@ class Batcher:
         self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
         self.failure, self.is_probing, self._repeats = None, False, 0
         self.forget(events)
+        self._arrived_bytes = max(_size_bytes(events), 0 if self._losses else self._arrived_bytes)  # Limits change.
         # A paused event that is a suspect again has failed twice while other events arrived.
         self.stuck = dict.fromkeys(self.suspects.keys() & self.paused.keys(), 0) | self.stuck
         self._has_delivered = True
@@ -276,6 +279,9 @@ class Batcher:
                 self._worked_bytes = 0
             return
         [event] = events
+        if "this size" not in error.problem:  # Otherwise the cause is known.
+            advice = error.advice + self._advise_on_size(len(event.envelope), is_slow=elapsed_s >= FAST_BATCH_S)
+            self.failure = error = RequestLost(error.problem, error.retry_after_s, advice, code=error.code)
         self._losses[event.number] += 1
         if self.is_probing:
             self._threshold_bytes, self._ceiling_until_s = MAX_BATCH_BYTES, 0.0  # The size was not the cause.
@@ -286,8 +292,7 @@ class Batcher:
             self.suspects = {number: self.paused[number] for number in self.suspects if number in self.paused}
             raise error
         problem = f"event {event.sequence} of {event.project}: {error.problem}"
-        advice = error.advice + (_advise_on_size(len(event.envelope)) if elapsed_s >= FAST_BATCH_S else "")
-        named = Unreachable(problem, None, advice, code=error.code)
+        named = Unreachable(problem, None, error.advice, code=error.code)
         if pause := self.paused.get(event.number):
             pause.error = named
         self.suspects[event.number], self.is_probing = Pause(named, Backoff()), True
@@ -309,16 +314,13 @@ class Batcher:
         self._has_delivered &= not self.suspects
         self.suspects.clear()
 
-
-def _advise_on_size(size_bytes: int) -> str:
-    """Return the sentences that extend the advice for a large event."""
-    if size_bytes <= FIRST_BATCH_BYTES:
-        return ""
-    minutes = 1 + math.ceil((RESPONSE_TIMEOUT_S + size_bytes / MIN_BYTES_PER_S) / 60)  # One is for other requests.
-    return (
-        f" The event has {size_bytes / 1_000:.0f} kB, and a firewall may drop requests of this size."
-        f" If syncs have a time limit, allow them {minutes} minutes."
-    )
+    def _advise_on_size(self, size_bytes: int, *, is_slow: bool) -> str:
+        """Extend the advice for a lost event, if only smaller requests get through or the event may need time."""
+        advice = f" The event has {size_bytes / 1_000:.0f} kB, and a proxy or firewall may stop requests of this size."
+        if is_slow and size_bytes > FIRST_BATCH_BYTES:
+            minutes = 1 + math.ceil((RESPONSE_TIMEOUT_S + size_bytes / MIN_BYTES_PER_S) / 60)  # One for other requests.
+            return f"{advice} If syncs have a time limit, allow them {minutes} minutes."
+        return advice if size_bytes > max(SMALL_REQUEST_BYTES, self._arrived_bytes) else ""
 
 
 def _size_bytes(events: Sequence[PendingEvent]) -> int:
