@@ -297,8 +297,9 @@ class Device:
         return self._with_workers(lambda workers: workers.receiver.receive(handler, on_slow=self._on_slow, **options))
 
     def receive(self, handler: Handlers, *, wait_s: float = 0) -> ReceiveReport:
-        """Handle the due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
+        """Handle due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
 
+        A call can end while commands wait, for example after 100 claims. To drain them, repeat it until `claimed` is 0.
         `handler` is a function, or a mapping from kinds to functions. Its return value, None or a dict of up to 16 KiB
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
         A result leaves after its project's earlier events, so a backlog delays the return. Commands that arrive during
