@@ -116,10 +116,16 @@ def _read(home: Home) -> tuple[bytes, bool]:
     raise ResultsUnreadable(problem, "Check its owner, and this disk: see `dmesg`. To go on, delete the file.")
 
 
+def _find_lines(content: bytes) -> list[tuple[bytes, int]]:
+    """Return each line and its offset. Matching the runs of line breaks is far faster than searching past them."""
+    matches = re.finditer(rb"\n*(.*)", content.replace(b"\0", b"\n"))
+    return [(found[1], found.start(1)) for found in matches if found[1]]
+
+
 def _decode(content: bytes) -> tuple[list[Result], bool]:
     """Return the results in the file's content, and whether a line is damaged."""
     results, is_damaged = list[Result](), b"\0" in content
-    for checksum, line in re.findall(rb"(.{8})(.+)", content.replace(b"\0", b"\n").strip(b"\n")):
+    for checksum, line in ((each[:8], each[8:]) for each, _ in _find_lines(content) if each[8:]):
         if checksum == b"%08x" % zlib.crc32(line):
             results.append(msgspec.json.decode(line, type=Result))
         else:
@@ -134,7 +140,7 @@ def _arrange(before: bytes, results: list[Result]) -> bytearray | None:
     Two line breaks separate the lines, so that a damaged one cannot join two lines.
     """
     content = bytearray(b"\n" * len(before))
-    places = {found[0]: found.start() for found in re.finditer(rb"[^\n\0]+", before)}
+    places = dict(_find_lines(before))
 
     def put(result: Result, place: int | None = None) -> bool:
         """Write the line at `place`, or else where it was before. Return whether it has a place."""
@@ -149,7 +155,7 @@ def _arrange(before: bytes, results: list[Result]) -> bytearray | None:
         if not put(result.make_substitute(is_dropped=True))
     ]
     slots = (at for at in _list_slots(len(content)) if content.startswith(b"\n" * SLOT_BYTES, at))
-    end = len(content[:RESULTS_BYTES].rstrip(b"\n"))
+    end = len(content[:RESULTS_BYTES].rstrip())
     for result, is_placed, has_slot in kept:
         found = 0
         if not is_placed:
