@@ -126,13 +126,13 @@ def with_bad_blocks(folder: Path, file: Path, blocks: range) -> dict[str, str]:
     return os.environ | {"LD_PRELOAD": str(folder / "read_shim.so"), "BAD_BLOCKS": "1"}
 
 
-def with_failing_calls(folder: Path, call: str, name: str, *, skip: int = 0, count: int = 1) -> dict[str, str]:
+def with_failing_calls(folder: Path, call: str, name: str, *, count: int = 1) -> dict[str, str]:
     """Return an environment in which `count` calls of open64, pread64 or pwrite64 fail for files with this name."""
     if not (library := folder / "call_shim.so").exists():
         subprocess.run(
             ["gcc", "-shared", "-fPIC", "-x", "c", "-", "-o", library], input=CALL_SHIM, text=True, check=True
         )
-    return os.environ | {"LD_PRELOAD": str(library), "CALL": call, "NAME": name, "SKIP": str(skip), "COUNT": str(count)}
+    return os.environ | {"LD_PRELOAD": str(library), "CALL": call, "NAME": name, "SKIP": "0", "COUNT": str(count)}
 
 
 def _mount(folder: Path, flags: int, options: str) -> None:

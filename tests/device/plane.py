@@ -65,8 +65,11 @@ def set_url(device: Device, url: str) -> None:
 def program(home: Path, code: str) -> list[str]:
     """Return the command that runs `code` with the names `home` and `send(device, number)`."""
     prelude = f"""
-import os, signal, sys, time
+import gc, os, signal, sys, time
+gc.disable()  # Scanning the modules, also at the exit, takes longer than most programs.
 from postseal.device import Device, HomeUnusable
+gc.freeze()
+gc.enable()
 home = {str(home)!r}
 def send(device, number, **options):
     device.send("heartbeat", dict({beat(0)}, uptimeMs=number), **options)

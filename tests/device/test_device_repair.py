@@ -17,7 +17,12 @@ from postseal.device import Device, DeviceError, Event, repair
 from postseal.device.database import create
 from postseal.device.store import WAL_FAILED
 
-DIES = "device = Device(home)\nfor number in range(1, 61): send(device, number)\nos._exit(0)"
+
+def send_and_die(home: Path) -> None:
+    """Send 60 events, and leave the files as `kill -9` would."""
+    with Device(running := home.rename(home.with_name("running"))) as device:
+        send(device, *range(1, 61))
+        shutil.copytree(running, home)
 
 
 def events_page(file: Path) -> int:
@@ -86,7 +91,7 @@ def test_a_damaged_log_loses_only_what_was_damaged(
     plane: Plane, home: Path, opened: Opened, damage: Callable[[Path], None]
 ):
     """SQLite ignores its WAL after a damaged page. Repair reads those events and reuses no sequence."""
-    run_program(home, DIES)
+    send_and_die(home)
     damage(home / "device.db-wal")
     device = opened(home)
     assert device.send("heartbeat", beat(61)).sequence == 61
@@ -155,7 +160,7 @@ def test_a_log_handler_can_send_what_the_store_logs(
 
 def test_garbage_in_the_log_is_not_taken_for_pages(home: Path):
     """Regression: a random page number made the file terabytes long, and the repair read all of it."""
-    run_program(home, DIES)
+    send_and_die(home)
     scribble(home / "device.db-wal", 0, b"\0\1\1\1" * 4096)
     with Device(home) as device:
         assert device.send("heartbeat", beat(61)).sequence == 61
@@ -164,14 +169,14 @@ def test_garbage_in_the_log_is_not_taken_for_pages(home: Path):
 @pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 0)])
 def test_wal_of_a_dead_process_outlives_its_database(home: Path, opened: Opened, damage: Callable[[Path], None]):
     """SQLite's log has the newest events: it is neither deleted nor mixed into a new database."""
-    run_program(home, DIES)
+    send_and_die(home)
     damage(home / "device.db")
     assert opened(home).status().streams[0].pending == 60
 
 
 def test_a_repair_does_not_write_to_the_damaged_file(home: Path, opened: Opened):
     """Regression: the repair copied the WAL into that file first, so it failed while the file refused writes."""
-    run_program(home, DIES)
+    send_and_die(home)
     scribble(home / "device.db-wal", 0, bytes(32))
     before = (home / "device.db").read_bytes()
     assert pending(opened(home)) == list(range(1, 61))
@@ -206,7 +211,7 @@ def test_a_deleted_log_loses_nothing(home: Path):
 
 def test_a_bad_sector_in_the_wal_costs_only_its_own_events(home: Path, opened: Opened, tmp_path: Path):
     """Regression: every repair failed."""
-    run_program(home, DIES)
+    send_and_die(home)
     code = "from postseal.device import repair\nrepair.READ_RETRY_S = 0\nsend(Device(home), 61)"
     run_program(home, code, env=with_bad_blocks(tmp_path, home / "device.db-wal", range(25, 26)))
     assert pending(opened(home)) == list(range(1, 62))  # Later frames have the same page.
@@ -252,7 +257,7 @@ def test_a_read_fault_that_begins_during_a_repair_loses_nothing(home: Path, open
     """Regression: the repair checked the files only before it copied them."""
     with Device(home) as device:
         device.send_all([Event("heartbeat", beat(n)) for n in range(61, 201)])
-    run_program(home, DIES)
+    send_and_die(home)
     environment = with_bad_blocks(home.parent, home / name, range(1, 10_000))
     code = f"""from postseal.device import repair
 {ends}
@@ -284,7 +289,7 @@ Device(home).outbox.entries("pending", limit=200)"""
 @pytest.mark.parametrize("count", range(1, 7))
 def test_failures_to_open_the_wal_index_lose_nothing(home: Path, opened: Opened, count: int):
     """Regression: SQLite deleted the WAL when it closed the failed connection."""
-    run_program(home, DIES)
+    send_and_die(home)
     run_program(
         home, "Device.inspect(home)", env=with_failing_calls(home.parent, "open64", "device.db-shm", count=count)
     )
@@ -293,7 +298,7 @@ def test_failures_to_open_the_wal_index_lose_nothing(home: Path, opened: Opened,
 
 def test_a_database_that_cannot_take_the_wal_is_reported(home: Path, opened: Opened):
     """Regression: the WAL filled the disk without a sign of the cause."""
-    run_program(home, DIES)
+    send_and_die(home)
     run_program(home, "send(Device(home), 61)", env=with_failing_calls(home.parent, "pwrite64", "device.db", count=999))
     device = opened(home)
     assert [condition.code for condition in device.status().conditions] == ["disk_error"]
@@ -303,7 +308,7 @@ def test_a_database_that_cannot_take_the_wal_is_reported(home: Path, opened: Ope
 
 def test_a_failed_checkpoint_is_repeated_after_a_pause(home: Path):
     """The report outlived the fault. But each try rewrites the WAL, so a send must not always try."""
-    run_program(home, DIES)
+    send_and_die(home)
     code = """device = Device(home)
 for number, passed_s in [(61, 0), (62, 0), (63, 3_600)]:
     time.monotonic = lambda: passed_s
@@ -321,7 +326,7 @@ def test_the_wait_for_a_read_fault_keeps_a_damaged_wal(
         device.send_all([Event("heartbeat", beat(n)) for n in range(61, 201)])
     if is_connected:
         device = opened(home)
-    run_program(home, DIES)
+    run_program(home, "device = Device(home)\nfor number in range(1, 61): send(device, number)\nos._exit(0)")
     wal_bytes = (home / "device.db-wal").stat().st_size
     scribble(home / "device.db-wal", wal_bytes // 4096 - 1 if is_connected else 0, bytes(8192 if is_connected else 32))
     if not is_connected:

@@ -40,14 +40,13 @@ def run(home: Path, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, check=False, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("way", ["direct", "link", ".."])
-def test_a_command_runs_as_the_owner_of_the_home(plane: Plane, foreign_home: Path, tmp_path: Path, way: str):
+def test_a_command_runs_as_the_owner_of_the_home(plane: Plane, foreign_home: Path, tmp_path: Path):
     """Regression: with links in its home, the owner made root's `status` overwrite any file."""
     (tmp_path / "link").symlink_to(foreign_home)
-    ways = {"direct": foreign_home, "link": tmp_path / "link", "..": tmp_path / os.path.relpath(foreign_home, tmp_path)}
-    plane.deliver("sensor")
-    received = run(ways[way], "receive", "--exec", "id -u")
-    assert (received.stdout, received.stderr) == (f"{OWNER}\n", "")
+    for way in (foreign_home, tmp_path / "link", tmp_path / os.path.relpath(foreign_home, tmp_path)):
+        plane.deliver("sensor")
+        received = run(way, "receive", "--exec", "id -u")
+        assert (received.stdout, received.stderr) == (f"{OWNER}\n", ""), way
     for words in (["rotate-key"], ["sync"], ["status"], ["outbox", "list"]):
         done = run(foreign_home, *words)
         assert (done.returncode, done.stderr) == (0, "")

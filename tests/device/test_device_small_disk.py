@@ -172,8 +172,13 @@ def test_one_failed_read_while_connecting_starts_no_repair_that_cannot_fit(
     count = fill(small_home, [LARGE] * 2)
     if is_full:
         (small_home.parent / "log").write_bytes(bytes(shutil.disk_usage(small_home).free))
-    for skip in range(6):
-        run_program(small_home, "Device(home)", env=with_failing_calls(tmp_path, "pread64", "device.db", skip=skip))
+    code = """for skip in range(6):
+    os.putenv("SKIP", str(skip))
+    if not os.fork():
+        Device(home)
+        sys.exit()
+    assert not os.wait()[1]"""
+    run_program(small_home, code, env=with_failing_calls(tmp_path, "pread64", "device.db"))
     assert Device.inspect(small_home).streams[0].pending == count
 
 
