@@ -20,6 +20,8 @@ from typing import IO, Any
 from postseal.device import Device, Unreachable, database, store
 
 BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
+READS = ("SELECT", "PRAGMA data_version", "PRAGMA page_count", "-- PRAGMA", "ROLLBACK")
+"""These statements change nothing, so a kill at the step before or after them is equivalent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +64,7 @@ def die_after(steps: int) -> None:
 
     def step(statement: str = "") -> None:
         nonlocal left
-        if statement.startswith("SELECT"):  # A read changes nothing, so a kill at the next step is equivalent.
+        if statement.lstrip().startswith(READS):
             return
         left -= 1
         if left == 0:

@@ -68,4 +68,4 @@ def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: D
     assert len(answered) == len(set(answered)) == runs
     twice = sorted(run for run, times in handled.items() if times > 1)
     assert twice == list(range(twice[0], twice[-1] + 1))
-    assert (len(twice) - 1) * stride < 20  # the statements of one transaction
+    assert (len(twice) - 1) * stride < 14  # the statements of one transaction
