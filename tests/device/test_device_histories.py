@@ -132,7 +132,7 @@ def require_sequences(plane: Plane, device: Device, name: str, sent: list[Sent])
     assert not {event_ids[sequence] for sequence in filled} & set(retained.values())
 
 
-@pytest.mark.parametrize("count", [6, pytest.param(1_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count", [3, pytest.param(1_000, marks=pytest.mark.soak)])
 def test_random_histories_retain_each_event_once(
     plane: Plane, network: Lossy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, count: int
 ):

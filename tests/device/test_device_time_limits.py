@@ -61,6 +61,7 @@ def cron(home: Path, monkeypatch: pytest.MonkeyPatch) -> Cron:
     for module in (sync, sender, batches):
         monkeypatch.setattr(module, "time", cron)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+    monkeypatch.setattr(sender, "MAX_CONTROLS", 2)
     monkeypatch.setattr(sender, "post_batch", cron.post)
     return cron
 
@@ -115,6 +116,7 @@ def test_kills_and_outages_reject_nothing(
     plane: Plane, device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, fault: str
 ):
     monkeypatch.setattr(sender, "MAX_GAP_S", -60.0)
+    monkeypatch.setattr(sender, "MIN_LOSSES", 2)
     device.send_all([LARGE, *beats(2)])
     for _ in range(2 * sender.MIN_LOSSES):
         cron.duration_s = large_takes(70)

@@ -29,8 +29,9 @@ def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_pat
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
             for _ in range(2):
-                with pytest.raises(OutboxFull, match="is full"):
-                    send_on(device, sent)
+                for count in (50, 1):
+                    with pytest.raises(OutboxFull, match="is full"):
+                        send_on(device, sent, count)
                 assert device.sync().acknowledged > 1000
                 assert device.status().conditions == []
             require_once(plane, device, "sensor", sent)
@@ -308,11 +309,11 @@ def test_an_unwritable_outbox_skips_no_events_that_a_clone_has_replaced(
     assert plane.numbers("sensor") == [*range(1, 8)]
 
 
-def send_on(device: Device, sent: dict[str, int]) -> None:
-    """Send until it fails."""
+def send_on(device: Device, sent: dict[str, int], count: int) -> None:
+    """Send `count` events at a time until it fails."""
     while True:
-        number = len(sent) + 1
-        sent[device.send("heartbeat", beat(number)).event_id] = number
+        events = device.send_all([Event("heartbeat", beat(len(sent) + 1 + n)) for n in range(count)])
+        sent |= {event.event_id: number for number, event in enumerate(events, len(sent) + 1)}
 
 
 def test_a_read_only_disk_is_reported(plane: Plane, tmp_path: Path, opened: Opened):

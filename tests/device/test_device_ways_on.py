@@ -55,6 +55,8 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
     numbers: list[int],
     shift_s: int,
 ):
+    monkeypatch.setattr(sender, "MIN_LOSSES", 2)
+    monkeypatch.setattr(sender, "MAX_CONTROLS", 2)
     has_failed, now, now_ns = False, time.time, time.time_ns
     clock = SimpleNamespace(
         monotonic=time.monotonic, time=lambda: now() + shift_s, time_ns=lambda: now_ns() + shift_s * 10**9
