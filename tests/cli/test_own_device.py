@@ -40,6 +40,7 @@ from postseal.wire.identity import generate_credential
 from until import until
 
 Decide = Callable[..., dict[str, Any]]
+PARSER = own_device.parser()
 HEARTBEAT = json.dumps({"bootId": "0190d3a4-7b7c-7cc1-8e5b-0123456789ab", "uptimeMs": 5, "queueDepth": 0})
 
 
@@ -61,6 +62,7 @@ class Machine:
             patch.setattr(sys, "stdin", StringIO(stdin))
             patch.setattr(logging.root, "handlers", [])
             patch.setitem(sys.modules, "keyring", None)
+            patch.setattr(own_device, "parser", lambda: PARSER)
             try:
                 own_device.run([str(word) for word in words])
             except SystemExit as error:
