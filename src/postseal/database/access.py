@@ -72,10 +72,10 @@ class Access:
         """
         if f"{self.prefix}_{Part.INGEST}" not in read_passwords(self.passfile):
             raise StartupError(f"{self.passfile} has no passwords of the service's roles: run `postseal migrate`")
-        with connect_at_startup(self.of(Part.ADMIN)) as connection:
-            require_current_schema(connection)
         for part in COMMITTING_PARTS:
             with connect_at_startup(self.of(part)) as connection:
+                if part is Part.ADMIN:
+                    require_current_schema(connection)
                 check_durability(connection)
 
 
