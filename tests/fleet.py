@@ -2,8 +2,8 @@
 
 import json
 import select
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID, uuid4
@@ -11,7 +11,8 @@ from uuid import UUID, uuid4
 import psycopg
 
 from postseal.database.access import Access
-from postseal.database.pool import Database
+from postseal.database.pool import Database, connect
+from postseal.database.session import Session
 from postseal.ingest.receive import Inbound
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.operation import Operator
@@ -140,6 +141,7 @@ def add_key(access: Access, device: Device, seed: bytes) -> str:
 Owner = psycopg.Connection[tuple[Any, ...]]
 
 _kept: dict[str, list[Owner]] = {}
+_kept_sessions: dict[str, dict[str, Session]] = {}
 
 
 @contextmanager
@@ -153,11 +155,13 @@ def kept_connections(access: Access) -> Iterator[None]:
         del _kept[access.owner]
 
 
-def let_go(access: Access) -> None:
-    """Close the pooled connections. A database cannot be copied while it has any."""
+def let_go(access: Access, *, spared: int = 0) -> None:
+    """Close the pooled connections, except `spared` of the owner's. A database cannot be copied while it has any."""
     kept = _kept.get(access.owner, [])
-    while kept:
+    while len(kept) > spared:
         kept.pop().close()
+    for session in _kept_sessions.pop(access.owner, {}).values():
+        session.pgconn.finish()
 
 
 @contextmanager
@@ -189,6 +193,19 @@ def _taken(access: Access) -> Owner | None:
         if not said.poll(0):
             return owner
         owner.close()
+
+
+@asynccontextmanager
+async def kept_session(access: Access, conninfo: str) -> AsyncIterator[Session]:
+    """A connection as the service opens it. It is reused until `let_go`, unless the block raises."""
+    kept = _kept_sessions.setdefault(access.owner, {})
+    session = kept.pop(conninfo, None) or await connect(conninfo, prepare=False)
+    try:
+        yield session
+        kept.setdefault(conninfo, session)
+    finally:
+        if kept.get(conninfo) is not session:
+            await session.close()
 
 
 @contextmanager

@@ -9,10 +9,10 @@ from uuid import UUID, uuid4
 
 import psycopg
 
-from fleet import as_owner, local_operator
+from fleet import as_owner, kept_session, local_operator
 from outgoing import new_destination
 from postseal.database.access import Access
-from postseal.database.pool import Database, Part, connect
+from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection, in_transaction
 from postseal.delivery import destinations
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, Settlement, claim, settle
@@ -49,11 +49,8 @@ def transact(access: Access, work: Work[T], part: Part = Part.DELIVERY) -> T:
 
 async def transact_in_loop(access: Access, work: Work[T], part: Part = Part.DELIVERY) -> T:
     """Async version of `transact`."""
-    connection = await connect(access.of(part), prepare=False)
-    try:
+    async with kept_session(access, access.of(part)) as connection:
         return await in_transaction(connection, work)
-    finally:
-        await connection.close()
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fleet import Device, as_owner, enrol
+from fleet import Device, as_owner, enrol, kept_session
 from healthy import Healthy, dump
 from outgoing import delivery_request, new_destination, signing_key
 from postseal.database.access import Access
@@ -317,7 +317,7 @@ def verify_broken(healthy: Healthy, statement: str) -> Report:
     """The report of a transaction that has broken something and is then rolled back."""
 
     async def flow() -> Report:
-        async with await connect(healthy.access.owner, prepare=False) as connection:
+        async with kept_session(healthy.access, healthy.access.owner) as connection:
             await connection.execute("BEGIN")
             await connection.execute(SCAN_SETTINGS)
             await connection.execute(placed(statement, healthy))
