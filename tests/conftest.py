@@ -1,4 +1,4 @@
-"""Real PostgreSQL: one embedded server per run, one migrated template, and one clone per test."""
+"""Real PostgreSQL: one embedded server per run, one migrated template, and an empty copy for each test."""
 
 import gc
 import os
@@ -7,6 +7,8 @@ import signal
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from functools import lru_cache
 from pathlib import Path
 
 import hypothesis
@@ -18,7 +20,7 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 
 from applications import new_application
-from databases import copied, empty_database, in_database
+from databases import Recycler, copied, empty_database, in_database
 from fleet import kept_connections
 from made_home import ROLES, ROOT_VARIABLE, only_one, put_made_home
 from postseal.database.access import Access
@@ -76,6 +78,8 @@ def pytest_configure(config: pytest.Config) -> None:
     A shell starts background jobs with SIGINT ignored, and subprocesses would inherit that.
     """
     gc.set_threshold(50_000)  # As in the service. With the default, collecting takes a tenth of a worker's time.
+    # Opening one connection parses its string about ten times.
+    psycopg.conninfo._parse_conninfo = lru_cache(psycopg.conninfo._parse_conninfo)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if not hasattr(config, "workerinput"):
@@ -176,11 +180,20 @@ def cluster(run_folder: Path) -> Iterator[Access]:
         server.release()
 
 
+@pytest.fixture(scope="session")
+def recycler(cluster: Access) -> Iterator[Recycler]:
+    """The source of this worker's databases for single tests."""
+    with closing(Recycler(in_database(cluster, TEMPLATE))) as recycler:
+        yield recycler
+
+
 @pytest.fixture
-def access(cluster: Access) -> Iterator[Access]:
+def access(recycler: Recycler, request: pytest.FixtureRequest) -> Iterator[Access]:
     """An empty, migrated database for this test."""
-    with copied(in_database(cluster, TEMPLATE)) as clone:
-        yield clone
+    if request.node.get_closest_marker("new_database"):
+        recycler.close()
+    with recycler.lend() as database:
+        yield database
 
 
 @pytest.fixture(scope="module")

@@ -12,6 +12,8 @@ from postseal.database.transaction import SET_BOUNDS_AND_PLANS, Connection
 from postseal.feed import events, pusher
 from postseal.registry import feed
 
+pytestmark = pytest.mark.new_database
+
 FILL = """
 INSERT INTO streams (tenant, stream, project, producer) SELECT 't', n, 'p', n FROM generate_series(1, 2000) AS n;
 INSERT INTO identities

@@ -19,6 +19,8 @@ from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
 from postseal.fleet import alerts, health
 
+pytestmark = pytest.mark.new_database
+
 SMALL_TENANTS = """
 INSERT INTO destinations (tenant, project, destination, mode, max_pending)
     SELECT tenant, project, producer, 'pull', 1 FROM streams;

@@ -16,6 +16,8 @@ from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
 from postseal.ingest.store import LOCK_STREAMS, LOOK_UP, READ_KEYS, WRITE
 
+pytestmark = pytest.mark.new_database
+
 FILL = """
 INSERT INTO tenants SELECT 'tenant-' || n FROM generate_series(1, 100) AS n;
 INSERT INTO projects SELECT tenant, 'apollo' FROM tenants;

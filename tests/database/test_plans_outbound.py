@@ -68,6 +68,8 @@ from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
 from postseal.fleet.health import FIND_PAGE, REJECTS_COMMANDS, find_among
 from postseal.ingest.store import FIND_ADDRESSEE
 
+pytestmark = pytest.mark.new_database
+
 FILL = """
 INSERT INTO tenants SELECT 'tenant-' || n FROM generate_series(1, {tenants}) AS n;
 INSERT INTO projects SELECT tenant, 'apollo' FROM tenants;

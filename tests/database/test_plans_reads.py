@@ -4,6 +4,7 @@ The tests call the real functions on one connection, so they also cover the plan
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from postseal.registry.keys import KeysQuery, list_keys
 from postseal.registry.operation import Operation, Operator
 from postseal.settings import Settings
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.new_database]
 
 TABLES = ["identities", "payloads", "feed_ranges", "keys", "key_uses", "streams", "settlements"]
 GROWN_ROWS = 2000
@@ -86,23 +87,26 @@ async def count_rows_read(access: Access, pool: Database) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("is_analysed", [True, False], ids=["analysed when tiny", "never analysed"])
-@pytest.mark.parametrize("name", READS)
-async def test_a_read_touches_few_rows_after_the_tables_have_grown(access: Access, name: str, is_analysed: bool):
-    part, read = READS[name]
+async def test_a_read_touches_few_rows_after_the_tables_have_grown(access: Access, is_analysed: bool):
     with as_owner(access) as owner:
         for table in TABLES:
             owner.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)".encode())
         owner.execute(f"{BEGIN} {GROW.format(first=1, last=3)} {'ANALYZE' if is_analysed else ''}".encode())
-    async with Database(access.of(part), prepare=True, size=1) as pool:
-        for _ in range(10):  # PostgreSQL may keep a plan from the sixth execution on.
-            await read(pool)
+    async with AsyncExitStack() as stack:
+        pools = dict[str, Database]()
+        for name, (part, read) in READS.items():
+            pools[name] = await stack.enter_async_context(Database(access.of(part), prepare=True, size=1))
+            for _ in range(10):  # PostgreSQL may keep a plan from the sixth execution on.
+                await read(pools[name])
+            await count_rows_read(access, pools[name])  # A later report would count towards another read.
         with as_owner(access) as owner:
             owner.execute(f"{GROW.format(first=4, last=GROWN_ROWS)} SELECT pg_stat_force_next_flush()".encode())
-        before = await count_rows_read(access, pool)
-        await read(pool)
-        after = await count_rows_read(access, pool)
-    rows = {table: int(after[table] - before[table]) for table in TABLES if after[table] > before[table]}
-    assert max(rows.values()) < 100, rows
+        for name, (_, read) in READS.items():
+            before = await count_rows_read(access, pools[name])
+            await read(pools[name])
+            after = await count_rows_read(access, pools[name])
+            rows = {table: int(after[table] - before[table]) for table in TABLES if after[table] > before[table]}
+            assert max(rows.values()) < 100, (name, rows)
 
 
 MANY_PROJECTS = """
@@ -152,30 +156,25 @@ INSERT INTO settlements (tenant, stream, sequence, state, code, project, attempt
            CASE WHEN (destination, n) = ('device-1', 500) THEN 'rejected' ELSE 'lease_expired' END, project, 1, 8
     FROM destinations, generate_series(1, 1000) AS n ORDER BY n;
 """
+SEARCHES: list[tuple[Operation[Any, Any], Any, int, int]] = [
+    # The page also counts the dead letters of the device that it lists.
+    (list_devices, DeviceQuery(status=DeviceStatus.REFUSING), 1, 1100),
+    (list_dead_letters, DeadLettersQuery(destination="device-1", code="rejected"), 1, 100),
+    (list_dead_letters, DeadLettersQuery(destination="device-2", code="rejected"), 0, 100),
+    (count_dead_letters, DeadFilter(destination="device-1", code="rejected"), 1, 100),
+]
 
 
 @pytest.mark.parametrize("analyse", ["", "ANALYZE"], ids=["never analysed", "analysed"])
-@pytest.mark.parametrize(
-    ("operation", "query", "found", "max_rows"),
-    [
-        # The page also counts the dead letters of the device that it lists.
-        (list_devices, DeviceQuery(status=DeviceStatus.REFUSING), 1, 1100),
-        (list_dead_letters, DeadLettersQuery(destination="device-1", code="rejected"), 1, 100),
-        (list_dead_letters, DeadLettersQuery(destination="device-2", code="rejected"), 0, 100),
-        (count_dead_letters, DeadFilter(destination="device-1", code="rejected"), 1, 100),
-    ],
-    ids=["refusing devices", "page", "empty page", "count"],
-)
-async def test_a_search_for_a_code_skips_a_destinations_other_dead_letters(
-    access: Access, analyse: str, operation: Operation[Any, Any], query: Any, found: int, max_rows: int
-):
+async def test_a_search_for_a_code_skips_a_destinations_other_dead_letters(access: Access, analyse: str):
     with as_owner(access) as owner:
         owner.execute("ALTER TABLE settlements SET (autovacuum_enabled = false)")
         owner.execute(f"{BEGIN} {GROW.format(first=1, last=3)} {DEAD_LETTERS} {analyse}".encode())
         owner.execute("SELECT pg_stat_force_next_flush()")
-    async with Database(access.of(Part.ADMIN), prepare=True, size=1) as pool:
-        before = await count_rows_read(access, pool)
-        result = await operation(local_operator(pool), query)
-        after = await count_rows_read(access, pool)
-    assert (result.count if operation is count_dead_letters else len(result.items)) == found
-    assert after["settlements"] - before["settlements"] < max_rows
+    for operation, query, found, max_rows in SEARCHES:
+        async with Database(access.of(Part.ADMIN), prepare=True, size=1) as pool:
+            before = await count_rows_read(access, pool)
+            result = await operation(local_operator(pool), query)
+            after = await count_rows_read(access, pool)
+        assert (result.count if operation is count_dead_letters else len(result.items)) == found, query
+        assert after["settlements"] - before["settlements"] < max_rows, query
