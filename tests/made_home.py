@@ -41,6 +41,10 @@ def _make(home: Path) -> None:
         with psycopg.connect(access.owner, autocommit=True) as owner:
             if owner.info.server_version >= 160000:
                 owner.execute("ALTER ROLE CURRENT_USER SET scram_iterations = 1")
+            if owner.info.server_version >= 180000:  # Reading through worker processes only slows a RAM disk.
+                owner.execute("ALTER SYSTEM SET io_method = sync")
+            if owner.execute("SELECT FROM pg_settings WHERE name = 'pg_stat_statements.track'").rowcount:
+                owner.execute("ALTER SYSTEM SET pg_stat_statements.track = none")  # Each database has its own entries.
         with psycopg.connect(access.owner, autocommit=True) as owner:
             password = sql.Literal(owner.info.password)
             owner.execute(sql.SQL("ALTER ROLE CURRENT_USER PASSWORD {}").format(password))

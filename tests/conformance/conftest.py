@@ -9,6 +9,8 @@ import pytest
 from program import Program
 from world import World, populated
 
+from made_home import put_made_home
+
 _running = ExitStack()
 
 
@@ -17,6 +19,7 @@ def world(run_folder: Path) -> Iterator[World]:
     """The populated service. The PostgreSQL user needs access to the home directory."""
     folder = Path(tempfile.mkdtemp(prefix="conformance-", dir=run_folder))
     folder.chmod(0o711)
+    put_made_home(folder / "home")
     program = Program(folder / "home")
     with _running:
         yield populated(program, _running.enter_context(program.serve()))

@@ -13,6 +13,7 @@ import tables
 from programs import BIN, program
 from typed import Typed, commands, shell, staged
 
+from made_home import put_made_home
 from ports import free_port
 from postseal.cli.own_device import parser
 from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives
@@ -36,6 +37,7 @@ def folder(run_folder: Path) -> Iterator[Path]:
     """A directory with the page's programs that the database user can traverse."""
     folder = Path(tempfile.mkdtemp(prefix="postseal-docs-", dir=run_folder)).resolve()
     folder.chmod(0o711)
+    put_made_home(folder / "database")  # The quickstart covers a first start.
     for name in PROGRAMS:
         program("device.md", name, folder)
     job = folder / "job.py"

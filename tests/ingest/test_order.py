@@ -249,6 +249,7 @@ def owner(access: Access) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
     """The owner's connection, with the server's statement counts."""
     with as_owner(access) as owner:
         owner.execute("CREATE EXTENSION pg_stat_statements SCHEMA public")
+        owner.execute(f"ALTER DATABASE {owner.info.dbname} SET pg_stat_statements.track = top".encode())
         yield owner
 
 
