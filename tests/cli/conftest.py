@@ -2,10 +2,12 @@
 
 import logging
 from collections.abc import Iterator
+from functools import cache
 
 import pytest
 import structlog
 from ran import Cli, Ran
+from typer.main import get_command
 from typer.testing import CliRunner
 
 from postseal.cli.program import program
@@ -20,10 +22,16 @@ def cli(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cli]:
     # A wide terminal keeps help text from wrapping inside an expected string.
     monkeypatch.setenv("COLUMNS", "200")
     handlers, level = logging.root.handlers[:], logging.root.level
+    # Building a group's commands takes longer than running most of them, so a test builds each group once.
+    build = cache(lambda named: get_command(program([named])))
+    monkeypatch.setattr("typer.testing._get_command", lambda built: built)
+    # The check needs more connections than the command itself, so a test repeats it only until it passes.
+    monkeypatch.setattr(Access, "check", cache(Access.check))
 
     def run(*arguments: object) -> Ran:
         words = [str(argument) for argument in arguments]
-        result = CliRunner().invoke(program(words), words)
+        named = next((word for word in words if not word.startswith("-")), "")
+        result = CliRunner().invoke(build(named), words)
         # A bug, or an exception that pytest has to see.
         if result.exception is not None and not isinstance(result.exception, SystemExit):
             raise result.exception
