@@ -15,6 +15,7 @@ from running import DEADLINE_S, POSTSEAL, on, started
 from test_commands import send
 
 from fleet import enrol
+from made_home import put_made_home
 from postseal.cli.program import NOUNS, VERBS
 from postseal.database.access import Access
 from postseal.database.embedded import Home
@@ -84,11 +85,12 @@ def test_serve_shares_its_database_with_commands_and_exits_cleanly(run_folder: P
     assert not is_running(home)
 
 
-def test_sigterm_exits_with_143_and_stops_an_unshared_database(run_folder: Path) -> None:
+def test_sigterm_exits_with_143_and_stops_an_unshared_database(cli: Cli, run_folder: Path) -> None:
     home = run_folder / f"tail-{os.getpid()}"
     environment = {"POSTSEAL_DATA_DIR": str(home)}
-    assert ran("tenant", "create", "acme", **environment).returncode == 0
-    assert ran("project", "create", "acme", "apollo", **environment).returncode == 0
+    put_made_home(home)
+    assert cli("tenant", "create", "acme", "--data-dir", home).code == 0
+    assert cli("project", "create", "acme", "apollo", "--data-dir", home).code == 0
     assert not is_running(home)
     with started("feed", "tail", "acme", "apollo", "--follow", **environment) as (tail, out, err):
         until(lambda: is_running(home))

@@ -72,19 +72,13 @@ def in_flight(access: Access, device: Device, port: int) -> Iterator[Callable[[]
             yield release
 
 
-@pytest.mark.parametrize(
-    ("processes", "number", "to_children"),
-    [(1, signal.SIGTERM, False), (2, signal.SIGINT, False), (2, signal.SIGTERM, True)],
-)
-def test_first_signal_closes_the_port_and_completes_requests(
-    access: Access, processes: int, number: int, to_children: bool
-) -> None:
-    """A terminal signals the process group, and systemd signals every process. Each counts as one signal."""
+@pytest.mark.parametrize("processes", [1, 2])
+def test_first_signal_closes_the_port_and_completes_requests(access: Access, processes: int) -> None:
+    """Systemd signals every process, which counts as one signal."""
     device = enrol(access)
     with serving(access, processes) as (service, port, out, err), in_flight(access, device, port) as release:
-        for child in children_of(service) if to_children else ():
-            os.kill(child, number)
-        os.killpg(service.pid, number)
+        for pid in (*children_of(service), service.pid):
+            os.kill(pid, signal.SIGTERM)
         until(lambda: not is_open(port))
         assert release() == 201
         assert service.wait(DEADLINE_S) == 0
@@ -174,7 +168,7 @@ def test_signal_cancels_a_pending_restart(access: Access) -> None:
         children = children_of(service)
         os.kill(children[0], signal.SIGKILL)
         err.until("exited, restarting")
-        service.send_signal(signal.SIGTERM)
+        os.killpg(service.pid, signal.SIGINT)  # As a terminal does.
         assert service.wait(DEADLINE_S) == 0
         assert not lives(children[1])
 
