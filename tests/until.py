@@ -2,7 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import count
 
 import pytest
 
@@ -10,22 +11,28 @@ from fleet import as_owner
 from postseal.database.access import Access
 
 WAIT_LIMIT_S = 40.0
-PAUSE_S = 0.01
+PAUSE_S, MAX_PAUSE_S = 0.01, 0.05
+
+
+def _pauses_s() -> Iterator[float]:
+    """Poll less often in a long wait, because the polls compete with the work that they wait for."""
+    return (min(PAUSE_S * (1 + number / 5), MAX_PAUSE_S) for number in count())
 
 
 def until(holds: Callable[[], bool], *, within_s: float = WAIT_LIMIT_S) -> None:
     """Wait until the condition is true."""
-    give_up_s = time.monotonic() + within_s
+    give_up_s, pauses_s = time.monotonic() + within_s, _pauses_s()
     while not holds():
         assert time.monotonic() < give_up_s
-        time.sleep(PAUSE_S)
+        time.sleep(next(pauses_s))
 
 
 async def until_async(holds: Callable[[], bool], *, within_s: float = WAIT_LIMIT_S) -> None:
     """Wait until the condition is true, without blocking the event loop."""
+    pauses_s = _pauses_s()
     async with asyncio.timeout(within_s):
         while not holds():
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(next(pauses_s))
 
 
 class LoopClock:

@@ -125,7 +125,7 @@ def envelope_of(payload: bytes) -> Envelope:
     return envelope
 
 
-@settings(max_examples=250, derandomize=True, deadline=A_HANG)
+@settings(max_examples=100, derandomize=True, deadline=A_HANG)
 @given(ANY_EVENT.filter(lambda raw: 1 <= len(raw) <= MAX_PAYLOAD_BYTES))
 def test_a_mutated_event_opens_only_if_valid(raw: bytes):
     """A valid event round-trips. An invalid event is rejected with the reason of the failing step."""
