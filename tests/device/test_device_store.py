@@ -5,6 +5,7 @@ import shutil
 import sqlite3
 import stat
 import subprocess
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -262,3 +263,19 @@ def test_a_changed_comment_in_the_schema_is_no_damage(home: Path, opened: Opened
         database.execute("PRAGMA writable_schema = ON")
         database.execute("UPDATE sqlite_master SET sql = replace(sql, '-- ', '-- Earlier wording: ')")
     assert opened(home).status().conditions == []
+
+
+def test_copy_on_write_is_turned_off_before_the_files_are_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: on a full Btrfs disk, SIGBUS killed the application. A file inherits the flag when it is created."""
+    no_atime, no_cow, calls = 0x80, 0x80_0000, list[tuple[int, list[str]]]()
+
+    def ioctl(folder: int, _request: int, argument: bytes) -> bytes:
+        if flags := int.from_bytes(argument, sys.byteorder):
+            calls.append((flags, os.listdir(folder)))  # noqa: PTH208 - a descriptor
+        return no_atime.to_bytes(4, sys.byteorder)
+
+    monkeypatch.setattr("fcntl.ioctl", ioctl)
+    (home := tmp_path / "home").mkdir()
+    create(home / "device.db")
+    Store(home / "device.db").close()
+    assert calls == [(no_atime | no_cow, []), (no_atime | no_cow, ["device.db"])]

@@ -131,6 +131,7 @@ def create(file: Path) -> None:
     for suffix in repair.SIDECARS:
         if Path(f"{file}{suffix}").exists():
             raise HomeUnusable(f"{file}{suffix} belongs to a missing database", "Restore it, or move this file away.")
+    system.turn_off_copy_on_write(file.parent)
     temporary = Path(f"{file}.new")
     for suffix in ("", *repair.SIDECARS):
         Path(f"{temporary}{suffix}").unlink(missing_ok=True)

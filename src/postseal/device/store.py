@@ -116,6 +116,7 @@ class Store:
         self._pid = os.getpid()  # The only process that may use or close the connection.
         with _stores_lock:
             _stores.add(self)
+        system.turn_off_copy_on_write(self._folder)  # The home may have moved to another disk.
         try:
             with suppress(Repaired), self.reading():
                 pass

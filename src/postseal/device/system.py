@@ -12,7 +12,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -45,6 +45,9 @@ LINUX_FLOCK = "hhqqi0q"  # The C structure: type, whence, start, length and proc
 PROGRAM_LOCK_BYTES = 1 << 40  # A program locks this many bytes plus its start time. No other lock has such a length.
 POSIX_LOCK = re.compile(r"\d: POSIX +ADVISORY +(\w+) +(\d+) (\w+:\w+:\d+) (\d+)")  # A line of /proc/locks.
 WAL_READ_LOCKS = range(123, 128)
+FS_IOC_SETFLAGS = 0x4000_6602 | struct.calcsize("l") << 16
+FS_IOC_GETFLAGS = 0x8000_6601 | struct.calcsize("l") << 16
+FS_NOCOW_FL = 0x0080_0000
 FIRST_FREE_DESCRIPTOR = 100  # Shell scripts use low numbers for their own redirections.
 FIRST_NON_POSIX_DESCRIPTOR = 10  # A portable script cannot name this descriptor or a higher one.
 FORK_WAIT_S = 10.0  # A call of `delay_forks` that takes longer probably hangs.
@@ -280,6 +283,20 @@ def find_suspended_in_transaction(database: Path) -> int:
             if is_blocking and file in files and is_suspended(int(pid)):
                 return int(pid)
     return 0
+
+
+def turn_off_copy_on_write(folder: Path) -> None:
+    """Make Btrfs overwrite a folder's new files in place, like `chattr +C`. This does nothing on other file systems.
+
+    Otherwise every change needs new blocks. A full disk could then record no acknowledgement, and a change of the
+    WAL index, which SQLite maps into memory, would kill the process with SIGBUS.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError), ExitStack() as stack:
+            stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
+            [flags] = struct.unpack("I", fcntl.ioctl(descriptor, FS_IOC_GETFLAGS, bytes(4)))
+            if not flags & FS_NOCOW_FL:
+                fcntl.ioctl(descriptor, FS_IOC_SETFLAGS, struct.pack("I", flags | FS_NOCOW_FL))
 
 
 def disk_bytes(folder: Path) -> tuple[int, int]:
