@@ -77,6 +77,30 @@ int open64(const char *path, int flags, int mode) {
 }
 """
 
+# Makes a small disk look like a quota on a large disk.
+QUOTA_SHIM = r"""
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <sys/statvfs.h>
+#include <unistd.h>
+#define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
+static ssize_t translate(ssize_t result) { if (result < 0 && errno == ENOSPC) errno = EDQUOT; return result; }
+ssize_t write(int file, const void *from, size_t n) { return translate(REAL(write)(file, from, n)); }
+ssize_t pwrite64(int file, const void *from, size_t n, off64_t at) {
+    return translate(REAL(pwrite64)(file, from, n, at));
+}
+int posix_fallocate64(int file, off64_t at, off64_t n) {
+    int error = REAL(posix_fallocate64)(file, at, n);
+    return error == ENOSPC ? EDQUOT : error;
+}
+int statvfs64(const char *path, struct statvfs64 *disk) {
+    if (REAL(statvfs64)(path, disk)) return -1;
+    disk->f_blocks += 1 << 24, disk->f_bfree += 1 << 24, disk->f_bavail += 1 << 24;
+    return 0;
+}
+"""
+
 
 @contextmanager
 def mounted(folder: Path, mib: int, inodes: int = 0) -> Generator[Path]:
@@ -133,6 +157,13 @@ def with_failing_calls(folder: Path, call: str, name: str, *, count: int = 1) ->
             ["gcc", "-shared", "-fPIC", "-x", "c", "-", "-o", library], input=CALL_SHIM, text=True, check=True
         )
     return os.environ | {"LD_PRELOAD": str(library), "CALL": call, "NAME": name, "SKIP": "0", "COUNT": str(count)}
+
+
+def with_quota(folder: Path) -> dict[str, str]:
+    """Return an environment in which every disk seems to have free space, and a full disk reports EDQUOT."""
+    command = ["gcc", "-shared", "-fPIC", "-x", "c", "-", "-o", str(folder / "quota_shim.so")]
+    subprocess.run(command, input=QUOTA_SHIM, text=True, check=True)
+    return os.environ | {"LD_PRELOAD": str(folder / "quota_shim.so")}
 
 
 def _mount(folder: Path, flags: int, options: str) -> None:

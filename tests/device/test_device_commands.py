@@ -971,7 +971,7 @@ def test_failing_project_delays_no_other_and_stays_in_the_status(plane: Plane, o
 
 def test_result_may_use_the_disks_reserve(device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch):
     command, value = send(commands), {"log": "x" * 9_000}
-    monkeypatch.setattr(Store, "spare_bytes", lambda _, reserve_bytes=1 << 20: (1 << 20) - reserve_bytes)
+    monkeypatch.setattr(Store, "spare_bytes", lambda _, reserve_bytes=1 << 20, _needed=0: (1 << 20) - reserve_bytes)
     device.receive(lambda _: value)
     assert commands.status(command).value == value
 

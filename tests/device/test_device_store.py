@@ -271,7 +271,7 @@ def test_copy_on_write_is_turned_off_before_the_files_are_created(tmp_path: Path
 
     def ioctl(folder: int, _request: int, argument: bytes) -> bytes:
         if flags := int.from_bytes(argument, sys.byteorder):
-            calls.append((flags, os.listdir(folder)))  # noqa: PTH208 - a descriptor
+            calls.append((flags, os.listdir(folder)))
         return no_atime.to_bytes(4, sys.byteorder)
 
     monkeypatch.setattr("fcntl.ioctl", ioctl)

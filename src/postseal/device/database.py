@@ -239,11 +239,22 @@ def translate_errors(file: Path) -> Generator[None]:
         yield
     except sqlite3.DatabaseError as error:
         primary = result_code(error) & 0xFF
-        if primary == sqlite3.SQLITE_FULL or result_code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
+        if is_full(file, result_code(error)):
             raise disk_full(file) from None
         if primary not in MESSAGES:
             raise  # A bug in postseal.
         raise database_error(file, primary) from None
+
+
+def is_full(file: Path, code: int) -> bool:
+    """Whether a lack of space explains SQLite's result code. SQLite reports an exhausted quota as an I/O error."""
+    if code in (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_CANTOPEN):
+        sizes = [0]
+        for path in (file, f"{file}-wal"):
+            with suppress(OSError):
+                sizes.append(Path(path).stat().st_size)
+        return system.lacks_space(file.parent, max(sizes))
+    return code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
 
 
 def disk_full(file: Path) -> OutboxFull:

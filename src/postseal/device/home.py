@@ -19,6 +19,7 @@ import msgspec
 
 from postseal.device import system
 from postseal.device.logs import get_logger
+from postseal.device.system import NO_SPACE
 from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
 from postseal.pids import read_pid_namespace
 from postseal.private_files import close_to_group, make_private_folder, open_private
@@ -42,15 +43,17 @@ SPARSE_CODES: Final = (
 STAMP_EPOCH_S: Final = 946_684_800  # The year 2000. ZIP and FAT cannot store a time before 1980.
 BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
 MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.
-NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
 OWNER_ADVICE: Final = (
     "Run this as the owner of the device's home. The owner must have access to the home and all files in it"
     " (`chmod -R u+rwX`), and must own them (`chown -R`)."
 )
 INODE_ADVICE: Final = "Delete files on this disk: see `df -i`."
+SPACE_ADVICE: Final = (
+    "Free some space, or stop the application and move the device's home to a larger disk."
+    " If `df` shows free space, raise the quota or `ulimit -f`."
+)
 DISK_ADVICE: Final = {
-    errno.ENOSPC: "Free some space, or stop the application and move the device's home to a larger disk.",
-    errno.EDQUOT: "Free some space, or raise this account's quota.",
+    **dict.fromkeys(NO_SPACE, SPACE_ADVICE),
     errno.EROFS: "Mount this disk for writing. Linux makes it read-only after a fault: see `dmesg`.",
     errno.EACCES: OWNER_ADVICE,
     errno.EPERM: OWNER_ADVICE,
@@ -506,7 +509,8 @@ class Conditions:
         except OSError as error:
             if error.errno in NO_SPACE and all(condition.code != "disk_full" for condition in conditions):
                 text = f"no file can be created in {self._folder}, so problems cannot be recorded"
-                conditions.append(Condition("disk", "disk_full", text, INODE_ADVICE))
+                advice = INODE_ADVICE if system.lacks_inodes(self._folder) else SPACE_ADVICE
+                conditions.append(Condition("disk", "disk_full", text, advice))
         return conditions
 
     def clear(self, subject: str) -> None:

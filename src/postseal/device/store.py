@@ -44,6 +44,7 @@ from postseal.device.database import (
     disk_full,
     has_our_schema,
     is_damage,
+    is_full,
     is_intact,
     may_be_read_fault,
     result_code,
@@ -51,7 +52,6 @@ from postseal.device.database import (
 )
 from postseal.device.home import (
     DISK_ADVICE,
-    NO_SPACE,
     Conditions,
     FileLock,
     file_error,
@@ -60,6 +60,7 @@ from postseal.device.home import (
     translate_disk_errors,
 )
 from postseal.device.logs import defer_records, get_logger
+from postseal.device.system import NO_SPACE
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, rewrite_in_place
 
@@ -67,6 +68,8 @@ STOPPING_TIMEOUT_S: Final = 3.0  # Applies instead during a shutdown, to all wai
 STALLED_S: Final = 1.0  # If a queue for the write lock stands still for this long, its threads ignore their order.
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, because other programs may fill the disk.
+PROBE_BYTES: Final = 4 * CHECKPOINT_BYTES  # A quota shows while there is still room to checkpoint a full WAL.
+PROBE_INTERVAL_S: Final = 60.0
 VACUUM_PAGES: Final = 16  # Per transaction. Moving a page changes up to three others, and all must fit the reserve.
 CHECKPOINT_RETRY_S: Final = 60.0  # After each failure, the next durable transaction rewrites the WAL.
 WAL_SAFE, WAL_IN_DOUBT, WAL_FAILED = range(3)
@@ -102,6 +105,8 @@ class Store:
         self._wal_index_inode: Inode = None
         self._conditions = Conditions(file.parent)
         self._retry_checkpoint_s = math.inf  # When to check whether a failure to write the database has ended.
+        self._probe = (0, 0, 0)  # The size of the files, the bytes that were wanted, and the bytes that did fit.
+        self._probe_again_s = -math.inf
         self._lock_file = file.with_name("writing")
         self._file_lock = FileLock(self._lock_file, self._explain_lock)
         self._writers = defaultdict[bool, list[SimpleQueue[None]]](list)  # The queues of `_write_lock`.
@@ -228,7 +233,8 @@ class Store:
             yield database
             [after] = database.execute("PRAGMA page_count").fetchone()
             # Each new page is written twice: to the WAL and to the database.
-            if after > before and 2 * (after - before) * repair.PAGE > self.spare_bytes(reserve_bytes):
+            needed_bytes = 2 * (after - before) * repair.PAGE
+            if needed_bytes > 0 and needed_bytes > self.spare_bytes(reserve_bytes, needed_bytes):
                 raise disk_full(self._file)
 
     def query(self, statement: str, *values: object) -> list[Any]:
@@ -241,17 +247,35 @@ class Store:
         with self.transaction(durable=durable) as database:
             return database.execute(statement, values).rowcount
 
-    def spare_bytes(self, reserve_bytes: int = RESERVE_BYTES) -> float:
-        """Free disk space beyond the reserve. Infinite if the file system reports no size."""
+    def spare_bytes(self, reserve_bytes: int = RESERVE_BYTES, needed_bytes: int = 0) -> float:
+        """Free disk space beyond the reserve. Infinite if the file system reports no size.
+
+        A quota counts only if it leaves less than about PROBE_BYTES beyond `needed_bytes`.
+        """
+        total, free = self._disk_bytes(needed_bytes)
+        return free - min(reserve_bytes, total // 4) if total else math.inf
+
+    def _disk_bytes(self, needed_bytes: int = 0) -> tuple[int, int]:
+        """Like `system.disk_bytes`, but a quota that is nearly reached counts as a small disk. The size may be 0.
+
+        Waiting for a failed write would be too late, because a deletion also needs room.
+        """
+        total = free = 0
         with suppress(OSError):
             total, free = system.disk_bytes(self._folder)
-            if total:
-                return free - min(reserve_bytes, total // 4)
-        return math.inf
+        if total and free < 2 * PROBE_BYTES + needed_bytes:  # A probe would take the last space from other writers.
+            return total, free
+        sizes = _size(self._file), _size(self._wal)
+        own, (own_before, wanted, room) = sum(sizes), self._probe
+        if abs(own - own_before) + needed_bytes >= room // 4 or time.monotonic() >= self._probe_again_s:
+            own_before, wanted = own, PROBE_BYTES + needed_bytes
+            room = system.probe_room(self._folder, max(sizes), wanted)
+            self._probe, self._probe_again_s = (own, wanted, room), time.monotonic() + PROBE_INTERVAL_S
+        return (total, free) if room == wanted else (own_before + room, own_before + room - own)
 
     def has_room_for_copy(self, extra_bytes: int = 0) -> bool:
         """Whether the spare space holds a copy of the database and `extra_bytes`. A repair or a rename may need it."""
-        spare_bytes, file_bytes = self.spare_bytes() - extra_bytes, _size(self._file)
+        spare_bytes, file_bytes = self.spare_bytes(RESERVE_BYTES, extra_bytes) - extra_bytes, _size(self._file)
         if spare_bytes >= file_bytes + 2 * _size(self._wal):
             return True
         [[pages]] = self.query("PRAGMA page_count")  # New pages in the WAL will enlarge both the file and its copy.
@@ -263,8 +287,7 @@ class Store:
         With `has_floor`, the file keeps FLOOR_BYTES, or a quarter of a small disk.
         """
         floor_bytes = FLOOR_BYTES if has_floor else 0
-        with suppress(OSError):
-            floor_bytes = min(floor_bytes, system.disk_bytes(self._folder)[0] // 4 or floor_bytes)
+        floor_bytes = min(floor_bytes, self._disk_bytes()[0] // 4 or floor_bytes)
         select = """
             SELECT auto_vacuum, min(freelist_count - ?, page_count - ?)
             FROM pragma_auto_vacuum, pragma_freelist_count, pragma_page_count"""
@@ -304,8 +327,9 @@ class Store:
             elif code in READ_ERRORS:
                 raise Damaged
             elif code != sqlite3.SQLITE_OK:
-                is_full = code == sqlite3.SQLITE_FULL
-                raise disk_full(self._file) if is_full else database_error(self._file, sqlite3.SQLITE_IOERR)
+                if is_full(self._file, code):
+                    raise disk_full(self._file)
+                raise database_error(self._file, sqlite3.SQLITE_IOERR)
 
     def _commit_durably(self, connection: sqlite3.Connection) -> None:
         try:
@@ -315,8 +339,8 @@ class Store:
                 raise
             with suppress(sqlite3.DatabaseError, OSError):
                 self._erase_failed_commit(connection)
-            if result_code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
-                raise
+            if is_full(self._file, result_code(error)):
+                raise disk_full(self._file) from None
             problem = f"{self._file} cannot be written, and it is unknown whether the last change is stored"
             raise HomeUnusable(problem, MESSAGES[sqlite3.SQLITE_IOERR][1], code="outcome_unknown") from None
 
@@ -361,9 +385,9 @@ class Store:
         [pages] = connection.execute("PRAGMA page_count").fetchone()
         copy = Path(f"{self._file}.repaired")
         repair.delete_unfinished(self._file)
-        if pages * repair.PAGE > self.spare_bytes(0):
+        if (copy_bytes := pages * repair.PAGE) > self.spare_bytes(0, copy_bytes):
             repair.delete_damaged(self._file)
-        if pages * repair.PAGE > self.spare_bytes(0):
+        if copy_bytes > self.spare_bytes(0, copy_bytes):
             self._rewrite_files(connection)
             return connection
         try:
@@ -403,7 +427,8 @@ class Store:
         try:
             [[is_busy, *_]] = self._execute_syncing(connection, f"PRAGMA wal_checkpoint({mode})")
         except sqlite3.OperationalError as error:
-            if result_code(error) == sqlite3.SQLITE_IOERR_WRITE:  # Sends still succeed, so nothing else shows this.
+            # Sends still succeed, so nothing else shows this fault.
+            if result_code(error) == sqlite3.SQLITE_IOERR_WRITE and not is_full(self._file, result_code(error)):
                 self._retry_checkpoint_s = time.monotonic() + CHECKPOINT_RETRY_S
                 text = f"{self._file} cannot be written, so {self._wal.name} will grow until the disk is full"
                 self._conditions.report(WRITING, "disk_error", text, MESSAGES[sqlite3.SQLITE_IOERR][1])
@@ -427,7 +452,7 @@ class Store:
 
     def _note_write_error(self, error: Exception) -> None:
         if result_code(error) in (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_FSYNC):
-            self._has_secured_wal = False
+            self._has_secured_wal, self._probe_again_s = False, -math.inf
         if result_code(error) == sqlite3.SQLITE_IOERR_FSYNC:
             self._set_wal_state(WAL_FAILED)
 
@@ -512,7 +537,7 @@ class Store:
 
         A repair that does not fit stops the device, and cannot be undone while other processes have the files open.
         """
-        if _size(self._file) + _size(self._wal) <= self.spare_bytes():
+        if (copy_bytes := _size(self._file) + _size(self._wal)) <= self.spare_bytes(RESERVE_BYTES, copy_bytes):
             return False
         until_s = time.monotonic() + repair.READ_RETRY_S
         while not are_files_intact(self._file):

@@ -45,6 +45,8 @@ LINUX_FLOCK = "hhqqi0q"  # The C structure: type, whence, start, length and proc
 PROGRAM_LOCK_BYTES = 1 << 40  # A program locks this many bytes plus its start time. No other lock has such a length.
 POSIX_LOCK = re.compile(r"\d: POSIX +ADVISORY +(\w+) +(\d+) (\w+:\w+:\d+) (\d+)")  # A line of /proc/locks.
 WAL_READ_LOCKS = range(123, 128)
+NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+MIN_PROBE_BYTES = 1 << 16
 FS_IOC_SETFLAGS = 0x4000_6602 | struct.calcsize("l") << 16
 FS_IOC_GETFLAGS = 0x8000_6601 | struct.calcsize("l") << 16
 FS_NOCOW_FL = 0x0080_0000
@@ -305,6 +307,38 @@ def disk_bytes(folder: Path) -> tuple[int, int]:
     if sys.platform != "win32" and os.geteuid() == 0:
         return disk.total, disk.total - disk.used  # Root may use the reserved blocks.
     return disk.total, disk.free
+
+
+def probe_room(folder: Path, file_bytes: int, wanted_bytes: int) -> int:
+    """Return at least half of the bytes by which a file of this size can grow, or `wanted_bytes` if they all fit.
+
+    `disk_bytes` misses most quotas and `ulimit -f`, so this allocates the space for a moment. It writes no data.
+    The result is smaller only if Linux refuses the space itself: another error says nothing about the room.
+    """
+    room_bytes = wanted_bytes
+    if sys.platform == "linux":
+        with suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
+            while room_bytes >= MIN_PROBE_BYTES:
+                try:
+                    os.posix_fallocate(file.fileno(), file_bytes, room_bytes)
+                    break
+                except OSError as error:
+                    if error.errno not in NO_SPACE:
+                        raise
+                room_bytes //= 2
+            return room_bytes if room_bytes >= MIN_PROBE_BYTES else 0
+    return wanted_bytes
+
+
+def lacks_space(folder: Path, file_bytes: int) -> bool:
+    """Whether Linux refuses a new file with a few blocks beyond this size, and names a lack of space as the cause."""
+    if sys.platform == "linux":
+        try:
+            with tempfile.TemporaryFile(dir=folder) as file:
+                os.posix_fallocate(file.fileno(), file_bytes, MIN_PROBE_BYTES)
+        except OSError as error:
+            return error.errno in NO_SPACE
+    return False
 
 
 def is_read_only(folder: Path) -> bool:

@@ -1,0 +1,110 @@
+"""A limit that the free space does not show counts like a full disk. Other faults of a disk delete nothing."""
+
+import errno
+import os
+import resource
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from plane import Opened, Plane, run_program, send
+
+from disks import in_own_namespace, mounted, with_failing_calls, with_quota
+from postseal.device import Device
+from postseal.registry.kind_schemas import infer_schema
+from postseal.registry.kinds import NewKind, put_kind
+
+LIMIT_MIB = 12
+Run = Callable[[str], str]
+PRELUDE = """
+from postseal.device import DeviceError, Event
+device = Device(home)
+def send_large(count):
+    try:
+        device.send_all([Event("acme.log", {"text": "x" * 50_000})] * count)
+    except DeviceError as error:
+        return error
+"""
+
+
+@pytest.fixture
+def limited(plane: Plane, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Run | None]:
+    """Runs a program under the limit. It is None if the test has already run in a namespace of its own."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        yield None
+        return
+    is_quota = request.param == "quota"
+    limit_files = partial(resource.setrlimit, resource.RLIMIT_FSIZE, (LIMIT_MIB << 20, LIMIT_MIB << 20))
+    options = {"env": with_quota(tmp_path)} if is_quota else {"preexec_fn": limit_files}
+    with mounted(tmp_path / "disk", LIMIT_MIB if is_quota else 256) as disk:
+        plane.enrol(disk / "home", "sensor")
+        plane.operate(put_kind, NewKind(infer_schema([{"kind": "acme.log", "text": "x" * 50_000}])))
+        yield lambda code: run_program(disk / "home", PRELUDE + code, 0, **options)
+
+
+@pytest.mark.parametrize("limited", ["quota", "file size"], indirect=True)
+def test_acknowledged_events_make_room_under_a_limit(plane: Plane, limited: Run | None):
+    """Regression: they took all the room, and the device could then neither store nor delete an event."""
+    if limited:
+        code = """
+for _ in range(80):
+    assert not (error := send_large(5)), error
+    device.sync()
+print(device.status().conditions, len(device.outbox.entries("acknowledged")) > 20)"""
+        assert limited(code) == "[] True\n"
+        assert plane.cursor("sensor") == (400, 400)
+
+
+@pytest.mark.parametrize("count", [1, 150])
+@pytest.mark.parametrize("limited", ["quota", "file size"], indirect=True)
+def test_a_backlog_that_reaches_a_limit_is_explained_and_uploaded(limited: Run | None, count: int):
+    if limited:
+        code = f"""
+while not (error := send_large({count})):
+    pass
+print(error.code, "quota" in error.advice, device.sync().pending, send_large(5), device.status().conditions)"""
+        assert limited(code) == "disk_full True 0 None []\n"
+
+
+@pytest.mark.parametrize("limited", ["quota"], indirect=True)
+def test_a_quota_that_another_program_exhausts_is_explained(limited: Run | None):
+    if limited:
+        code = """
+send_large(5)
+os.system(f"cat /dev/zero > {home}/../log")
+for problem in (send_large(5), *device.status().conditions):
+    print(problem.code, "quota" in problem.advice)
+os.unlink(f"{home}/../log")
+print(send_large(5), device.sync().acknowledged, device.status().conditions)"""
+        *problems, afterwards = limited(code).splitlines()
+        assert (set(problems), afterwards) == ({"disk_full True"}, "None 10 []")
+
+
+@pytest.mark.parametrize("name", ["device.db", "device.db-wal"])
+def test_a_failed_write_deletes_no_acknowledged_event(home: Path, opened: Opened, name: str):
+    with Device(home) as device:
+        send(device, 1, 2, 3)
+        device.sync()
+    code = """
+for number in range(4, 9):
+    try: send(Device(home), number)
+    except HomeUnusable as error: assert "dmesg" in error.advice"""
+    run_program(home, code, env=with_failing_calls(home.parent, "pwrite64", name, count=3))
+    assert len(opened(home).outbox.entries("acknowledged")) == 3
+
+
+@pytest.mark.parametrize(
+    ("call", "number"), [("os.posix_fallocate", errno.EIO), ("tempfile.TemporaryFile", errno.EDQUOT)]
+)
+def test_a_failed_measurement_deletes_no_acknowledged_event(
+    home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, call: str, number: int
+):
+    """A quota on the number of files does not keep the database from growing."""
+    with Device(home) as device:
+        send(device, 1, 2, 3)
+        device.sync()
+    monkeypatch.setattr(call, Mock(side_effect=OSError(number, os.strerror(number))))
+    send(device := opened(home), 4)
+    assert len(device.outbox.entries("acknowledged")) == 3
