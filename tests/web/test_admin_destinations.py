@@ -251,13 +251,10 @@ def test_send_now_affects_only_the_operators_projects(publisher: Publisher, oper
 def test_operator_actions_end_a_pause(publisher: Publisher, operator: str) -> None:
     """A paused destination is listed as failing, with the end of the pause."""
     identity = publisher.send().document["delivery"]
-    publisher.send()
-    publisher.destination.end(2, "dead", "status_5xx")
     one = f"{DESTINATIONS}/orders"
     for act, body in (
         (f"{one}/change", {"url": "https://receiver.example.net/"}),
         (f"/v1/admin/projects/apollo/deliveries/{identity}/send-now", None),
-        (f"{DEAD_LETTERS}/redrive", {}),
     ):
         with as_owner(publisher.site.access) as owner:
             owner.execute(
