@@ -3,6 +3,8 @@
 import errno
 import os
 import resource
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -108,3 +110,17 @@ def test_a_failed_measurement_deletes_no_acknowledged_event(
     monkeypatch.setattr(call, Mock(side_effect=OSError(number, os.strerror(number))))
     send(device := opened(home), 4)
     assert len(device.outbox.entries("acknowledged")) == 3
+
+
+def test_a_measurement_writes_nothing_on_a_disk_that_cannot_allocate(tmp_path: Path):
+    """Such as ramfs or UBIFS. The C library would write to each of 4,096 blocks, once a minute."""
+    code = f"""
+from pathlib import Path
+from postseal.device import system
+def count_writes():
+    return int(Path("/proc/self/io").read_text().partition("syscw:")[2].split()[0])
+before = count_writes()
+print(system.probe_room(Path("{tmp_path}"), 0, 16 << 20) >> 20, count_writes() - before)"""
+    script = f'mount -t ramfs none {tmp_path} && exec "$0" -c "$1"'
+    command = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, sys.executable, code]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "16 0\n"

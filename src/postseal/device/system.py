@@ -309,6 +309,19 @@ def disk_bytes(folder: Path) -> tuple[int, int]:
     return disk.total, disk.free
 
 
+@contextmanager
+def _open_probe(folder: Path) -> Generator[int]:
+    """Open a temporary file for `posix_fallocate`.
+
+    On a file system that cannot allocate, such as UBIFS, glibc writes every block instead. That would wear out flash
+    memory. With O_APPEND, the call fails there.
+    """
+    with tempfile.TemporaryFile(dir=folder) as file:
+        if sys.platform == "linux":
+            fcntl.fcntl(file, fcntl.F_SETFL, os.O_APPEND)
+        yield file.fileno()
+
+
 def probe_room(folder: Path, file_bytes: int, wanted_bytes: int) -> int:
     """Return at least half of the bytes by which a file of this size can grow, or `wanted_bytes` if they all fit.
 
@@ -317,10 +330,10 @@ def probe_room(folder: Path, file_bytes: int, wanted_bytes: int) -> int:
     """
     room_bytes = wanted_bytes
     if sys.platform == "linux":
-        with suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
+        with suppress(OSError), _open_probe(folder) as descriptor:
             while room_bytes >= MIN_PROBE_BYTES:
                 try:
-                    os.posix_fallocate(file.fileno(), file_bytes, room_bytes)
+                    os.posix_fallocate(descriptor, file_bytes, room_bytes)
                     break
                 except OSError as error:
                     if error.errno not in NO_SPACE:
@@ -334,8 +347,8 @@ def lacks_space(folder: Path, file_bytes: int) -> bool:
     """Whether Linux refuses a new file with a few blocks beyond this size, and names a lack of space as the cause."""
     if sys.platform == "linux":
         try:
-            with tempfile.TemporaryFile(dir=folder) as file:
-                os.posix_fallocate(file.fileno(), file_bytes, MIN_PROBE_BYTES)
+            with _open_probe(folder) as descriptor:
+                os.posix_fallocate(descriptor, file_bytes, MIN_PROBE_BYTES)
         except OSError as error:
             return error.errno in NO_SPACE
     return False
