@@ -14,7 +14,7 @@ from plane import Opened, Plane, open_pools, running_plane
 from certificates import make_authority
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Device, batches, claims, client, http, sender, sync
+from postseal.device import Device, batches, claims, client, http, sender, sync, system
 from postseal.http import device as web_device
 from postseal.limits import Rate
 from postseal.registry import enrolment
@@ -50,6 +50,12 @@ def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync, "ROUND_S", 600.0)
     monkeypatch.setattr(sender, "LATER_EVENTS_S", 600.0)
     monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.002)
+
+
+@pytest.fixture(autouse=True)
+def no_quota_probe(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the search for a quota in this process. On a RAM disk, it clears 16 MiB for each device."""
+    monkeypatch.setattr(system, "probe_room", lambda _folder, _file_bytes, wanted_bytes: wanted_bytes)
 
 
 @pytest.fixture

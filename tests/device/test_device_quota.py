@@ -32,6 +32,11 @@ def send_large(count):
 
 
 @pytest.fixture
+def no_quota_probe() -> None:
+    """These tests need the probe."""
+
+
+@pytest.fixture
 def limited(plane: Plane, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Run | None]:
     """Runs a program under the limit. It is None if the test has already run in a namespace of its own."""
     if in_own_namespace(f"{__file__}::{request.node.name}"):
