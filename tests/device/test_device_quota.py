@@ -129,3 +129,17 @@ print(system.probe_room(Path("{tmp_path}"), 0, 16 << 20) >> 20, count_writes() -
     script = f'mount -t ramfs none {tmp_path} && exec "$0" -c "$1"'
     command = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, sys.executable, code]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "16 0\n"
+
+
+@pytest.mark.parametrize("limited", ["quota"], indirect=True)
+def test_room_that_another_program_frees_counts_at_once(limited: Run | None):
+    """Regression: sends failed for a minute after the shortage had ended."""
+    if limited:
+        code = """
+assert not any(send_large(10) for _ in range(8))
+os.system(f"cat /dev/zero > {home}/../log; truncate -s -1500K {home}/../log")
+device = Device(home)
+assert send_large(1)
+os.unlink(f"{home}/../log")
+print(send_large(1))"""
+        assert limited(code) == "None\n"

@@ -235,7 +235,9 @@ class Store:
             # Each new page is written twice: to the WAL and to the database.
             needed_bytes = 2 * (after - before) * repair.PAGE
             if needed_bytes > 0 and needed_bytes > self.spare_bytes(reserve_bytes, needed_bytes):
-                raise disk_full(self._file)
+                self._probe_again_s = -math.inf  # The shortage may have ended since the last probe.
+                if needed_bytes > self.spare_bytes(reserve_bytes, needed_bytes):
+                    raise disk_full(self._file)
 
     def query(self, statement: str, *values: object) -> list[Any]:
         """Return the rows of one SELECT."""
