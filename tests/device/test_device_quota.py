@@ -143,3 +143,10 @@ assert send_large(1)
 os.unlink(f"{home}/../log")
 print(send_large(1))"""
         assert limited(code) == "None\n"
+
+
+@pytest.mark.parametrize("limited", ["file size"], indirect=True)
+def test_a_measurement_does_not_kill_an_application_that_allows_sigxfsz(limited: Run | None):
+    """An embedded interpreter does not ignore the signal."""
+    if limited:
+        assert limited("signal.signal(signal.SIGXFSZ, signal.SIG_DFL); print(send_large(1))") == "None\n"

@@ -32,12 +32,23 @@ if sys.platform == "win32":
 
 else:
     import fcntl
+    import resource
 
     def _query_lock(descriptor: int) -> tuple[int, int]:
         """Return the process id (0 if unknown) and the length of another process's lock. This needs Linux."""
         query = struct.pack(LINUX_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
         *_, length, pid = struct.unpack(LINUX_FLOCK, fcntl.fcntl(descriptor, fcntl.F_GETLK, query))
         return max(pid, 0), length
+
+    def _allocate(descriptor: int, file_bytes: int, size_bytes: int) -> None:
+        """Allocate as much as a file of `file_bytes` needs to grow by `size_bytes`. This needs Linux. Raises OSError.
+
+        The kernel would enforce `ulimit -f` with SIGXFSZ, which an embedded interpreter does not ignore.
+        """
+        if 0 <= resource.getrlimit(resource.RLIMIT_FSIZE)[0] < file_bytes + size_bytes:
+            raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
+        if sys.platform == "linux":
+            os.posix_fallocate(descriptor, 0, size_bytes)
 
 
 LOCKED_BYTE = 1024  # Windows refuses to read a locked range, so the lock lies beyond the file's content.
@@ -333,7 +344,7 @@ def probe_room(folder: Path, file_bytes: int, wanted_bytes: int) -> int:
         with suppress(OSError), _open_probe(folder) as descriptor:
             while room_bytes >= MIN_PROBE_BYTES:
                 try:
-                    os.posix_fallocate(descriptor, file_bytes, room_bytes)
+                    _allocate(descriptor, file_bytes, room_bytes)
                     break
                 except OSError as error:
                     if error.errno not in NO_SPACE:
@@ -348,7 +359,7 @@ def lacks_space(folder: Path, file_bytes: int) -> bool:
     if sys.platform == "linux":
         try:
             with _open_probe(folder) as descriptor:
-                os.posix_fallocate(descriptor, file_bytes, MIN_PROBE_BYTES)
+                _allocate(descriptor, file_bytes, MIN_PROBE_BYTES)
         except OSError as error:
             return error.errno in NO_SPACE
     return False
