@@ -5,7 +5,10 @@ import os
 import resource
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
@@ -14,7 +17,7 @@ import pytest
 from plane import Opened, Plane, run_program, send
 
 from disks import in_own_namespace, mounted, with_failing_calls, with_quota
-from postseal.device import Device
+from postseal.device import Device, system
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
 
@@ -150,3 +153,20 @@ def test_a_measurement_does_not_kill_an_application_that_allows_sigxfsz(limited:
     """An embedded interpreter does not ignore the signal."""
     if limited:
         assert limited("signal.signal(signal.SIGXFSZ, signal.SIG_DFL); print(send_large(1))") == "None\n"
+
+
+def test_threads_measure_one_at_a_time(home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each sending thread took 16 MiB at once. They filled a healthy disk, and saw that as a quota."""
+    device, meeting, has_overlapped = opened(home), threading.Barrier(2), threading.Event()
+
+    def probe_room(_folder: Path, _file_bytes: int, wanted_bytes: int) -> int:
+        with suppress(threading.BrokenBarrierError):
+            meeting.wait(timeout=0.3)
+            has_overlapped.set()
+        return wanted_bytes
+
+    monkeypatch.setattr(system, "probe_room", probe_room)
+    monkeypatch.setattr(device._store, "_probe_again_s", 0)
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(partial(send, device), (1, 2)))
+    assert not has_overlapped.is_set()

@@ -271,7 +271,8 @@ class Store:
         own, (own_before, wanted, room) = sum(sizes), self._probe
         if abs(own - own_before) + needed_bytes >= room // 4 or time.monotonic() >= self._probe_again_s:
             own_before, wanted = own, PROBE_BYTES + needed_bytes
-            room = system.probe_room(self._folder, max(sizes), wanted)
+            with self._lock:  # Concurrent probes could fill the disk, and a forked child would keep the probe's file.
+                room = system.probe_room(self._folder, max(sizes), wanted)
             self._probe, self._probe_again_s = (own, wanted, room), time.monotonic() + PROBE_INTERVAL_S
         return (total, free) if room == wanted else (own_before + room, own_before + room - own)
 
