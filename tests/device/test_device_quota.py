@@ -140,7 +140,7 @@ def test_room_that_another_program_frees_counts_at_once(limited: Run | None):
     if limited:
         code = """
 assert not any(send_large(10) for _ in range(8))
-os.system(f"cat /dev/zero > {home}/../log; truncate -s -1500K {home}/../log")
+os.system(f"cat /dev/zero > {home}/../log; truncate -s -1080K {home}/../log")
 device = Device(home)
 assert send_large(1)
 os.unlink(f"{home}/../log")
@@ -170,3 +170,10 @@ def test_threads_measure_one_at_a_time(home: Path, opened: Opened, monkeypatch: 
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(partial(send, device), (1, 2)))
     assert not has_overlapped.is_set()
+
+
+@pytest.mark.parametrize("limited", ["quota", "file size"], indirect=True)
+def test_a_large_batch_that_fits_under_a_limit_is_stored(limited: Run | None):
+    """Regression: the measurement found only half of the room, and the batch was refused."""
+    if limited:
+        assert limited("print(send_large(55), device.sync().acknowledged)") == "None 55\n"

@@ -273,6 +273,8 @@ class Store:
             own_before, wanted = own, PROBE_BYTES + needed_bytes
             with self._lock:  # Concurrent probes could fill the disk, and a forked child would keep the probe's file.
                 room = system.probe_room(self._folder, max(sizes), wanted)
+                if room < (least := needed_bytes + RESERVE_BYTES) < 2 * room:  # The result may be half of the room.
+                    room = max(room, system.probe_room(self._folder, max(sizes), least))
             self._probe, self._probe_again_s = (own, wanted, room), time.monotonic() + PROBE_INTERVAL_S
         return (total, free) if room == wanted else (own_before + room, own_before + room - own)
 
