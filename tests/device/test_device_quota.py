@@ -157,6 +157,7 @@ def test_a_measurement_does_not_kill_an_application_that_allows_sigxfsz(limited:
 
 def test_threads_measure_one_at_a_time(home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):
     """Regression: each sending thread took 16 MiB at once. They filled a healthy disk, and saw that as a quota."""
+    monkeypatch.setattr("postseal.device.store.PROBE_INTERVAL_S", 0)
     device, meeting, has_overlapped = opened(home), threading.Barrier(2), threading.Event()
 
     def probe_room(_folder: Path, _file_bytes: int, wanted_bytes: int) -> int:
@@ -166,7 +167,6 @@ def test_threads_measure_one_at_a_time(home: Path, opened: Opened, monkeypatch: 
         return wanted_bytes
 
     monkeypatch.setattr(system, "probe_room", probe_room)
-    monkeypatch.setattr(device._store, "_probe_again_s", 0)
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(partial(send, device), (1, 2)))
     assert not has_overlapped.is_set()
