@@ -538,7 +538,7 @@ class Receiver:
             report.released += released * is_excused
             failed = ("retry", "untrusted") if is_excused else ("retry", "untrusted", "release")
             for _, each in settlements:
-                if each["verdict"] in failed or each["attempt"] > 1:  # A connected call can last for days.
+                if each["verdict"] in failed or each["attempt"] != 1:  # A connected call can last for days.
                     report.has_failed[each["project"], each["sequence"]] = each["verdict"] in failed
             self._claims.size = max(1, started) if released else min(self._claims.size + 1, MAX_CLAIM_SIZE)
             with suppress(OutboxFull, HomeUnusable):

@@ -21,7 +21,7 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 from weakref import WeakSet
 
 from postseal.device import repair, system
@@ -94,6 +94,14 @@ def retry_repaired(function: Callable[P, T]) -> Callable[P, T]:
     return run
 
 
+class _Probe(NamedTuple):
+    """The result of a search for a quota."""
+
+    own_bytes: int  # The size of the database and its WAL at that time.
+    room_bytes: int
+    has_hit_limit: bool
+
+
 class Store:
     """One connection, used by one thread at a time. Operations raise HomeUnusable, OutboxFull and Repaired."""
 
@@ -105,7 +113,7 @@ class Store:
         self._wal_index_inode: Inode = None
         self._conditions = Conditions(file.parent)
         self._retry_checkpoint_s = math.inf  # When to check whether a failure to write the database has ended.
-        self._probe = (0, 0, 0)  # The size of the files, the bytes that were wanted, and the bytes that did fit.
+        self._probe = _Probe(0, 0, has_hit_limit=False)
         self._probe_again_s = -math.inf
         self._lock_file = file.with_name("writing")
         self._file_lock = FileLock(self._lock_file, self._explain_lock)
@@ -268,15 +276,19 @@ class Store:
         if total and free < 2 * PROBE_BYTES + needed_bytes:  # A probe would take the last space from other writers.
             return total, free
         sizes = _size(self._file), _size(self._wal)
-        own, (own_before, wanted, room) = sum(sizes), self._probe
-        if abs(own - own_before) + needed_bytes >= room // 4 or time.monotonic() >= self._probe_again_s:
-            own_before, wanted = own, PROBE_BYTES + needed_bytes
+        own, probe = sum(sizes), self._probe
+        # Other programs share the quota, so a probe is trusted only for the first quarter of the room that it found.
+        is_outgrown = abs(own - probe.own_bytes) + needed_bytes >= probe.room_bytes // 4
+        if is_outgrown or time.monotonic() >= self._probe_again_s:
+            wanted = PROBE_BYTES + needed_bytes
             with self._lock:  # Concurrent probes could fill the disk, and a forked child would keep the probe's file.
                 room = system.probe_room(self._folder, max(sizes), wanted)
                 if room < (least := needed_bytes + RESERVE_BYTES) < 2 * room:  # The result may be half of the room.
                     room = max(room, system.probe_room(self._folder, max(sizes), least))
-            self._probe, self._probe_again_s = (own, wanted, room), time.monotonic() + PROBE_INTERVAL_S
-        return (total, free) if room == wanted else (own_before + room, own_before + room - own)
+            self._probe = probe = _Probe(own, room, has_hit_limit=room != wanted)
+            self._probe_again_s = time.monotonic() + PROBE_INTERVAL_S
+        limit = probe.own_bytes + probe.room_bytes
+        return (limit, limit - own) if probe.has_hit_limit else (total, free)
 
     def has_room_for_copy(self, extra_bytes: int = 0) -> bool:
         """Whether the spare space holds a copy of the database and `extra_bytes`. A repair or a rename may need it."""
