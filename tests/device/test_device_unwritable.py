@@ -12,7 +12,7 @@ from hostile import answer, between, listening, problem
 from plane import Opened, Plane, beat, require_once, send, set_url
 
 from disks import in_own_namespace, mounted, read_only
-from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull
+from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull, system
 from postseal.device.enrolment import enrol
 from postseal.device.home import DISK_ADVICE, FileLock, Home
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
@@ -454,6 +454,27 @@ def test_a_disk_without_inodes_is_reported_and_its_events_leave(plane: Plane, tm
             assert device.sync().pending == 0
             assert len(plane.retained("sensor")) == 2
             require_once(plane, device, "sensor", sent)
+
+
+def test_a_full_disk_that_refuses_files_despite_free_inodes_stops_nothing(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+):
+    """On a full XFS, the device could not be opened, so it neither uploaded nor ran a command."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    monkeypatch.setattr(system, "lacks_inodes", lambda _folder: False)
+    with mounted(tmp_path / "disk", 8, inodes=50) as disk:
+        plane.enrol(disk / "home", "sensor")
+        with Device(disk / "home") as device:
+            send(device, 1)
+            device.receive(print)
+        fill(disk / "log")
+        use_up_inodes(disk)
+        plane.deliver("sensor")
+        with Device(disk / "home") as device:
+            with pytest.raises(OutboxFull, match=r"received 1 events.*Free some space"):
+                device.sync()
+            assert device.receive(lambda _event: None).handled == 1
 
 
 def use_up_inodes(disk: Path) -> None:

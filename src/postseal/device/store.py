@@ -217,8 +217,8 @@ class Store:
     @interruptible
     def reading(self) -> Generator[sqlite3.Connection]:
         """Run a read transaction. This also works on a full or read-only disk."""
-        # Without an inode for its WAL, SQLite reads only an immutable file. The write lock keeps the file unchanged.
-        is_immutable = self._connection is None and system.lacks_inodes(self._folder)
+        # If it cannot create its WAL, SQLite reads only an immutable file. The write lock keeps the file unchanged.
+        is_immutable = self._connection is None and system.refuses_new_files(self._folder)
         with (
             self._repair_on_damage(),
             self._write_lock(ignores_shutdown=False) if is_immutable else nullcontext(),
@@ -635,7 +635,7 @@ class Store:
 
     def _connect_without_wal_index(self, *, is_immutable: bool) -> sqlite3.Connection:
         """Connect on a full or read-only disk, for one transaction: this either blocks or ignores other processes."""
-        lacks_wal = _inode(self._wal) is None and system.lacks_inodes(self._folder)
+        lacks_wal = _inode(self._wal) is None and system.refuses_new_files(self._folder)
         if lacks_wal and not is_immutable:
             raise disk_full(self._file)
         if self._is_writable() and not lacks_wal:

@@ -58,6 +58,7 @@ POSIX_LOCK = re.compile(r"\d: POSIX +ADVISORY +(\w+) +(\d+) (\w+:\w+:\d+) (\d+)"
 WAL_READ_LOCKS = range(123, 128)
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 MIN_PROBE_BYTES = 1 << 16
+NEARLY_FULL_BYTES = 1 << 20
 FS_IOC_SETFLAGS = 0x4000_6602 | struct.calcsize("l") << 16
 FS_IOC_GETFLAGS = 0x8000_6601 | struct.calcsize("l") << 16
 FS_NOCOW_FL = 0x0080_0000
@@ -373,6 +374,16 @@ def is_read_only(folder: Path) -> bool:
         except OSError as error:
             return error.errno == errno.EROFS
     return False
+
+
+def refuses_new_files(folder: Path) -> bool:
+    """Whether a folder's disk has no room even for an empty file. A full XFS has none, although it reports inodes."""
+    try:
+        if disk_bytes(folder)[1] < NEARLY_FULL_BYTES:
+            tempfile.NamedTemporaryFile(dir=folder).close()  # XFS needs less room for a file without a name.
+    except OSError as error:
+        return error.errno in NO_SPACE
+    return lacks_inodes(folder)
 
 
 def lacks_inodes(folder: Path) -> bool:
