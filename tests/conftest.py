@@ -82,6 +82,8 @@ def pytest_configure(config: pytest.Config) -> None:
     psycopg.conninfo._parse_conninfo = lru_cache(psycopg.conninfo._parse_conninfo)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # Under nohup. Subprocesses do not inherit a handler.
+        signal.signal(signal.SIGHUP, lambda *_: None)
     if not hasattr(config, "workerinput"):
         root = Path(tempfile.mkdtemp(prefix="postseal-tests-", dir=_quick_place()))
         root.chmod(0o711)

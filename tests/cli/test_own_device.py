@@ -385,7 +385,9 @@ def test_commands_wait_for_a_program_that_outlives_its_receiver_but_not_for_its_
 
 
 @pytest.mark.parametrize(
-    ("number", "options"), [(signal.SIGTERM, ["--follow"]), (signal.SIGTERM, []), (signal.SIGINT, [])], ids=str
+    ("number", "options"),
+    [(signal.SIGTERM, ["--follow"]), (signal.SIGHUP, ["--follow"]), (signal.SIGTERM, []), (signal.SIGINT, [])],
+    ids=str,
 )
 def test_signals_end_the_receiver_and_a_program_that_hangs(
     device: Machine, decide: Decide, shared_access: Access, tenant: str, number: int, options: list[str]

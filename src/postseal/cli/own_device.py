@@ -359,7 +359,8 @@ def _receive(args: Namespace) -> None:
         return
     connection = ExitStack()
     with _SingleRun(args, connection) as device:
-        signal.signal(signal.SIGTERM, device.on_terminated)
+        for number in _list_stop_signals():
+            signal.signal(number, device.on_terminated)
         try:
             with connection:
                 if args.exec and signal.getsignal(signal.SIGINT) == signal.default_int_handler:
@@ -505,9 +506,17 @@ def _exit_now(number: int, _frame: object) -> NoReturn:
     os._exit(128 + number)
 
 
+def _list_stop_signals() -> list[int]:
+    """Return SIGTERM, and SIGHUP unless `nohup` ignores it. A closed terminal must not leave a program running."""
+    if sys.platform == "win32" or signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        return [signal.SIGTERM]
+    return [signal.SIGTERM, signal.SIGHUP]
+
+
 def _stay_connected(device: Device, handler: Handler | None) -> None:
     """The first signal waits for the running handlers, and the second does not."""
-    received, signals = list[int](), (signal.SIGINT, signal.SIGTERM)  # Nested handlers would deadlock on an Event.
+    received = list[int]()  # Nested handlers would deadlock on an Event.
+    signals = [signal.SIGINT, *_list_stop_signals()]
     for number in signals:
         signal.signal(number, lambda number, _frame: received.append(number))
     with suppress(KeyboardInterrupt), device.connected(handler):
