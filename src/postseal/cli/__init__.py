@@ -18,7 +18,7 @@ ON_DEVICE = {
     "init": "Enrol this machine with a one-time code or a fleet code.",
     "send": "Store an event in the outbox.",
     "sync": "Send pending events.",
-    "receive": "Print or run this device's commands, which completes them.",
+    "receive": "Run or print commands, and report their results.",
     "status": "Show the device's state and current problems.",
     "outbox": "List, retry or drop rejected events.",
     "rotate-key": "Switch to a new signing key.",

@@ -419,8 +419,8 @@ class Device:
 
         def disconnect(has_raised: bool) -> None:
             def limit_s() -> float:
-                is_patient = not has_raised and self._workers.session.last_response.at_s > started_s
-                return started_s + FIRST_CLAIM_WAIT_S * is_patient
+                has_response = self._workers.session.last_response.at_s > started_s
+                return started_s + FIRST_CLAIM_WAIT_S if has_response and not has_raised else started_s
 
             if has_raised:  # A command that still arrives is released, and keeps its attempt.
                 background.draining.set()
@@ -516,7 +516,10 @@ def _wake(wakeup: threading.Lock) -> None:
 
 
 def _join(
-    thread: threading.Thread | None, http: Callable[[], HttpClient], until_s: float, on_late: Callable[[], Any] = bool
+    thread: threading.Thread | None,
+    http: Callable[[], HttpClient],
+    until_s: float,
+    on_late: Callable[[], None] = lambda: None,
 ) -> None:
     while thread and thread.is_alive():
         if is_late := time.monotonic() > until_s:

@@ -80,7 +80,8 @@ class ReceiveReport:
     deferred: int = 0
     rejected: int = 0
     released: int = 0  # The deferred commands that did not start, usually because an earlier handler was slow.
-    projects: set[str] = field(default_factory=set[str], compare=False, repr=False)  # Those with results to upload.
+    # The projects whose results still need an upload.
+    projects: set[str] = field(default_factory=set[str], compare=False, repr=False)
     # By project and sequence, whether the latest attempt has failed. Successful first attempts are left out.
     has_failed: dict[object, bool] = field(default_factory=dict[object, bool], compare=False, repr=False)
 
