@@ -73,8 +73,9 @@ def bools(values: Sequence[bool]) -> bytes:
 
 
 def texts(values: Sequence[str | None]) -> bytes:
-    """Pack texts and NULLs."""
-    return _pack("text", [value if value is None else value.encode() for value in values])
+    """Pack texts and NULLs. Each distinct value is packed once, because most columns repeat a few names."""
+    packed = {value: _NULL if value is None else _LENGTH.pack(len(raw := value.encode())) + raw for value in {*values}}
+    return _array("text", len(values), b"".join(map(packed.__getitem__, values)), has_null=None in packed)
 
 
 def repeated(value: str, count: int) -> bytes:
