@@ -383,3 +383,36 @@ def test_body_is_limited_json(site: Site, operator: str) -> None:
     assert act(site, operator, "/projects/apollo/commands", b" " * 300_000).status == 413
     assert act(site, operator, "/credentials", GOOD, content_type="text/json").status == 415
     assert act(site, operator, "/credentials", GOOD, content_encoding="gzip").status == 415
+
+
+@pytest.mark.parametrize(
+    ("role", "method", "path", "name", "valid"),
+    [
+        ("operator", "GET", "/v1/admin/dead-letters/count", "project", "destination, code, sinceMs, untilMs"),
+        ("operator", "POST", "/v1/admin/dead-letters/dismiss", "code", "none"),
+        ("consumer", "GET", "/v1/projects/apollo/events", "devcie", "device"),
+        ("consumer", "GET", "/v1/projects/apollo/streams", "producer", "after"),
+        ("consumer", "PUT", "/v1/projects/apollo/subscriptions/billing", "kind", "none"),
+        ("sender", "GET", "/v1/projects/apollo/deliveries", "status", "state"),
+    ],
+)
+def test_an_unknown_query_parameter_is_refused(
+    site: Site, device: Device, *, role: str, method: str, path: str, name: str, valid: str
+) -> None:
+    """A misspelled filter returned unfiltered data."""
+    credential = issue(site.access, device.tenant, None, ["apollo"], role).reveal()
+    answer = site.ask(request(method, f"{path}?nonce=1&{name}=x", b"", credential=credential))
+    assert refusal(answer) == (400, "request_invalid")
+    problem, _, advice = answer.document["detail"].partition(".")
+    assert name in problem
+    assert valid in advice
+
+
+def test_a_credential_in_the_query_is_not_echoed(site: Site, operator: str) -> None:
+    answer = read(site, operator, f"/projects?{operator}")
+    assert refusal(answer) == (400, "request_invalid")
+    assert operator[-8:] not in answer.body.decode()
+
+
+def test_a_device_may_read_with_an_unknown_query_parameter(site: Site, device: Device) -> None:
+    assert site.ask(get("/v1/projects/apollo/streams?newer=1", device.token.reveal())).status == 200

@@ -4,6 +4,7 @@ The first check that fails decides the response: credential, rate limit, role, p
 signature. The admin API has one route for each path of each operation.
 """
 
+import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -52,6 +53,7 @@ LISTED_NAME_BYTES: Final = 80  # with quotes and indentation
 DATA_EXPANSION: Final = 4
 """Escapes and white space may make `data` this many times as long as the largest payload."""
 MAX_PARAMETERS: Final = 64
+QUOTED_PARAMETER: Final = re.compile(r"[A-Za-z_-]{1,24}")  # Any other name may be a misplaced secret.
 SIGNATURE_REASONS: Final = (Reason.KEY_UNKNOWN, Reason.SIGNATURE_INVALID, Reason.KEY_REVOKED, Reason.KEY_RETIRED)
 PATH_TYPES: Final[dict[str, Any]] = {
     "keyid": Keyid,
@@ -213,7 +215,7 @@ class Router:
         require_role(caller, *roles)
         share = share_of(caller.tenant)
         has_waited = await share.begin()
-        path, query = _read_path(request), _read_query(request, query_type)
+        path, query = _read_path(request), _read_query(request, query_type, caller.role)
 
         async def authenticate() -> str:
             current = await self.authenticator.identify(request.peer, request.credential)
@@ -331,23 +333,27 @@ def _read_path(request: Request) -> dict[str, str]:
         raise out_of_scope() from None
 
 
-def _read_query(request: Request, schema: type[Q]) -> Q:
+def _read_query(request: Request, schema: type[Q], role: Role) -> Q:
     text = request.scope["query_string"]
-    return _parse_query(text, schema, is_post=request.scope["method"] == "POST") if text else _empty_query(schema)
+    # A device's reads have no filter to lose, and its program may be newer than the service.
+    is_strict = role is not Role.DEVICE or request.scope["method"] == "POST"
+    return _parse_query(text, schema, is_strict=is_strict) if text else _empty_query(schema)
 
 
 @cache
 def _empty_query(schema: type[Q]) -> Q:
-    return _parse_query(b"", schema, is_post=False)
+    return _parse_query(b"", schema, is_strict=False)
 
 
-def _parse_query(text: bytes, schema: type[Q], *, is_post: bool) -> Q:
+def _parse_query(text: bytes, schema: type[Q], *, is_strict: bool) -> Q:
     if text.count(b"&") >= MAX_PARAMETERS:
         raise Refused(Reason.REQUEST_INVALID, f"the query has more than {MAX_PARAMETERS} parameters: send fewer")
     parameters = QueryParams(text)
-    # Ignoring a misplaced filter would widen a bulk change.
-    if is_post and parameters.keys() - set(schema.__struct_encode_fields__):
-        raise Refused(Reason.REQUEST_INVALID, "unknown query parameter: see /docs for the parameters of this request")
+    # Ignoring a misspelled or misplaced filter would widen a result or a bulk change.
+    if is_strict and (unknown := parameters.keys() - {*schema.__struct_encode_fields__, "nonce"}):
+        named = f" {min(unknown)!r}" if QUOTED_PARAMETER.fullmatch(min(unknown)) else ""
+        valid = ", ".join(schema.__struct_encode_fields__) or "none"
+        raise Refused(Reason.REQUEST_INVALID, f"Unknown query parameter{named}. This request takes: {valid}.")
     values = _single_values(schema, parameters.getlist)
     if "" in values.values():  # An empty filter or cursor is the same as none, unless it is a number.
         fields = fields_of(schema).values()
