@@ -82,6 +82,12 @@ groups:
         annotations:
           summary: A device has a wrong key, or its credential was stolen. Run `postseal audit list`.
 
+      - alert: PostsealSigningUnavailable
+        expr: increase(postseal_refusals_total{reason="signing_unavailable"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: This server cannot sign for a tenant. Look for not_signed in the log, then copy or create the key.
+
       - alert: PostsealSweepFailing
         expr: increase(postseal_sweep_failures_total[1h]) > 10
         labels: {severity: warning}

@@ -23,6 +23,7 @@ CASES = {
     "Overloaded": ("postseal_queue_entries", "4000+0", "6000+0"),
     "AuthenticationFailures": ('postseal_refusals_total{reason="unauthenticated"}', "0+500", "0+700"),
     "InvalidSignatures": ('postseal_refusals_total{reason="signature_invalid"}', "7+0", "0+1"),
+    "SigningUnavailable": ('postseal_refusals_total{reason="signing_unavailable"}', "7+0", "0+1"),
     "SweepFailing": ("postseal_sweep_failures_total", "0+0.1", "0+1"),
     "DeliveriesOverdue": ("postseal_overdue_seconds", "200+0", "400+0"),
     "IntentsOverdue": ("postseal_intent_age_seconds", "200+0", "400+0"),
