@@ -1,6 +1,7 @@
 """Bulk changes finish their work beside concurrent changes and fenced tenants."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
 from typing import Any
@@ -26,7 +27,7 @@ from postseal.delivery.pending import PendingDeliveries, cancel_all, send_all_no
 from postseal.errors import AdminError, TenantFenced
 from postseal.registry.operation import Operation, document_of
 from postseal.rules.delivery import Code, Verdict
-from until import until_async, waits_for_lock
+from until import until, until_async, waits_for_lock
 
 MOVE = DestinationChange("apollo", "orders", url="https://elsewhere.example/hook")
 POSTPONE = """
@@ -217,6 +218,22 @@ def test_cancelling_all_continues_after_a_delivery_that_ends_meanwhile(access: A
     orders.publish(5)
     run_behind(access, KILL_FIRST, cancel_all, PendingDeliveries())
     assert orders.rows("state", "settlements") == [("dead",)] + [("cancelled",)] * 4
+
+
+def test_a_redrive_does_not_report_the_work_of_another_as_skipped(access: Access):
+    orders = new_recipient(access)
+    orders.kill(3)
+    orders.as_owner("DELETE FROM payloads WHERE sequence = 3")
+    waiting = (
+        "SELECT DISTINCT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    )
+    with as_owner(access) as owner, as_owner(access) as holder, ThreadPoolExecutor(2) as threads:
+        with holder.transaction():
+            holder.execute("SELECT FROM destinations FOR UPDATE")  # Both redrives find the dead letters, then wait.
+            runs = [threads.submit(run_operation, access, redrive_all, RedriveAll()) for _ in range(2)]
+            until(lambda: owner.execute(waiting).rowcount == 2)
+        assert sorted((run.result().redriven, run.result().skipped) for run in runs) == [(0, 1), (2, 1)]
+    assert_consistent(access)
 
 
 def test_redrive_never_queues_on_a_deleted_destination(access: Access):

@@ -327,7 +327,7 @@ WITH found AS MATERIALIZED (
     UPDATE destination_health h SET settled = h.settled - f.number
     FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
-SELECT count(*) FROM removed
+SELECT count(*), (SELECT count(*) FROM ordered) FROM removed
 """
 _NAMED: LiteralString = """
     SELECT s.tenant, s.stream, s.sequence
@@ -384,7 +384,7 @@ class Scan:
     until: datetime | None = None
     """Fixed by the first batch, so that the scan does not find a redriven delivery that has failed again."""
     wanted: int = 0
-    """The examined dead letters that pass the filters, including those without a payload."""
+    """The examined dead letters that pass the filters, even without a payload, unless another call took them."""
     is_done: bool = False
 
     async def advance(
@@ -411,10 +411,13 @@ class Scan:
 
 async def _redrive(
     connection: Connection, tenant: str, lock: LiteralString, change: LiteralString, values: dict[str, Any]
-) -> int:
+) -> tuple[int, int]:
+    """Return the number of redriven dead letters, and the number that a concurrent call has changed first."""
     await block_sweep(connection, tenant)
     locked = [stream async for (stream,) in await execute_indexed(connection, lock, values)]
-    return await _fetch_count(connection, change, values | {"locked": arrays.int8s(locked)})
+    cursor = await execute_indexed(connection, change, values | {"locked": arrays.int8s(locked)})
+    [[redriven, eligible]] = await cursor.fetchall()
+    return redriven, eligible - redriven
 
 
 async def redrive_one(connection: Connection, tenant: str, project: str, delivery: UUID, *, budget: int) -> bool:
@@ -424,7 +427,8 @@ async def redrive_one(connection: Connection, tenant: str, project: str, deliver
     keeps its attempt history and its expiry.
     """
     parameters = {"tenant": tenant, "project": project, "delivery": delivery, "budget": budget}
-    return await _redrive(connection, tenant, LOCK_ONE, REDRIVE_ONE, parameters) == 1
+    redriven, _ = await _redrive(connection, tenant, LOCK_ONE, REDRIVE_ONE, parameters)
+    return redriven == 1
 
 
 async def redrive_some(
@@ -438,10 +442,13 @@ async def redrive_some(
     scan: Scan | None = None,
 ) -> int:
     """Like `redrive_one`, for the next matches of `scan` that still have a payload. Returns their number."""
-    if not (keys := await (scan or Scan()).advance(connection, tenant, project, filters, limit, needs_payload=True)):
+    scan = scan or Scan()
+    if not (keys := await scan.advance(connection, tenant, project, filters, limit, needs_payload=True)):
         return 0
     values = listed_keys(tenant, keys) | {"budget": budget}
-    return await _redrive(connection, tenant, LOCK_LISTED, REDRIVE_LISTED, values)
+    redriven, taken = await _redrive(connection, tenant, LOCK_LISTED, REDRIVE_LISTED, values)
+    scan.wanted -= taken
+    return redriven
 
 
 class RedriveOne(OneDelivery):
@@ -457,7 +464,7 @@ class RedriveAll(DeadFilter):
 
 
 class Redriven(Result, omit_defaults=True):
-    """The number of dead letters that were queued again. `skipped` counts the other matches, and is omitted if 0."""
+    """The number of dead letters queued again. `skipped` counts matches that stay dead, and is omitted if 0."""
 
     redriven: int
     skipped: int = 0
@@ -465,7 +472,7 @@ class Redriven(Result, omit_defaults=True):
 
 def _format_redriven(result: Document) -> str:
     skipped = result.get("skipped")
-    hint = f", {skipped} skipped (no payload, retired device, or changed meanwhile)" if skipped else ""
+    hint = f", {skipped} skipped (no payload, or retired device)" if skipped else ""
     return f"{result['redriven']} redriven{hint}"
 
 
