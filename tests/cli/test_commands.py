@@ -304,6 +304,23 @@ def test_migrate_restores_missing_grants(on_database: Cli, access: Access) -> No
     assert on_database("migrate").text == "the database is up to date\n"
 
 
+@pytest.mark.parametrize(
+    "change", ["credentials ENABLE", "credentials ENABLE ROW LEVEL SECURITY, FORCE", "intents FORCE"]
+)
+def test_migrate_removes_stray_row_level_security(on_database: Cli, access: Access, change: str) -> None:
+    """The security of `intents` keeps applications in their projects, and another table is not ours to open."""
+    restricted = "SELECT relname, relforcerowsecurity FROM pg_class WHERE relrowsecurity ORDER BY relname"
+    with as_owner(access) as owner:
+        owner.execute(f"ALTER TABLE {change} ROW LEVEL SECURITY".encode())
+        assert "row-level security" in on_database("verify").out
+        assert on_database("migrate", "--plan").text.startswith("would restore 1 ")
+        owner.execute("CREATE TABLE notes (); ALTER TABLE notes ENABLE ROW LEVEL SECURITY")
+        assert on_database("migrate").text.startswith("restored 1 ")
+        assert owner.execute(restricted).fetchall() == [("intents", False), ("notes", False)]
+        owner.execute("DROP TABLE notes")
+    assert on_database("verify").code == 0
+
+
 def test_a_fleet_code_expires_at_a_time_or_after_a_duration(on_database: Cli) -> None:
     on_database("tenant", "create", "acme")
     on_database("project", "create", "acme", "apollo")

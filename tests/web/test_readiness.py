@@ -21,6 +21,7 @@ from outgoing import signing_key
 from own_server import own_server
 from postseal.database import pool
 from postseal.database.access import Access
+from postseal.database.migrate import restore_grants
 from postseal.database.transaction import WRITE_AHEAD, Connection
 from postseal.delivery import failover, queue
 from postseal.delivery.push.secrets import load_deployment_key
@@ -126,7 +127,9 @@ def test_a_missing_file_fails_readiness_before_a_request_does(site: Site, relati
 def test_row_level_security_that_hides_a_table_fails_readiness(site: Site) -> None:
     with as_owner(site.access) as owner:
         owner.execute("ALTER TABLE credentials ENABLE ROW LEVEL SECURITY")
-        assert "postseal verify" in fault(site)
+        assert "postseal migrate" in fault(site)
+        restore_grants(owner, site.access.prefix)
+        assert not fault(site)
 
 
 def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> None:

@@ -311,11 +311,23 @@ ORDER BY r.rolname
 """
 
 
-# Row-level security hides every row from a role that has no policy.
+# Row-level security hides every row from a role that has no policy. If it is forced, that includes the owner.
 RESTRICTED: LiteralString = """
-SELECT relname FROM pg_class WHERE relnamespace = 'postseal'::regnamespace AND relrowsecurity ORDER BY relname
+SELECT relname, relname = ANY (%(secured)s) FROM pg_class
+WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND relrowsecurity
+  AND (relforcerowsecurity OR relname <> ALL (%(secured)s))
+ORDER BY relname
 """
 MISSING_GRANT = "missing grant: "
+
+
+def _listed_tables() -> dict[str, list[str]]:
+    """Return the tables that the migrations create, and the ones with policies, as parameters of RESTRICTED."""
+    text = "\n".join(migration.text for migration in migrations())
+    return {
+        "tables": re.findall(r"CREATE (?:UNLOGGED )?TABLE (\w+)", text),
+        "secured": re.findall(r"CREATE POLICY \w+ ON (\w+)", text),
+    }
 
 
 async def compare_grants(connection: Connection) -> list[str]:
@@ -328,10 +340,9 @@ async def compare_grants(connection: Connection) -> list[str]:
     expected = listed_grants(prefix)
     roles = {"groups": [owner, f"{prefix}_enqueue"], "logins": [f"{prefix}_{part}" for part in Part]}
     special = await connection.execute(SPECIAL, roles)
-    restricted = await (await connection.execute(RESTRICTED)).fetchall()
-    hidden = [table for (table,) in restricted if not any(each.startswith(f"policy {table}.") for each in expected)]
+    hidden = await (await connection.execute(RESTRICTED, _listed_tables())).fetchall()
     return [
-        *(f"{MISSING_GRANT}the rows of table {table}: disable its row-level security" for table in hidden),
+        *(f"{MISSING_GRANT}the rows of table {table}, which row-level security hides" for table, _ in hidden),
         *(f"unexpected grant: {grant}" for grant in sorted(actual - expected)),
         *(f"{MISSING_GRANT}{grant}" for grant in sorted(expected - actual)),
         *(f"the role {role} has privileges beyond its grants" for (role,) in await special.fetchall()),
@@ -339,7 +350,7 @@ async def compare_grants(connection: Connection) -> list[str]:
 
 
 def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: bool = False) -> int:
-    """Create the missing privileges and policies of a current schema again, and return their number.
+    """Restore the privileges, policies and row-level security of a current schema. Return the number of repairs.
 
     Raises StartupError if some remain missing.
     """
@@ -351,8 +362,9 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
     # GRANT takes no lock, and fails if another transaction changes the same privileges.
     with nullcontext() if is_dry_run else _migration_lock(connection), connection.transaction():
         connection.execute("SET LOCAL search_path = postseal")
-        if not (missing := find_missing()) or is_dry_run:
-            return len(missing)
+        missing, hidden = find_missing(), connection.execute(RESTRICTED, _listed_tables()).fetchall()
+        if not (missing or hidden) or is_dry_run:
+            return len(missing) + len(hidden)
         _execute(connection, "SET LOCAL ROLE {}", f"{prefix}_owner")
         connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
         # Without the revocations, the grant on the schema would let every application call all functions.
@@ -362,9 +374,13 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
                 _execute(connection, "ALTER TABLE {} ENABLE ROW LEVEL SECURITY", table)
                 _execute(connection, "DROP POLICY IF EXISTS {} ON {}", policy, table)
                 connection.execute(statement.encode())
+        for table, is_secured in hidden:
+            _execute(connection, "ALTER TABLE {} NO FORCE ROW LEVEL SECURITY", table)
+            if not is_secured:
+                _execute(connection, "ALTER TABLE {} DISABLE ROW LEVEL SECURITY", table)
         if remaining := find_missing():
             raise StartupError(f"Cannot restore the grant on {min(remaining)}. Check that {prefix}_owner owns it.")
-    return len(missing)
+    return len(missing) + len(hidden)
 
 
 SETTINGS_OFF: LiteralString = """
