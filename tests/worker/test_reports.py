@@ -1,5 +1,7 @@
 """Log reports about destinations and dead letters, and outage detection."""
 
+from itertools import product
+
 import pytest
 from queueing import answering, batch_worker, fill, make_all_due, make_destination, make_worker, run_batch, sql, stages
 from structlog.testing import capture_logs
@@ -109,19 +111,36 @@ async def test_attempts_are_free_from_the_third_unreachable_host(access: Access,
     assert (counts.retried, counts.released) == (2, 3)
 
 
+async def test_one_tenants_dead_receivers_make_no_attempt_of_another_tenant_free(access: Access, database: Database):
+    for tenant, n in product(("acme", "other"), range(3)):
+        make_destination(access, f"erp-{n}", tenant=tenant, url=f"https://{tenant}-{n}.example/", queued=1, limit=1)
+    one = batch_worker(database, answering(AttemptResult(Code.CONNECT_FAILED)))
+    assert [(await run_batch(one)).dead for _ in range(2)] == [2, 2]
+
+
+@pytest.mark.parametrize(
+    ("tenants", "hosts", "is_outage"),
+    [("aaa", "x y z", True), ("abc", "x y z", True), ("aaa", "x:1 x:2 x:3", False), ("abc", "x x x", False)],
+)
+def test_an_outage_needs_three_hosts_of_one_tenant_or_of_three_tenants(tenants: str, hosts: str, is_outage: bool):
+    outage, refused = OutageDetector(), AttemptResult(Code.CONNECT_FAILED)
+    pushes = zip(tenants, hosts.split(), strict=True)
+    results = [outage.classify(refused, tenant, f"https://{host}/").ours for tenant, host in pushes]
+    assert results == [False, False, is_outage]
+
+
 def test_any_response_ends_an_outage():
     outage, refused = OutageDetector(), AttemptResult(Code.CONNECT_FAILED)
     for answer in (AttemptResult(), AttemptResult(Code.STATUS_5XX)):
-        assert [outage.classify(refused, f"https://{host}.example/").ours for host in "aabbcd"] == [False] * 4 + [
-            True
-        ] * 2
-        assert outage.classify(answer, "https://e.example/") == answer
-        assert not outage.classify(refused, "https://a.example/").ours
+        results = [outage.classify(refused, "acme", f"https://{host}.example/").ours for host in "aabbcd"]
+        assert results == [False] * 4 + [True] * 2
+        assert outage.classify(answer, "other", "https://e.example/") == answer
+        assert not outage.classify(refused, "acme", "https://a.example/").ours
 
 
 def test_a_failed_proxy_is_our_fault_with_a_single_receiver():
     """The count of unreachable hosts overruled the sender, so the attempt counted."""
-    assert OutageDetector().classify(AttemptResult(Code.CONNECT_FAILED, ours=True), "https://a.example/").ours
+    assert OutageDetector().classify(AttemptResult(Code.CONNECT_FAILED, ours=True), "acme", "https://a.example/").ours
 
 
 @pytest.mark.parametrize("is_claimed", [True, False])

@@ -488,7 +488,7 @@ class Worker:
                 lease.describe_span()
                 result = await self._sender.send(request)
                 tracing.describe({"http.response.status_code": result.status}, error=result.code)
-            return self._outage.classify(result, request.url)
+            return self._outage.classify(result, lease.tenant, request.url)
         except Exception as error:  # noqa: BLE001 - a faulty sender must not affect the rest of the batch
             _log.error("sender_failed", **cause_of(error))
             return AttemptResult(Code.SENDER_FAILED)
@@ -674,17 +674,22 @@ class OutageDetector:
     """Blames our own network when connections to several hosts fail and no receiver responds in between."""
 
     def __init__(self) -> None:
-        self._hosts: set[str] = set()
+        self._hosts: dict[str, set[str | None]] = {}  # by tenant
+        self._first_hosts: set[str | None] = set()  # Only one host of a tenant counts for the other tenants.
 
-    def classify(self, attempted: AttemptResult, url: str) -> AttemptResult:
+    def classify(self, attempted: AttemptResult, tenant: str, url: str) -> AttemptResult:
         """Return the outcome, marked as our fault during an outage so that it costs no attempt."""
         if attempted.code not in (Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED):
             if not attempted.ours:
-                self._hosts.clear()
+                self._hosts, self._first_hosts = {}, set()
             return attempted
-        if len(self._hosts) < OUTAGE_HOSTS:
-            self._hosts.add(urlsplit(url).netloc)
-        return msgspec.structs.replace(attempted, ours=attempted.ours or len(self._hosts) >= OUTAGE_HOSTS)
+        hosts, host = self._hosts.setdefault(tenant, set()), urlsplit(url).hostname
+        if not hosts:
+            self._first_hosts.add(host)
+        if len(hosts) < OUTAGE_HOSTS:
+            hosts.add(host)
+        is_outage = max(len(hosts), len(self._first_hosts)) >= OUTAGE_HOSTS
+        return msgspec.structs.replace(attempted, ours=attempted.ours or is_outage)
 
 
 def _cancel(tasks: Collection[asyncio.Task[None]]) -> None:
