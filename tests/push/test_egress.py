@@ -121,6 +121,21 @@ async def test_an_address_that_has_recovered_replaces_one_that_has_no_such_path(
     assert results[4] == DELIVERED
 
 
+@pytest.mark.parametrize("attempts", [[1, 2, 3, 4], [1, 1, 1, 1, 2]], ids=["one_delivery", "many_deliveries"])
+async def test_a_retry_finds_a_recovered_address_behind_one_that_refuses_all_content(
+    dns: dict[str, Any], attempts: list[int]
+):
+    """Regression: the recovered address stayed unused for ten minutes, which used up seven attempts."""
+    dns["a.example"] = ["127.0.0.2", "127.0.0.1"]
+    async with (
+        receiving(response(400)) as wrong,
+        receiving(close_after(), NO_CONTENT, at=("127.0.0.2", wrong.port)),
+        local_sender() as sender,
+    ):
+        results = [await sender.send(to(f"http://a.example:{wrong.port}/", attempt=n)) for n in [*attempts, 1]]
+    assert results[-2:] == [DELIVERED] * 2
+
+
 async def test_throttling_costs_no_connection(dns: dict[str, Any]):
     dns["a.example"] = ["127.0.0.1", "127.0.0.2"]
     async with receiving(response(429)) as receiver, local_sender() as sender:

@@ -152,7 +152,7 @@ class AddressOrder:
 
     A missing response counts MAX_FAILURES times. The count stops there, so that an address that has recovered soon gets
     its turn when the others fail too. An error response counts once, because it may be about one delivery.
-    CONTENT_STATUSES never rank an address as low as one without a response.
+    For a first attempt, CONTENT_STATUSES never rank an address as low as one without a response.
     """
 
     def __init__(self) -> None:
@@ -175,7 +175,8 @@ class AddressOrder:
 
         Equal addresses rotate, because a retry may come after the failure is forgotten.
         """
-        return sorted(self.rotate(addresses, attempt), key=partial(self._rank, origin))
+        limit = MAX_FAILURES if attempt == 1 else MAX_FAILURES - 1  # An address may refuse all content.
+        return sorted(self.rotate(addresses, attempt), key=partial(self._rank, origin, limit=limit))
 
     def rotate(self, addresses: Sequence[str], attempt: int) -> list[str]:
         """Start each attempt at the next address."""
@@ -186,8 +187,9 @@ class AddressOrder:
         addresses, first = self._orders.peek(key) or addresses, (attempt - 1) % len(addresses)
         return [*addresses[first:], *addresses[:first]]
 
-    def _rank(self, origin: Origin, address: str) -> tuple[int, float]:
-        return self._ranks.peek(origin._replace(address=address)) or (0, 0.0)
+    def _rank(self, origin: Origin, address: str, limit: int = MAX_FAILURES) -> tuple[int, float]:
+        count, failed_s = self._ranks.peek(origin._replace(address=address)) or (0, 0.0)
+        return min(count, limit), failed_s
 
 
 class Pooled(Protocol):
