@@ -44,7 +44,7 @@ pytestmark = pytest.mark.anyio
 
 PASS_TIME = """
 UPDATE webhooks SET retry_at = retry_at - d, leased_until = leased_until - d, claimed_at = claimed_at - d,
-                    failing_since = failing_since - d
+                    failing_since = failing_since - d, too_large_at = too_large_at - d
 FROM make_interval(secs => %s) AS d
 """
 WAITS_FOR_LOCK = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
@@ -278,6 +278,33 @@ async def test_413_shrinks_the_batch_but_skips_no_item(project: Project):
         await project.drain()
     assert positions(receiver) == [[1, 2, 3, 4], [1, 2], [1], [1], [2, 3], [4]]
     assert len(ids(receiver)) == 5
+
+
+async def push_sizes(project: Project, receiver: Receiver, count: int) -> list[int]:
+    """Push `count` batches, skipping the backoffs, and return their sizes."""
+    for _ in range(count):
+        project.pass_time(10)
+        assert await project.pusher.once() == 1
+    return [len(batch) for batch in positions(receiver)[-count:]]
+
+
+async def test_a_batch_size_that_hangs_is_not_tried_again_for_ten_minutes(project: Project):
+    """Regression: the batch regrew within a few requests, and each time it cost two timeouts."""
+    await project.send(*range(4, 16))
+    async with receiving(response(504), response(504), NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=4)
+        assert await push_sizes(project, receiver, 5) == [4, 4, 2, 2, 2]
+        assert len(ids(receiver)) == 4  # The first retry repeats the id.
+        project.pass_time(600)
+        assert await push_sizes(project, receiver, 3) == [2, 3, 4]
+
+
+@pytest.mark.parametrize(("events", "sizes"), [(8, [4, 4, 2, 1, 2, 3]), (3, [3, 3, 1, 2])], ids=["long", "not_full"])
+async def test_batches_grow_at_once_after_an_outage(project: Project, events: int, sizes: list[int]):
+    await project.send(*range(4, events + 1))
+    async with receiving(*[response(504)] * sizes.index(1), NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=4)
+        assert await push_sizes(project, receiver, len(sizes)) == sizes
 
 
 async def test_another_pusher_repeats_the_batch_of_a_killed_process(project: Project, tmp_path: Path):

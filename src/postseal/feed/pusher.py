@@ -394,13 +394,15 @@ async def release(connection: Connection, webhook: DueWebhook, token: UUID) -> N
     await connection.execute(RELEASE, webhook._asdict() | {"token": token})
 
 
-# A reduced batch size grows again by a tenth with each full batch.
+# A reduced batch size grows again by a tenth with each full batch, but not for ten minutes after `too_large_at`.
 ADVANCE: LiteralString = """
 WITH released AS (
     UPDATE webhooks
     SET leased_until = NULL, batch = NULL, failures = 0, failing_since = NULL, last_code = NULL, last_status = NULL,
         last_success_at = CASE WHEN %(items)s > 0 THEN now() ELSE last_success_at END,
-        batch_items = least(max_items, greatest(batch_items, %(items)s + 1 + %(items)s / 10)), slowness = %(slowness)s
+        batch_items = CASE WHEN too_large_at BETWEEN now() - interval '10 minutes' AND now() THEN batch_items
+                           ELSE least(max_items, greatest(batch_items, %(items)s + 1 + %(items)s / 10)) END,
+        slowness = %(slowness)s
     WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
     RETURNING tenant, project, subscription, token
 )
@@ -413,10 +415,13 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 # A new URL during the request cancels the delay. So does `send-now` during a retry, because it resets `failures`.
+# `too_large_at` stays set only if halving a full batch once helps. Further failures suggest an outage instead.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
     slowness = %(slowness)s,
+    too_large_at = CASE WHEN %(is_too_large)s AND failures = 1 AND batch_items = %(items)s AND batch_items > 1
+                        THEN now() WHEN NOT %(is_too_large)s THEN too_large_at END,
     failing_since = CASE WHEN %(is_throttled)s AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                          THEN failing_since ELSE coalesce(failing_since, now()) END,
     retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END,

@@ -394,6 +394,7 @@ CREATE TABLE webhooks (
     envelopes       boolean NOT NULL,
     max_items       integer NOT NULL,
     batch_items     integer NOT NULL CHECK (batch_items BETWEEN 1 AND max_items),
+    too_large_at    timestamptz,
     -- The last lease.
     token           uuid,
     claimed_at      timestamptz NOT NULL DEFAULT '-infinity',
@@ -417,7 +418,7 @@ GRANT SELECT, INSERT, UPDATE (url, max_items, batch_items, retry_at, failures, s
     ON webhooks TO {prefix}_admin;
 GRANT SELECT (tenant, project, subscription, failing_since) ON webhooks TO {prefix}_ingest;
 GRANT SELECT, UPDATE (batch_items, token, claimed_at, leased_until, batch, batch_end, retry_at, failures, failing_since,
-    last_code, last_status, last_success_at, slowness) ON webhooks TO {prefix}_delivery;
+    last_code, last_status, last_success_at, slowness, too_large_at) ON webhooks TO {prefix}_delivery;
 -- The pusher reads the feed and moves the cursor.
 GRANT SELECT (tenant, stream, producer) ON streams TO {prefix}_delivery;
 GRANT SELECT ON identities TO {prefix}_delivery;
