@@ -237,12 +237,13 @@ def test_payloads_are_suspected_while_timeouts_keep_the_limit_low(duration_s: fl
     assert not flow.suspects_payloads
 
 
-def send_to_queueing_receiver(workers: int, work_s: float, *, stalls: bool) -> int:
+def send_to_queueing_receiver(workers: int, work_s: float, *, stalls: bool, is_warm: bool = False) -> int:
     """Send a backlog for 20 minutes to a receiver with one thread that also serves abandoned requests.
 
     If the receiver stalls, it does so during the second minute. Return the number of successes after two minutes.
     """
-    in_flight = {Flow(16, 0.0): list[tuple[float, float]]() for _ in range(workers)}  # each request's start and end
+    flows = [make_warm_flow() if is_warm else Flow(16, 0.0) for _ in range(workers)]
+    in_flight = {flow: list[tuple[float, float]]() for flow in flows}  # each request's start and end
     idle_s, delivered, chance = 0.0, 0, Random(1)
     for step in range(12_000):
         now_s = step / 10
@@ -269,6 +270,12 @@ def test_several_workers_let_the_queue_of_a_receiver_drain(workers: int, work_s:
 def test_new_workers_with_a_backlog_do_not_bury_a_receiver(work_s: float):
     """Three workers sent 48 requests at once. At 6 s per request, nothing succeeded for over ten minutes."""
     assert send_to_queueing_receiver(3, work_s, stalls=False) * work_s > 0.6 * 1080
+
+
+@pytest.mark.parametrize("work_s", [0.9, 3.0])
+def test_a_quick_receiver_that_becomes_slow_recovers(work_s: float):
+    """A worker without a new success relied on the old duration, and kept the receiver overloaded forever."""
+    assert send_to_queueing_receiver(3, work_s, stalls=False, is_warm=True) * work_s > 0.25 * 1080
 
 
 @pytest.mark.parametrize(

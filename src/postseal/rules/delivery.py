@@ -204,6 +204,7 @@ RATE_WINDOW_S = 10.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 INITIAL_CONCURRENCY = 4  # a new worker does not know how many requests the receiver can take
 DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
+DURATION_AGING = 20.0  # a request is assumed to take at least the time since the first timeout, divided by this
 MAX_SHARED_WORKERS = 4  # the shared limit ends once it allows this many workers their full concurrency
 SHARED_STEP = 0.5  # a success raises the shared limit by this much
 QUEUED_FACTOR = 1.5  # a success that takes this much longer than the quickest has probably waited in a queue
@@ -247,7 +248,7 @@ class Flow:
         self._leased = 0  # by all workers, at the latest claim
         self._timeout_s = 0.0  # the duration of the latest request that timed out
         self._claimed_s = inf  # the latest claim under the shared limit
-        self._is_timing_out = False  # whether a request has timed out since the latest success
+        self._timeouts_since_s = inf  # the first timeout since the latest success
         self._concurrency = concurrency
         self._limit = min(INITIAL_CONCURRENCY, concurrency)
         self._pauses = self._gateway_timeouts = 0  # since the last success
@@ -288,7 +289,7 @@ class Flow:
     @property
     def suspects_payloads(self) -> bool:
         """Whether hanging payloads may be keeping the limit low, so that other deliveries should be tried too."""
-        return self._is_timing_out and (self.shared_limit or inf) < self._concurrency
+        return self._timeouts_since_s < inf and (self.shared_limit or inf) < self._concurrency
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
@@ -348,8 +349,11 @@ class Flow:
             self._gateway_timeouts += 1
             is_timeout = self._gateway_timeouts >= GATEWAY_TIMEOUTS
         if is_timeout and began_s >= self._succeeded_s:
-            self._is_timing_out, self._claimed_s, self._timeout_s = True, now_s, now_s - began_s
-            self.shared_limit = max(1, self._estimate_limit(self._duration_s))
+            self._claimed_s, self._timeout_s = now_s, now_s - began_s
+            self._timeouts_since_s = min(self._timeouts_since_s, now_s)
+            # The receiver may have become slower, and only a success would show that.
+            duration_s = max(self._duration_s, (now_s - self._timeouts_since_s) / DURATION_AGING)
+            self.shared_limit = max(1, self._estimate_limit(duration_s))
 
     def _estimate_limit(self, duration_s: float) -> float:
         """Return how many requests per timeout keep a receiver with one thread busy for DRAIN_LOAD of its time."""
@@ -394,7 +398,7 @@ class Flow:
         return START_SHARE + ((now_s - self._resumed_s) / self._growth_s) ** 3
 
     def _accept(self, began_s: float, now_s: float) -> None:
-        self._pauses, self._gateway_timeouts, self._is_timing_out = 0, 0, False
+        self._pauses, self._gateway_timeouts, self._timeouts_since_s = 0, 0, inf
         self._raise_shared_limit(now_s - began_s)
         self._succeeded_s, self._duration_s = now_s, now_s - began_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
