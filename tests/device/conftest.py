@@ -34,9 +34,15 @@ def service(lasting_access: Access, tmp_path_factory: pytest.TempPathFactory) ->
 
 
 @pytest.fixture
-def plane(service: Plane) -> Plane:
+def projects(request: pytest.FixtureRequest) -> tuple[str, ...]:
+    """The test module's `PROJECTS`. Without them, the tenant and `sensor` have only the default project."""
+    return getattr(request.module, "PROJECTS", ())
+
+
+@pytest.fixture
+def plane(service: Plane, projects: tuple[str, ...]) -> Plane:
     """A separate tenant for this test."""
-    return service.with_tenant()
+    return service.with_tenant(*projects)
 
 
 @pytest.fixture(autouse=True)
@@ -66,9 +72,9 @@ def opened() -> Iterator[Opened]:
 
 
 @pytest.fixture
-def home(plane: Plane, tmp_path: Path) -> Path:
+def home(plane: Plane, projects: tuple[str, ...], tmp_path: Path) -> Path:
     """The home of `sensor`."""
-    plane.enrol(tmp_path / "home", "sensor")
+    plane.enrol(tmp_path / "home", "sensor", *projects)
     return tmp_path / "home"
 
 

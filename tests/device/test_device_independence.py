@@ -44,17 +44,6 @@ FORBIDDEN = answer("403 Forbidden", b"<html>")
 UNAVAILABLE = answer("503 X", problem("unavailable", retryable=True))
 
 
-@pytest.fixture
-def plane(service: Plane) -> Plane:
-    return service.with_tenant(*PROJECTS)
-
-
-@pytest.fixture
-def home(plane: Plane, tmp_path: Path) -> Path:
-    plane.enrol(tmp_path / "home", "sensor", *PROJECTS)
-    return tmp_path / "home"
-
-
 def projects_in(request: bytes) -> set[str]:
     lines = request.partition(b"\r\n\r\n")[2].split() if b"/envelopes" in request else []
     return {project for line in lines for project in PROJECTS if f'"{project}"'.encode() in unwrap(line).payload}

@@ -46,17 +46,6 @@ THROTTLED = answer("503 X", b"<html>")
 UNAVAILABLE = answer("503 X", problem("unavailable", retryable=True))
 
 
-@pytest.fixture
-def plane(service: Plane) -> Plane:
-    return service.with_tenant(*PROJECTS)
-
-
-@pytest.fixture
-def home(plane: Plane, tmp_path: Path) -> Path:
-    plane.enrol(tmp_path / "home", "sensor", *PROJECTS)
-    return tmp_path / "home"
-
-
 @pytest.mark.parametrize("fault", ["refused", "hangs"])
 def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, fault: str

@@ -34,16 +34,9 @@ def sync_now(device, *_, sync=client.Device._sync_now):
 client.Device._sync_now = sync_now"""
 
 
-@pytest.fixture
-def plane(service: Plane) -> Plane:
-    return service.with_tenant(*PROJECTS)
-
-
-@pytest.fixture
-def home(plane: Plane, tmp_path: Path) -> Path:
-    plane.enrol(tmp_path / "home", "sensor", *PROJECTS)
+@pytest.fixture(autouse=True)
+def no_runs(tmp_path: Path) -> None:
     (tmp_path / "runs").touch()
-    return tmp_path / "home"
 
 
 @contextmanager

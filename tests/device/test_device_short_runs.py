@@ -23,17 +23,6 @@ Proxy = Callable[[Callable[[bytes], bytes | None]], None]
 
 
 @pytest.fixture
-def plane(service: Plane) -> Plane:
-    return service.with_tenant(*PROJECTS)
-
-
-@pytest.fixture
-def home(plane: Plane, tmp_path: Path) -> Path:
-    plane.enrol(tmp_path / "home", "sensor", *PROJECTS)
-    return tmp_path / "home"
-
-
-@pytest.fixture
 def may_end() -> threading.Event:
     """Ends the requests that a proxy holds back."""
     return threading.Event()
