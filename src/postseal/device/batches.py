@@ -14,7 +14,7 @@ from postseal.device.connection import MIN_BYTES_PER_S
 from postseal.device.events import PendingEvent
 from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
-from postseal.device.responses import Unsigned, printable
+from postseal.device.responses import TooLarge, Unsigned, printable
 from postseal.errors import RETRIES, DeviceError, Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 
@@ -279,7 +279,7 @@ class Batcher:
                 self._worked_bytes = 0
             return
         [event] = events
-        if "this size" not in error.problem:  # Otherwise the cause is known.
+        if not isinstance(error, TooLarge):
             advice = error.advice + self._advise_on_size(len(event.envelope), is_slow=elapsed_s >= FAST_BATCH_S)
             self.failure = error = RequestLost(error.problem, error.retry_after_s, advice, code=error.code)
         self._losses[event.number] += 1

@@ -79,7 +79,7 @@ class Response:
         if self.reason in (Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT):
             setting = "receive_deadline_s" if self.reason == Reason.REQUEST_TIMEOUT else "max_payload_bytes"
             advice = f"{RETRIES} ask the service's operator to raise {setting}."
-            raise RequestLost(f"the service does not accept a request of this size: {self.reason}", advice=advice)
+            raise TooLarge(f"the service does not accept a request of this size: {self.reason}", advice=advice)
         if self.problem:
             action = "asks the device to retry later" if self.problem.retryable else "refused the request"
             remedy = "ask the service's operator"
@@ -110,6 +110,10 @@ class Response:
 def printable(detail: str) -> str:
     """Shorten a problem's detail and remove its control characters, so that a log or terminal can show it."""
     return "".join(filter(str.isprintable, detail[:MAX_DETAIL_CHARS]))
+
+
+class TooLarge(RequestLost):
+    """The service or a proxy has named the request's size as the cause."""
 
 
 class ForeignResponse(RequestLost):
@@ -166,7 +170,7 @@ def foreign_response(status: int) -> RequestLost:
     """Proxies refuse large bodies with all kinds of responses, so a smaller request is always worth trying."""
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         problem = "a proxy refuses a request of this size (status 413)"
-        return RequestLost(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
+        return TooLarge(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
     advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
     if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT):
         advice = f"The service may be down. {RETRIES} ask its operator to check the service and its gateway or proxy."
