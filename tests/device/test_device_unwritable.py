@@ -3,13 +3,14 @@
 import errno
 import os
 import shutil
+import subprocess
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
 import pytest
 from hostile import answer, between, listening, problem
-from plane import Opened, Plane, beat, require_once, send, set_url
+from plane import Opened, Plane, beat, program, require_once, send, set_url
 
 from disks import in_own_namespace, mounted, read_only
 from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull, system
@@ -488,3 +489,25 @@ def fill(file: Path) -> None:
     with file.open("wb", buffering=0) as opened, suppress(OSError):
         while opened.write(bytes(4096)):
             pass
+
+
+def test_receive_fails_while_a_full_disk_keeps_a_result_from_the_outbox(
+    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest
+):
+    """Regression: it exited with 0, because a full disk does not record which process has reported a condition."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    with mounted(tmp_path / "disk", 8) as disk:
+        plane.enrol(home := disk / "home", "sensor")
+        plane.deliver("sensor")
+        fill(disk / "log")
+        for _ in range(2):
+            ran = run_receive(home)
+            assert (ran.returncode, ran.stderr.count("results of commands wait outside the outbox")) == (1, 1)
+        (disk / "log").unlink()
+        assert (run_receive(home).returncode, plane.cursor("sensor")) == (0, (1, 1))
+
+
+def run_receive(home: Path) -> subprocess.CompletedProcess[str]:
+    code = "from postseal.cli import own_device; own_device.run(['receive', '--home', home, '--exec', 'true'])"
+    return subprocess.run(program(home, code), capture_output=True, text=True, check=False)

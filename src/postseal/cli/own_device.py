@@ -35,7 +35,7 @@ from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.handling import remove_markers
-from postseal.device.home import FileLock, Home, condition_log, file_error
+from postseal.device.home import Condition, FileLock, Home, condition_log, file_error
 from postseal.device.identity import read_identity
 from postseal.device.repair import can_repair
 from postseal.device.sender import explain_blocked, rejected_condition
@@ -326,6 +326,11 @@ class _SingleRun(_Receiver):
         super().__init__(args)
         self._on_slow = cache(lambda: connection.enter_context(self.connected())) if args.exec else None
 
+    def list_problems(self) -> list[Condition]:
+        """Return the conditions that concern receiving, except those of failed handlers, which printed their errors."""
+        known = {each.subject: each for each in self._home.conditions.current()} | self._home.conditions.logged
+        return [c for c in known.values() if c.subject.startswith(RECEIVE_SUBJECTS) and c.code != "handler_failed"]
+
     def on_terminated(self, number: int, frame: object) -> NoReturn:
         """Exit, and record a claim that was in flight."""
         if not _programs and (receiver := self._workers.receiver).is_awaiting_response:
@@ -371,8 +376,7 @@ def _receive(args: Namespace) -> None:
             _report_pending_results(device, home)
             raise
         has_stuck_results = _report_pending_results(device, home)
-    conditions = [each for each in home.conditions.current() if each.subject.startswith(RECEIVE_SUBJECTS)]
-    problems = [each for each in conditions if each.code != "handler_failed"]  # A failed handler has printed its error.
+    problems = device.list_problems()
     for problem in problems:
         say(str(problem))
     if deferred:

@@ -454,7 +454,7 @@ class Conditions:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._logged: dict[str, str] = {}
+        self.logged: dict[str, Condition] = {}  # This process's own conditions, which a full disk cannot shorten.
 
     def report(self, subject: str, code: str, text: str, advice: str = "") -> None:
         """Store and log a condition. It keeps its start time while its code stays the same. Never raises."""
@@ -464,7 +464,7 @@ class Conditions:
         condition = Condition(subject, code, text, advice, since_ms, os.getpid(), read_pid_namespace())
         if condition != previous:
             self._write(condition)
-        self._log_once(subject, str(condition))  # This comes last, because the application's log may block.
+        self._log_once(condition)  # This comes last, because the application's log may block.
 
     def _write(self, condition: Condition) -> None:
         file, code = self._file(condition.subject), condition.code
@@ -515,7 +515,7 @@ class Conditions:
 
     def clear(self, subject: str) -> None:
         """Remove the subject's condition and log the recovery."""
-        was_reported = self._logged.pop(subject, None) is not None  # A read-only disk has stored no file.
+        was_reported = self.logged.pop(subject, None) is not None  # A read-only disk has stored no file.
         with suppress(OSError):
             self._file(subject).unlink()
             was_reported = True
@@ -536,7 +536,7 @@ class Conditions:
         try:
             yield
         except Busy as error:  # The process that holds the lock reports the condition.
-            self._log_once(subject, str(error))
+            self._log_once(Condition(subject, error.code, error.problem, error.advice))
             raise
         except Exception as error:
             if stop.is_set() or isinstance(error, IdentityChanged):
@@ -561,10 +561,10 @@ class Conditions:
                         self.clear(other)
                     self.expire(other, ABANDONED_S)
 
-    def _log_once(self, subject: str, line: str) -> None:
-        if self._logged.get(subject) != line:
-            self._logged[subject] = line
-            condition_log.warning("%s", line, extra={"subject": subject})
+    def _log_once(self, condition: Condition) -> None:
+        if str(self.logged.get(condition.subject)) != str(condition):
+            self.logged[condition.subject] = condition
+            condition_log.warning("%s", str(condition), extra={"subject": condition.subject})
 
     def _file(self, subject: str) -> Path:
         return self._folder / f"condition.{subject}"
