@@ -392,15 +392,13 @@ def test_commands_wait_for_a_program_that_outlives_its_receiver_but_not_for_its_
 def test_signals_end_the_receiver_and_a_program_that_hangs(
     device: Machine, decide: Decide, shared_access: Access, tenant: str, number: int, options: list[str]
 ):
-    """Regression: a program that `timeout` ended in every run stayed out of the status."""
+    """Regression: the status did not show that the program was killed."""
     decide()
     end_hanging_program(device, number, options)
-    assert "!" not in device("status").text
+    assert re.search("^! .*: attempt 1 of ", device("status").text, re.MULTILINE)
     with as_owner(shared_access) as owner:
         owner.execute("UPDATE queue SET due_at = now() WHERE tenant = %s", [tenant])
-    if not options:
-        end_hanging_program(device, number, ["--wait", "30"])
-        assert [each["code"] for each in device("status", "--json").document["conditions"]] == ["handler_died"]
+    assert (device("receive", "--exec", "true", "--wait", "30").code, "!" in device("status").text) == (0, False)
 
 
 def end_hanging_program(device: Machine, number: int, options: list[str]) -> None:

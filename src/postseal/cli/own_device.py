@@ -34,7 +34,6 @@ from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
 from postseal.device.enrolment import CodeRefused, enrol
-from postseal.device.handling import remove_markers
 from postseal.device.home import Condition, FileLock, Home, condition_log, file_error
 from postseal.device.identity import read_identity
 from postseal.device.repair import can_repair
@@ -504,7 +503,6 @@ def _write_and_close(pipe: IO[str], text: str) -> None:
 def _exit_now(number: int, _frame: object) -> NoReturn:
     """Kill the programs and exit without waiting for any thread. The service sends their commands again."""
     _starting.acquire(timeout=EXIT_WAIT_S)  # No further program starts, and none escapes the loop below.
-    remove_markers()
     for pid in list(_programs):
         system.kill_child(pid)
     os._exit(128 + number)

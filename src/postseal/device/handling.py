@@ -5,8 +5,8 @@ A file that outlives its process becomes the condition `handler_died`. The condi
 the command has run without a crash, or has ended. The file's modification time is the end of the lease, so another
 process can see a hang that also stops this process's threads.
 
-Ctrl-C, or a signal that the process handles by exiting, is no crash in a command's first attempt. In a later attempt it
-is, because a time limit may end every attempt.
+An exception that Ctrl-C or another signal raises in the handler is no crash in a command's first attempt. In a later
+attempt it is, because a time limit may end every attempt.
 """
 
 import os
@@ -31,8 +31,6 @@ HANG_REPORT_S: Final = 5.0  # The time between reports of a hang. A full disk or
 KILL_WAIT_S: Final = 1.0  # How long a claim waits for a killed program to end.
 MARKER: Final = re.compile(r"handling\.(\d+)\.([0-9a-f]{32})\.(.+)")  # Attempt, delivery and project.
 CRASH_SUBJECT: Final = re.compile(r"command (\S+) in (.+)")  # Delivery and project.
-
-_markers: Final = set[Path]()  # The files of this process's running handlers that are in their first attempt.
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -79,8 +77,6 @@ class Watcher:
         timer = system.start_timer(lease_s, self._report_hang, attempt.project, lease_s, has_ended)
         try:
             self.running.add(attempt.project)
-            if attempt.attempt == 1:
-                _markers.add(marker)
             stamp(marker, ahead_s=lease_s)
             yield
         except BaseException as error:
@@ -118,12 +114,6 @@ class Watcher:
                 self._conditions.expire(subject, age_s)
                 if not self._conditions.get(subject):
                     self._crashed.pop(subject, None)
-
-
-def remove_markers() -> None:
-    """Keep the exit of this process from counting as a crash of the handlers that are in their first attempt."""
-    for marker in _markers.copy():
-        _remove_marker(marker)
 
 
 def end_overdue_orphan(home: Home, project: str) -> bool:
@@ -192,7 +182,6 @@ def _crash_subject(attempt: Attempt) -> str:
 def _remove_marker(marker: Path) -> None:
     with suppress(OSError):
         marker.unlink()
-    _markers.discard(marker)
 
 
 def _is_interruption(error: BaseException) -> bool:
