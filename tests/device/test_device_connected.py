@@ -12,8 +12,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from hostile import answer, listening, problem, recording
-from plane import Plane, beat, program, run_program, send, set_url
+from hostile import answer, between, listening, problem, recording
+from plane import Opened, Plane, beat, program, run_program, send, set_url
 
 from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, batches, client, http
 from postseal.device.http import Backoff
@@ -331,3 +331,27 @@ def test_background_threads_import_nothing(plane: Plane, home: Path):
     """A child that is forked during an import waits for its lock forever, and holds the device's lock meanwhile."""
     plane.deliver("sensor")
     assert run_program(home, LISTS_IMPORTS) == ""
+
+
+def test_an_enrolment_that_adds_a_project_ends_the_long_poll(
+    service: Plane, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    """Regression: the new project's first command waited for the end of a poll that did not include the project."""
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(client, "POLL_S", 0.02)
+    plane, polls = service.with_tenant("apollo", "zeus"), list[bytes]()
+    plane.enrol(tmp_path / "home", "sensor")
+    device, may_end = opened(tmp_path / "home"), threading.Event()
+
+    def hold(request: bytes) -> bytes | None:
+        return polls.append(request) or (may_end.wait() and b"") if b'"wait":30' in request else None
+
+    with listening(between(plane.url, hold)) as port, ExitStack() as held:
+        held.callback(may_end.set)
+        set_url(device, f"http://127.0.0.1:{port}")
+        with device.connected(lambda _: None):
+            until(lambda: polls)
+            plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus", adds_key=True)
+            plane.deliver("sensor", project="zeus")
+            until(lambda: plane.states("sensor") == ["delivered"])
+    assert (plane.query("SELECT attempt FROM settlements WHERE tenant = %s"), caplog.messages) == ([(1,)], [])

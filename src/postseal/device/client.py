@@ -449,7 +449,7 @@ class Device:
             _join(self._workers.upkeep.thread, lambda: self._workers.upkeep.http, until_s, background.aborting.set)
             self._store.is_stopping = False
 
-        sender = background.start(partial(background.send, self._sync, lambda: self._workers.syncer, self.outbox))
+        sender = background.start(partial(background.send, self._sync, lambda: self._workers, self.outbox))
         if handler is not None:
             try:
                 receiver = background.start(partial(background.receive, self._receive, handler))
@@ -620,19 +620,20 @@ class _Background:
                         break
 
     def send(
-        self, sync: Callable[[float, threading.Event], object], syncer: Callable[[], Syncer], outbox: Outbox
+        self, sync: Callable[[float, threading.Event], object], workers: Callable[[], _Workers], outbox: Outbox
     ) -> bool:
         newest, is_unwritable, may_retry, is_last = 0, False, False, self.flushing.is_set()
         with suppress(DeviceError):  # The sync reports it.
             newest = outbox.newest_number()
         keyid = self._read_keyid() or self._sending_keyid
         if self._sending_keyid not in (keyid, None):
-            syncer().end_pauses()
+            workers().syncer.end_pauses()
+            workers().down.abort(only_long_poll=True)  # The poll lacks any project that an enrolment has added.
         self._sending_keyid = keyid
 
         def has_work() -> bool:  # A new event shows that the disk is writable again.
             with suppress(DeviceError):
-                return outbox.newest_number() != newest if is_unwritable else syncer().has_due()
+                return outbox.newest_number() != newest if is_unwritable else workers().syncer.has_due()
             return not is_unwritable  # A sync must report the error.
 
         try:
@@ -648,9 +649,9 @@ class _Background:
         while not (self.flushing.is_set() or has_work() or time.monotonic() > until_s):
             if self._read_keyid() not in (keyid, None):
                 break
-            self._wakeup.acquire(timeout=POLL_S if is_unwritable else min(POLL_S, syncer().pause_left_s()))
+            self._wakeup.acquire(timeout=POLL_S if is_unwritable else min(POLL_S, workers().syncer.pause_left_s()))
         if may_retry and self.flushing.is_set():
-            syncer().end_pauses()  # Try once more at shutdown.
+            workers().syncer.end_pauses()  # Try once more at shutdown.
         return not self.flushing.is_set() or has_work()
 
     def receive(self, receive: Callable[..., ReceiveReport], handler: Handlers) -> bool:
