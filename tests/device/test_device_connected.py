@@ -1,12 +1,14 @@
 """A connected device sends in the background, is thread-safe and stops quickly on any network."""
 
 import asyncio
+import signal
 import socket
 import subprocess
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -355,3 +357,52 @@ def test_an_enrolment_that_adds_a_project_ends_the_long_poll(
             plane.deliver("sensor", project="zeus")
             until(lambda: plane.states("sensor") == ["delivered"])
     assert (plane.query("SELECT attempt FROM settlements WHERE tenant = %s"), caplog.messages) == ([(1,)], [])
+
+
+@pytest.fixture
+def silent_requests(device: Device, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[bytes]]:
+    """The requests of a device with a pending event, which get no response and do not time out."""
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
+    send(device, 1)
+    with listening(recording(requests := list[bytes](), b"")) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        yield requests
+
+
+def test_the_threads_share_one_grace_period_on_a_silent_link(
+    device: Device, silent_requests: list[bytes], monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the receiver, the sender and the upkeep each got a period of their own, one after another."""
+    clock = SimpleNamespace(monotonic=time.monotonic, time_ns=time.time_ns)
+    monkeypatch.setattr(client, "time", clock)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 50.0)
+    monkeypatch.setattr("postseal.device.sync.ROUND_S", 0.0)
+
+    def pass_the_period() -> None:
+        until(lambda: device._store.is_stopping)
+        clock.monotonic = lambda: time.monotonic() + 50
+
+    with ThreadPoolExecutor() as threads, device.connected(print):
+        until(lambda: len(silent_requests) == 3)
+        threads.submit(pass_the_period)
+        started_s = time.monotonic()
+    assert time.monotonic() - started_s < 50
+
+
+@pytest.mark.parametrize("handler", [None, print])
+def test_an_interrupted_shutdown_ends_all_threads(
+    device: Device, silent_requests: list[bytes], monkeypatch: pytest.MonkeyPatch, handler: Any
+):
+    """Regression: after Ctrl-C, the sender ran on, and the device stayed in its shutdown."""
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 60.0)
+    before = set(threading.enumerate())
+
+    def interrupt() -> None:
+        until(lambda: device._store.is_stopping)
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+
+    with ThreadPoolExecutor() as threads, suppress(KeyboardInterrupt), device.connected(handler):
+        until(lambda: len(silent_requests) == 1 + bool(handler))
+        threads.submit(interrupt)
+    until(lambda: all(thread in before or thread.name != "postseal" for thread in threading.enumerate()))
+    assert not device._store.is_stopping

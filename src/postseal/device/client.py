@@ -413,50 +413,17 @@ class Device:
 
     def _connect(self, handler: Handlers | None) -> Callable[[bool], None]:
         """Start the threads, and return the function that ends them."""
-        background, receiver, started_s = _Background(self._wakeup, self._store), None, time.monotonic()
+        background = _Background(self._wakeup, self._store, lambda: self._workers, self._report_interruption)
         if handler is None or FileLock(self._home.root / "receiving").is_held():
             background.served.set()
-
-        def disconnect(has_raised: bool) -> None:
-            def limit_s() -> float:
-                has_response = self._workers.session.last_response.at_s > started_s
-                return started_s + FIRST_CLAIM_WAIT_S if has_response and not has_raised else started_s
-
-            if has_raised:  # A command that still arrives is released, and keeps its attempt.
-                background.draining.set()
-            self._store.is_stopping, until_s = True, time.monotonic() + SHUTDOWN_GRACE_S
-            try:
-                while receiver and receiver.is_alive() and not background.served.wait(0.05):
-                    if time.monotonic() > max(until_s, limit_s()):
-                        self._workers.receiver.report_interruption("a `connected()` block ended")
-                        break
-            finally:
-                background.draining.set()
-            self._workers.receiver.abort_downloads()
-            while receiver and receiver.is_alive() and self._workers.receiver.is_handling:
-                receiver.join(0.05)
-            if background.served.is_set():  # The commands must still be settled.
-                until_s = max(time.monotonic() + SHUTDOWN_GRACE_S, limit_s())
-            _join(receiver, lambda: self._workers.receiver.find_connection() or self._workers.down, until_s)
-            background.flushing.set()
-            _wake(self._wakeup)
-            sender.join(SHUTDOWN_GRACE_S)
-            if sender.is_alive():
-                background.aborting.set()
-                sender.join()
-                self._report_interruption()
-            until_s = time.monotonic() + SHUTDOWN_GRACE_S
-            _join(self._workers.upkeep.thread, lambda: self._workers.upkeep.http, until_s, background.aborting.set)
-            self._store.is_stopping = False
-
-        sender = background.start(partial(background.send, self._sync, lambda: self._workers, self.outbox))
+        background.sender = background.start(partial(background.send, self._sync, self.outbox))
         if handler is not None:
             try:
-                receiver = background.start(partial(background.receive, self._receive, handler))
+                background.receiver = background.start(partial(background.receive, self._receive, handler))
             except Unreachable:
-                disconnect(has_raised=True)
+                background.stop(has_raised=True)
                 raise
-        return disconnect
+        return background.stop
 
     def _report_interruption(self) -> None:
         """Report an aborted sync. A short job may always end before a timeout shows the cause."""
@@ -582,8 +549,14 @@ class _Upkeep:
 class _Background:
     """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
 
-    def __init__(self, wakeup: threading.Lock, store: Store) -> None:
-        self._wakeup, self._store, self._disk_backoff = wakeup, store, Backoff()
+    sender: threading.Thread
+    receiver: threading.Thread | None = None
+
+    def __init__(
+        self, wakeup: threading.Lock, store: Store, workers: Callable[[], _Workers], on_abort: Callable[[], None]
+    ) -> None:
+        self._wakeup, self._store, self._workers, self._on_abort = wakeup, store, workers, on_abort
+        self._started_s, self._disk_backoff = time.monotonic(), Backoff()
         self._sending_keyid: str | None = None  # The key at the start of the latest sync.
         self._has_backlog = True  # No claim was empty yet.
         self.served = threading.Event()  # The first claim has started a handler, or has ended without one.
@@ -595,6 +568,59 @@ class _Background:
         thread = start_timer(0, self._run, step)
         thread.name = "postseal"
         return thread
+
+    def stop(self, has_raised: bool) -> None:
+        """End the receiver, then the sender, then the upkeep."""
+        active_s = time.monotonic()
+        if has_raised:  # A command that still arrives is released, and keeps its attempt.
+            self.draining.set()
+        try:
+            self._store.is_stopping = True
+            active_s = self._stop_receiver(has_raised, active_s)
+            self.flushing.set()
+            _wake(self._wakeup)
+            self.sender.join(self._find_deadline_s(active_s) - time.monotonic())
+            if self.sender.is_alive():
+                self.aborting.set()
+                self.sender.join()
+                self._on_abort()
+            upkeep = self._workers().upkeep
+            _join(upkeep.thread, lambda: upkeep.http, self._find_deadline_s(active_s), self.aborting.set)
+        except BaseException:  # After Ctrl-C, the threads end by themselves.
+            for event in (self.draining, self.flushing, self.aborting):
+                event.set()
+            self._workers().receiver.abort_downloads()
+            for http in (self._workers().down, self._workers().upkeep.http):
+                http.abort()
+            raise
+        finally:
+            self._store.is_stopping = False
+
+    def _stop_receiver(self, has_raised: bool, active_s: float) -> float:
+        """Return the end of the last handler, or else `active_s`."""
+
+        def limit_s() -> float:
+            has_response = workers().session.last_response.at_s > self._started_s
+            return self._started_s + FIRST_CLAIM_WAIT_S if has_response and not has_raised else self._started_s
+
+        thread, workers, until_s = self.receiver, self._workers, active_s + SHUTDOWN_GRACE_S
+        while thread and thread.is_alive() and not self.served.wait(0.05):
+            if time.monotonic() > max(until_s, limit_s()):
+                workers().receiver.report_interruption("a `connected()` block ended")
+                break
+        self.draining.set()
+        workers().receiver.abort_downloads()
+        while thread and thread.is_alive() and workers().receiver.is_handling:
+            thread.join(0.05)
+            active_s = time.monotonic()
+        if self.served.is_set():  # The commands must still be settled.
+            until_s = max(self._find_deadline_s(active_s), limit_s())
+        _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s)
+        return active_s
+
+    def _find_deadline_s(self, active_s: float) -> float:
+        """On a silent link, all threads share one grace period."""
+        return max(active_s, self._workers().session.last_response.at_s) + SHUTDOWN_GRACE_S
 
     def _read_keyid(self) -> str | None:
         """A new key shows an enrolment. The credential does not: the session switches it after each refusal."""
@@ -619,21 +645,19 @@ class _Background:
                         backoff, failures = Backoff(), 0
                         break
 
-    def send(
-        self, sync: Callable[[float, threading.Event], object], workers: Callable[[], _Workers], outbox: Outbox
-    ) -> bool:
+    def send(self, sync: Callable[[float, threading.Event], object], outbox: Outbox) -> bool:
         newest, is_unwritable, may_retry, is_last = 0, False, False, self.flushing.is_set()
         with suppress(DeviceError):  # The sync reports it.
             newest = outbox.newest_number()
         keyid = self._read_keyid() or self._sending_keyid
         if self._sending_keyid not in (keyid, None):
-            workers().syncer.end_pauses()
-            workers().down.abort(only_long_poll=True)  # The poll lacks any project that an enrolment has added.
+            self._workers().syncer.end_pauses()
+            self._workers().down.abort(only_long_poll=True)  # The poll lacks any project that an enrolment has added.
         self._sending_keyid = keyid
 
         def has_work() -> bool:  # A new event shows that the disk is writable again.
             with suppress(DeviceError):
-                return outbox.newest_number() != newest if is_unwritable else workers().syncer.has_due()
+                return outbox.newest_number() != newest if is_unwritable else self._workers().syncer.has_due()
             return not is_unwritable  # A sync must report the error.
 
         try:
@@ -649,9 +673,11 @@ class _Background:
         while not (self.flushing.is_set() or has_work() or time.monotonic() > until_s):
             if self._read_keyid() not in (keyid, None):
                 break
-            self._wakeup.acquire(timeout=POLL_S if is_unwritable else min(POLL_S, workers().syncer.pause_left_s()))
+            self._wakeup.acquire(
+                timeout=POLL_S if is_unwritable else min(POLL_S, self._workers().syncer.pause_left_s())
+            )
         if may_retry and self.flushing.is_set():
-            workers().syncer.end_pauses()  # Try once more at shutdown.
+            self._workers().syncer.end_pauses()  # Try once more at shutdown.
         return not self.flushing.is_set() or has_work()
 
     def receive(self, receive: Callable[..., ReceiveReport], handler: Handlers) -> bool:
