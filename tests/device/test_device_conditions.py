@@ -753,3 +753,33 @@ def test_a_rewritten_path_is_a_condition_and_blocks_no_project(plane: Plane, dev
     assert problems(device) == {"sending": "path_unknown", "receiving": "path_unknown"}
     set_url(device, plane.url)
     assert device.sync().acknowledged == 1
+
+
+@pytest.mark.parametrize("recovery", ["sending", "receiving"])
+def test_the_end_of_an_outage_also_ends_its_failures_of_the_upkeep(plane: Plane, device: Device, recovery: str):
+    """Regression: they stayed until their next attempts, and the status began to show them when sending worked."""
+    device.sync()
+    set_url(device, "http://127.0.0.1:1")
+    device._workers._reporter._sent_s = device._workers.syncer._senders["apollo"].checked_s = -1e9
+    device.sync()
+    assert problems(device) == {"checking streams": "unreachable", "reporting": "report_failed"}
+    send(device, 1)
+    work = (lambda: device.sync(retry_for_s=0)) if recovery == "sending" else (lambda: device.receive(print))
+    with pytest.raises(Unreachable):
+        work()
+    set_url(device, plane.url)
+    work()
+    assert problems(device) == {}
+
+
+@pytest.mark.parametrize("subject", ["commands of apollo", "settling in apollo", "receiving"])
+def test_an_old_failure_to_receive_leaves_the_status_of_a_device_that_only_sends(
+    home: Path, opened: Opened, subject: str
+):
+    """Regression: only a claim ended the condition, and no claim follows a built-in command that was cancelled."""
+    Conditions(home).report(subject, "unreachable", "a command was lost in transit")
+    (device := opened(home)).sync()
+    assert problems(device) == {subject: "unreachable"}
+    os.utime(home / f"condition.{subject}", (0, 0))
+    opened(home).sync()
+    assert problems(device) == {}

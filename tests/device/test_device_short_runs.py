@@ -316,3 +316,21 @@ def test_a_failed_claim_is_no_error_if_its_repeat_during_the_upload_works(
     plane.deliver("sensor", project="zeus")
     proxy(refuse_once)
     assert (device.receive(lambda _: may_end.set()).handled, refusals, codes(device)) == (1, [], [])
+
+
+def test_a_download_that_works_later_ends_its_condition_without_a_handler(plane: Plane, device: Device, proxy: Proxy):
+    """Regression: on a device that only sends, the command stayed "lost in transit" after it had arrived."""
+    faults, receiver = [answer("503 X", problem("unavailable", retryable=True))], device._workers._built_ins
+
+    def disturb(request: bytes) -> bytes:
+        if b'"only":["apollo"]' in request:
+            return faults.pop() if faults else forward(plane.url, request)
+        return b"" if b'"envelope"' in (response := forward(plane.url, request)) else response
+
+    plane.deliver("sensor")
+    proxy(disturb)
+    with pytest.raises(Unreachable):
+        receiver.receive_built_in([], threading.Event())
+    set_url(device, plane.url)
+    receiver.receive_built_in([], threading.Event())
+    assert (faults, device.status().conditions) == ([], [])

@@ -22,7 +22,7 @@ from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.events import Event, Sent
 from postseal.device.handling import check_handlers
-from postseal.device.home import Condition, FileLock, Home, IdentityChanged, file_error
+from postseal.device.home import UPKEEP_SUBJECTS, Condition, FileLock, Home, IdentityChanged, file_error
 from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.logs import get_logger
@@ -56,7 +56,6 @@ INTERRUPTED_ADVICE: Final = (
     "The next sync sends them. If this persists, call `sync()` or run `postseal device sync`, and allow it two minutes."
 )
 MAX_SKEW_S: Final = 10
-UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
 REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}
 
 T = TypeVar("T")

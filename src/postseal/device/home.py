@@ -33,7 +33,9 @@ STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no a
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
 # A successful sync disproves these causes of a failure to receive. A sync may succeed on a full disk.
 SHARED_CODES: Final = ("unreachable", "proxy_failed", "credential_refused")
+UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
+RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 # A sparse file needs no block, so on a full disk its size stores one of these codes, counted from 1. Only append.
 SPARSE_CODES: Final = (
     *("disk_full", "unreachable", "proxy_failed", "not_the_service", "credential_refused", "handler_failed"),
@@ -515,6 +517,11 @@ class Conditions:
 
     def clear(self, subject: str) -> None:
         """Remove the subject's condition and log the recovery."""
+        if subject in ("sending", "receiving") and (ended := self.get(subject)):
+            for other in filter(None, map(self.get, (*UPKEEP_SUBJECTS, "reporting"))):
+                # The upkeep repeats its requests only later. It then reports a failure that had another cause.
+                if other.code in {ended.code, "report_failed"} - {*KEY_CODES}:
+                    self.clear(other.subject)
         was_reported = self.logged.pop(subject, None) is not None  # A read-only disk has stored no file.
         with suppress(OSError):
             self._file(subject).unlink()

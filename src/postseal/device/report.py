@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.home import FileLock, Home
+from postseal.device.home import RETRY_OVERDUE_S, FileLock, Home
 from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import Renewer
 from postseal.device.outbox import Outbox, Stream
@@ -74,6 +74,9 @@ class Reporter:
         home = self._home
         if not receipt.has_overdue_commands:
             home.conditions.clear("receiver")
+            for each in [] if self._has_receiver() else home.conditions.current():  # No claim will end these.
+                if each.subject.startswith(("command", "failed command", "settling", "receiving")):
+                    home.conditions.expire(each.subject, RETRY_OVERDUE_S)
         elif not self._has_receiver():
             advice = "Start the application with a handler, or run `postseal device receive --follow --exec PROGRAM`."
             home.conditions.report("receiver", "not_receiving", "commands wait, and no process receives them", advice)

@@ -404,7 +404,7 @@ class Syncer:
 
     def check_streams(self, http: HttpClient, failed_s: float, stop: threading.Event) -> bool:
         """Check the streams that are due, and return whether one must be reconciled again."""
-        conditions, subject, has_changed = self._home.conditions, "checking streams", False
+        conditions, subject, has_changed, has_checked = self._home.conditions, "checking streams", False, False
         # A sync compares the other streams.
         idle = [sender for sender in self._senders.values() if sender.is_reconciled or sender.is_dormant]
         for sender in sorted(idle, key=attrgetter("checked_s")):
@@ -412,11 +412,11 @@ class Syncer:
             interval_s = RECHECK_INTERVAL_S if is_suspect else RECONCILE_INTERVAL_S
             if time.monotonic() - sender.checked_s >= interval_s and not stop.is_set():
                 sender.check(http)
-                has_changed |= not (sender.is_reconciled or sender.is_dormant)
+                has_changed, has_checked = has_changed or not (sender.is_reconciled or sender.is_dormant), True
                 if sender.check_error and upkeep_pause_s(sender.checked_s):
                     break  # Timeouts must not add up. The next upkeep starts with the other streams.
         if not (error := self._find_error(attrgetter("check_error"))):
             conditions.clear(subject)
-        elif not stop.is_set():
+        elif has_checked and not stop.is_set():
             conditions.report(subject, error.code, f"{subject}: {error.problem}", error.advice)
         return has_changed
