@@ -458,6 +458,7 @@ def test_receive_refuses_to_print_commands_to_a_closed_stdout(device: Machine, m
 
 def test_unusable_lock_file_is_not_blamed_on_the_program(device: Machine, decide: Decide):
     decide()
+    (device.home / "program.apollo").unlink()
     (device.home / "program.apollo").mkdir()
     assert device("receive", "--exec", "true").code == 1
     [condition] = device("status", "--json").document["conditions"]

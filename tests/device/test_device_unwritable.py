@@ -468,14 +468,13 @@ def test_a_full_disk_that_refuses_files_despite_free_inodes_stops_nothing(
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
             send(device, 1)
-            device.receive(print)
         fill(disk / "log")
         use_up_inodes(disk)
         plane.deliver("sensor")
-        with Device(disk / "home") as device:
-            with pytest.raises(OutboxFull, match=r"received 1 events.*Free some space"):
-                device.sync()
-            assert device.receive(lambda _event: None).handled == 1
+        with Device(disk / "home") as device, pytest.raises(OutboxFull, match=r"received 1 events.*Free some space"):
+            device.sync()
+        ran = run_receive(disk / "home")  # The first command needs lock files that only the enrolment could create.
+        assert (plane.states("sensor"), ran.returncode) == (["delivered"], 1), ran.stderr
 
 
 def use_up_inodes(disk: Path) -> None:

@@ -17,7 +17,7 @@ import msgspec
 
 from postseal.device.database import create
 from postseal.device.events import readdress
-from postseal.device.home import Home, read_file, translate_disk_errors
+from postseal.device.home import Home, read_file, stamp, translate_disk_errors
 from postseal.device.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     EARLIER_KEYS,
@@ -199,6 +199,9 @@ def _require_invitation(tenant: str, device: str, code: str) -> None:
 def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_device: bool) -> None:
     """Erase the previous identity, the attempts, and the conditions that an enrolment may have ended."""
     store.finish_enrolment()
+    for file in (home.root / "receiving", *map(home.program_lock, projects)):  # A full XFS refuses even empty files.
+        if not file.exists():  # Opening it would release this process's lock.
+            stamp(file)  # The current time would suggest that a receiver runs.
     home.enrolling.unlink(missing_ok=True)
     home.attempts.unlink(missing_ok=True)
     for condition in home.conditions.current():
