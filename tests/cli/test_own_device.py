@@ -415,7 +415,8 @@ def end_hanging_program(device: Machine, number: int, options: list[str]) -> Non
         running.send_signal(number)
         if "--follow" in options:
             assert "A second signal" in err.next()
-            running.send_signal(number)
+            running.send_signal(signal.SIGHUP)  # A closed terminal sends it twice, which must not kill the program.
+            running.send_signal(number := signal.SIGTERM)
         assert running.wait(DEADLINE_S) == 128 + number
         until(has_ended)
 
@@ -437,15 +438,16 @@ def test_inherited_signal_state_limits_and_closed_streams_do_not_affect_the_prog
     assert "raise_signal" not in ran.stderr, "an argument may be a secret"
 
 
-def test_a_terminated_sync_shows_in_the_status(device: Machine):
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP], ids=str)
+def test_a_terminated_sync_shows_in_the_status(device: Machine, number: int):
     """Regression: under a short time limit and behind a silent gateway, no run left any trace."""
     device("send", "heartbeat", HEARTBEAT)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         with client.Device(device.home) as opened:
             opened._store.write("UPDATE device SET url = ?", f"http://127.0.0.1:{silent.getsockname()[1]}")
         with started("device", "sync", "--home", str(device.home)) as (running, _, _), silent.accept()[0]:
-            running.terminate()
-            assert running.wait(DEADLINE_S) == 128 + signal.SIGTERM
+            running.send_signal(number)
+            assert running.wait(DEADLINE_S) == 128 + number
     assert [each["code"] for each in device("status", "--json").document["conditions"]] == ["interrupted"]
 
 

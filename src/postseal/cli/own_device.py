@@ -285,7 +285,8 @@ def _sync(args: Namespace) -> None:
         if args.follow:
             _stay_connected(device, None)
             return
-        signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))  # The status then shows it.
+        for number in _list_stop_signals():
+            signal.signal(number, lambda number, _frame: sys.exit(128 + number))  # The status then shows it.
         try:
             report = device.sync(retry_for_s=args.retry_for)
         except Unreachable as error:
@@ -518,14 +519,13 @@ def _list_stop_signals() -> list[int]:
 def _stay_connected(device: Device, handler: Handler | None) -> None:
     """The first signal waits for the running handlers, and the second does not."""
     received = list[int]()  # Nested handlers would deadlock on an Event.
-    signals = [signal.SIGINT, *_list_stop_signals()]
-    for number in signals:
+    for number in (signal.SIGINT, *_list_stop_signals()):
         signal.signal(number, lambda number, _frame: received.append(number))
     with suppress(KeyboardInterrupt), device.connected(handler):
         # A signal that the kernel delivers to another thread does not end a wait, and only this thread runs handlers.
         while not received:
             time.sleep(0.2)
-        for number in signals:
+        for number in (signal.SIGINT, signal.SIGTERM):  # A closed terminal can send SIGHUP twice.
             signal.signal(number, _exit_now)
         if _programs:
             logging.getLogger("postseal.device").info("waiting for the program to end. A second signal kills it.")
