@@ -309,22 +309,19 @@ def _sync(args: Namespace) -> None:
 
 
 class _Receiver(Device):
-    """The device of `receive`. Its time limit also applies to the programs that have outlived an earlier receiver."""
+    """The device of `receive`."""
 
     def __init__(self, args: Namespace) -> None:
+        self.connection, self._timeout_s = ExitStack(), args.timeout
+        # Once its programs are slow, a single run connects to serve the other projects. Closing `connection` ends that.
+        connect = cache(lambda: self.connection.enter_context(self.connected()))
+        self._on_slow = connect if args.exec and not args.follow else None
         super().__init__(args.home)
-        self._home.program_timeout_s = args.timeout
 
-
-class _SingleRun(_Receiver):
-    """The device of one `receive` without `--follow`, which may have a time limit.
-
-    Once programs are slow, the device connects in order to serve the other projects. Closing `connection` ends that.
-    """
-
-    def __init__(self, args: Namespace, connection: ExitStack) -> None:
-        super().__init__(args)
-        self._on_slow = cache(lambda: connection.enter_context(self.connected())) if args.exec else None
+    def _create_workers(self) -> Any:
+        workers = super()._create_workers()
+        workers.receiver.on_slow, workers.receiver.program_timeout_s = self._on_slow, self._timeout_s
+        return workers
 
     def list_problems(self) -> list[Condition]:
         """Return the conditions that concern receiving, except those of failed handlers, which printed their errors."""
@@ -358,16 +355,14 @@ def _receive(args: Namespace) -> None:
         raise DeviceError("stdout is closed, so commands cannot be printed", "Open it, or use --exec.")
     home = Home(args.home)
     handler = _program_handler(args.exec, home, args.timeout) if args.exec else partial(_print_received, args)
-    if args.follow:
-        with _Receiver(args) as device:
+    with _Receiver(args) as device:
+        if args.follow:
             _stay_connected(device, handler)
-        return
-    connection = ExitStack()
-    with _SingleRun(args, connection) as device:
+            return
         for number in _list_stop_signals():
             signal.signal(number, device.on_terminated)
         try:
-            with connection:
+            with device.connection as connection:
                 if args.exec and signal.getsignal(signal.SIGINT) == signal.default_int_handler:
                     # KeyboardInterrupt would wait for the programs, because they run in other threads.
                     connection.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, _exit_now))

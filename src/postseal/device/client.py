@@ -174,8 +174,6 @@ class Device:
 
     """
 
-    _on_slow: Callable[[], object] | None = None  # A subclass may set this option of `Receiver.receive`.
-
     def __init__(
         self, home: Path | str | None = None, *, max_pending: int = MAX_PENDING, nats: str | None = None
     ) -> None:
@@ -193,8 +191,7 @@ class Device:
         self.outbox = Outbox(store, keys, max_pending=max_pending)
         finalize(self.outbox, store.disconnect_if_idle)  # The application may drop the device without closing it.
         self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
-        nats = nats or os.environ.get("POSTSEAL_DEVICE_NATS")
-        self._create_workers = partial(_Workers, self._home, store, keys, self.outbox, self._results, nats)
+        self._nats = nats or os.environ.get("POSTSEAL_DEVICE_NATS")
         try:
             self._workers = self._create_workers()
         except DeviceError:
@@ -211,6 +208,9 @@ class Device:
         """Close files and connections. Pending events stay in the outbox."""
         self._workers.close()
         self._store.close()
+
+    def _create_workers(self) -> _Workers:
+        return _Workers(self._home, self._store, self._keys, self.outbox, self._results, self._nats)
 
     def _with_workers(self, action: Callable[[_Workers], T]) -> T:
         """Run `action` as the device that the home holds now. It starts again if the identity changes meanwhile."""
@@ -293,7 +293,7 @@ class Device:
         return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits))
 
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
-        return self._with_workers(lambda workers: workers.receiver.receive(handler, on_slow=self._on_slow, **options))
+        return self._with_workers(lambda workers: workers.receiver.receive(handler, **options))
 
     def receive(self, handler: Handlers, *, wait_s: float = 0) -> ReceiveReport:
         """Handle due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.

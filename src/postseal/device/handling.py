@@ -116,9 +116,8 @@ class Watcher:
                     self._crashed.pop(subject, None)
 
 
-def end_overdue_orphan(home: Home, project: str) -> bool:
+def end_overdue_orphan(file: Path, project: str, limit_s: int | None) -> bool:
     """Kill an earlier receiver's program if it has exceeded `--timeout`. Return whether that has ended it."""
-    file, limit_s = home.program_lock(project), home.program_timeout_s
     if limit_s and (pid := system.find_overdue_child(file, limit_s)) and system.kill_child(pid):
         with suppress(OSError), FileLock(file).hold(KILL_WAIT_S, LOCK_POLL_S):
             text = "%s: killed process %d, the program of an earlier receiver, because it has exceeded --timeout"

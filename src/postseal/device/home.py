@@ -209,7 +209,6 @@ class Home:
         self.progress = self.root / "progress"  # A sync stamps this file at its start, and every few seconds.
         self.waiting = self.root / "waiting"  # A sync stamps this file to ask another for the `syncing` lock.
         self.conditions = Conditions(self.root)
-        self.program_timeout_s: int | None = None  # This process's `--timeout`.
         self._gives_way_until_s = -math.inf
 
     def program_lock(self, project: str) -> Path:

@@ -12,7 +12,8 @@ Without threads, a project whose request fails is paused until the call ends, an
 After a crash, any command that was running may be the cause. The affected projects run one at a time.
 Without threads, these projects run last, and everything that has finished is settled and uploaded before each of them.
 
-A call with `on_slow` behaves like a call without threads until a handler is slow, and then like a connected device.
+With `on_slow`, a call behaves like one without threads until a handler is slow. It then behaves like a connected
+device, and ignores `stop`. The handlers always run outside the calling thread.
 """
 
 import math
@@ -116,7 +117,6 @@ class _Call:
     report: ReceiveReport = field(default_factory=ReceiveReport)
     has_threads: bool = False
     upload: Callable[[], object] | None = None  # Sends the stored results.
-    on_slow: Callable[[], object] | None = None  # Called when the call switches to threads.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
@@ -130,6 +130,9 @@ class _Call:
 
 class Receiver:
     """Receives the commands of one device."""
+
+    on_slow: Callable[[], object] | None = None  # Called when a call switches to threads.
+    program_timeout_s: int | None = None  # The time limit for a program that has outlived an earlier receiver.
 
     def __init__(
         self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer, results: Results
@@ -161,19 +164,17 @@ class Receiver:
         stop: threading.Event,
         in_threads: bool = False,
         upload: Callable[[], object] | None = None,
-        on_slow: Callable[[], object] | None = None,
         report: ReceiveReport | None = None,
     ) -> ReceiveReport:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled.
 
         Unless `in_threads`, the crashed projects go last, and `upload` runs before each claim that includes them.
         Without `upload`, they wait for a later call. The call adds to a given `report`, even if it raises.
-        With `on_slow`, handlers run outside the calling thread. Once a handler is slow, the call ignores `stop`.
         """
         report = report or ReceiveReport()
         if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would show the recovery only when it ends.
-            again = partial(self.receive, in_threads=in_threads, upload=upload, on_slow=on_slow, report=report)
-            if again(handler, wait_s=0, stop=stop).claimed:
+            self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload, report=report)
+            if report.claimed:
                 return report
         is_short_poll = in_threads and wait_s > 0 and uptime_s() < self._claims.short_polls_until_s
         if self._settlements.unconfirmed and FileLock(self._home.root / "receiving").is_held():
@@ -184,7 +185,7 @@ class Receiver:
             self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
         ):
             if is_locked:
-                self._call, self._claims.stop = _Call(handler, report, in_threads, upload, on_slow), stop
+                self._call, self._claims.stop = _Call(handler, report, in_threads, upload), stop
                 self._watcher.resume()
                 self._settlements.connections.clear()  # A forked child inherits these, but not the threads.
                 try:
@@ -251,7 +252,7 @@ class Receiver:
             except Exception as error:  # noqa: BLE001 - it is reported as a condition
                 retry_after_s, failure = error.retry_after_s if isinstance(error, Unreachable) else None, error
                 pause_s = BUSY_POLL_S + backoff.pause_s(retry_after_s)
-        if self._call.on_slow and isinstance(failure, Unreachable):
+        if self.on_slow and isinstance(failure, Unreachable):
             failure = None  # The outage may have ended. The caller claims again, because a command has run.
         if failure := self._call.thread_error or failure:  # The caller would otherwise report a recovery.
             raise failure
@@ -419,8 +420,8 @@ class Receiver:
         """Report and return the projects whose `--exec` program has outlived an earlier receiver."""
         orphaned: set[str] = set()
         for project in self._list_projects() - {*self._call.threads}:
-            file, subject = self._home.program_lock(project), f"program in {project}"
-            if (lock := FileLock(file)).is_held(is_strict=True) and not end_overdue_orphan(self._home, project):
+            lock, subject = FileLock(file := self._home.program_lock(project)), f"program in {project}"
+            if lock.is_held(is_strict=True) and not end_overdue_orphan(file, project, self.program_timeout_s):
                 orphaned.add(project)
                 problem = f"commands of {project} wait until the program of an earlier receiver has ended"
                 advice = f"If it hangs, end process {lock.holder_pid or f'that has {file} open'}."
@@ -553,7 +554,7 @@ class Receiver:
                 self._settlements.add(settlements)
 
         settlements: list[Settlement] = []
-        if self._call.has_threads or self._call.on_slow:
+        if self._call.has_threads or self.on_slow:
             for project in dict.fromkeys(delivery.project for delivery in claim.items):
                 own = [lease for lease in leases if lease.delivery.project == project]
                 self._start_thread(project, partial(handle_in_thread, own))
@@ -572,8 +573,8 @@ class Receiver:
         except Empty:
             # The handler may hang forever. Projects that were waiting for the end of this call must continue now.
             call.has_threads, call.postponed, call.errors, self._claims.stop = True, set(), {}, threading.Event()
-            if call.on_slow:
-                call.on_slow()
+            if self.on_slow:
+                self.on_slow()
         else:
             del call.threads[project]
             call.waited_s += time.monotonic() - started_s
@@ -597,7 +598,7 @@ class Receiver:
                 self._conditions.report(f"commands of {project}", error.code, text, error.advice)
                 pause(error)
             except Exception as error:
-                if not self._call.on_slow:
+                if not self.on_slow:
                     raise
                 self._call.thread_error = error  # A single run must not end as a success.
             finally:
