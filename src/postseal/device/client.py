@@ -305,26 +305,9 @@ class Device:
         the upload are handled meanwhile. A result that cannot be sent stays in the outbox, and `status` shows why.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
-        report, stop, is_late = ReceiveReport(), threading.Event(), threading.Event()
-
-        def upload() -> None:  # The upkeep does not run, because it may need the `receiving` lock.
-            with suppress(DeviceError):  # The results stay in the outbox.
-                pending = {stream.project for stream in self.outbox.streams() if stream.pending}
-                if pending and not is_late.is_set():  # One stalled upload must not delay every command.
-                    timer = start_timer(UPLOAD_WAIT_S, is_late.set)
-                    try:
-                        self._workers.syncer.sync(retry_for_s=0.0, stop=is_late, upkeep=lambda: None, needed=pending)
-                    finally:
-                        timer.cancel()
-
-        def find_unsent() -> set[str]:
-            with suppress(DeviceError):
-                if not FileLock(self._home.root / "syncing").is_held():  # A running sync sends the results.
-                    return self.outbox.projects_with_results()
-            return set()
-
+        report, stop, upload = ReceiveReport(), threading.Event(), partial(self._upload_briefly, threading.Event())
         # A time limit may end every call during its claim, so the results of earlier calls do not wait for it.
-        earlier, wait_s = find_unsent(), math.ceil(min(max(wait_s, 0), MAX_WAIT_S))
+        earlier, wait_s = self._find_unsent(), math.ceil(min(max(wait_s, 0), MAX_WAIT_S))
         claim = partial(self._receive, handler, wait_s=wait_s, stop=stop, upload=upload, report=report)
         failure = self._upload_while_receiving(earlier, handler, report, claim)
         if failure and report.claimed:  # The results of the handled commands must not wait for a later call.
@@ -332,7 +315,7 @@ class Device:
         self._workers.upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop, waits=True)
         if failure:
             raise failure
-        projects = (find_unsent() - earlier).union(report.projects if report.claimed > report.deferred else ())
+        projects = (self._find_unsent() - earlier).union(report.projects if report.claimed > report.deferred else ())
         with suppress(DeviceError):  # The results stay in the outbox, and the next call tries again.
             for _ in range(MAX_UPLOADS):
                 report.projects.clear()
@@ -341,6 +324,22 @@ class Device:
                     break
                 projects = report.projects & self.outbox.projects_with_results()
         return report
+
+    def _find_unsent(self) -> set[str]:
+        """Return the projects with pending results, unless a running sync sends them."""
+        with suppress(DeviceError):
+            return set() if FileLock(self._home.root / "syncing").is_held() else self.outbox.projects_with_results()
+        return set()
+
+    def _upload_briefly(self, is_late: threading.Event) -> None:
+        """Sync without the upkeep, which may need the `receiving` lock. After one stall, this does nothing."""
+        with suppress(DeviceError):  # The results stay in the outbox.
+            if (pending := {each.project for each in self.outbox.streams() if each.pending}) and not is_late.is_set():
+                timer = start_timer(UPLOAD_WAIT_S, is_late.set)
+                try:
+                    self._workers.syncer.sync(retry_for_s=0.0, stop=is_late, upkeep=lambda: None, needed=pending)
+                finally:
+                    timer.cancel()
 
     def _upload_while_receiving(
         self,
