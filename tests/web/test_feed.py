@@ -27,6 +27,7 @@ from postseal.recovery.invariants import CHECKS
 from postseal.registry import feed
 from postseal.registry.authentication import CALLS, Authenticator
 from postseal.settings import Settings
+from postseal.wire.envelope import unwrap
 from until import until, until_async, waits_for_lock
 
 
@@ -94,6 +95,13 @@ def test_filters_and_page_bounds_neither_skip_nor_repeat(
         for name, number in partition_of.items():
             assert project.read(f"limit={limit}&partition={number}/5") == [each for each in everything if name in each]
     assert len(project.get("events?limit=2").document["items"]) == (1 if (bound, value) == ("PAGE_BYTES", 1) else 2)
+
+
+def test_envelopes_count_towards_the_size_of_a_page(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Batches with envelopes took more than twice the memory that the limit on waiting webhooks assumes."""
+    bodies = project.send(project.a, *range(1, 8))
+    monkeypatch.setattr("postseal.feed.events.PAGE_BYTES", sum(len(unwrap(body).payload) for body in bodies))
+    assert [len(project.get(f"events{query}").document["items"]) for query in ("", "?envelope=true")] == [7, 3]
 
 
 def test_a_filter_costs_what_it_examines(project: Project, monkeypatch: pytest.MonkeyPatch):

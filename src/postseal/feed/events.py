@@ -26,6 +26,7 @@ from postseal.wire.envelope import MAX_INTEGER, wrap
 CLOUDEVENTS: Final = "application/cloudevents-batch+json"
 PAGE_BYTES = 1024 * 1024
 """A page ends with the event that brings the payloads read to this size."""
+ENVELOPE_FACTOR: Final = 7 / 3  # With its envelope, an item contains its payload a second time, in base64.
 MAX_EVENTS = 1_000
 """Maximum events that one read scans when it filters by kind."""
 MAX_RANGES = 5_000
@@ -252,7 +253,7 @@ class FeedReader:
                 tenant=self._feed.tenant.encode(),
                 streams=arrays.int8s([stream for stream, _ in wanted]),
                 sequences=arrays.int8s([item.sequence or 0 for _, item in wanted]),
-                max_bytes=arrays.int8(PAGE_BYTES),
+                max_bytes=arrays.int8(ceil(PAGE_BYTES / ENVELOPE_FACTOR) if self._with_envelopes else PAGE_BYTES),
                 now_s=arrays.int8(ceil(clock.unix_time())),
             )
         )

@@ -196,22 +196,23 @@ class Pusher:
         feed, selection = FeedKey(tenant, lease.project), Selection(lease.device, lease.kind)
         reader = FeedReader(self._database, feed, selection, with_envelopes=lease.envelopes)
         send_by_s = lease_ends_s - self._settings.send_timeout_s  # The receiver gets its full time within the lease.
-        items: list[FeedItem] = []
+        positions: list[int] = []
         try:
             async with asyncio.timeout_at(send_by_s):
                 page = await reader.read(lease.position, limit=lease.batch_items)
                 # A `trimmed` item stands for the positions before its own, so it can end after the batch.
                 items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
+                positions = [item.position for item in items]
                 request = await self._sign(lease, items) if items else None
-            reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
-            del page  # `choose` counts only the memory of the batch.
-            result = AttemptResult(Code.SECRET_UNUSABLE if items else None)
+            reached = max([min(page.next, lease.batch_end), *positions])
+            del page, items  # `choose` counts only the memory of the request's body.
+            result = AttemptResult(Code.SECRET_UNUSABLE if positions else None)
             if request:
                 if asyncio.get_running_loop().time() > send_by_s:  # The timeout cannot interrupt the last signature.
                     raise TimeoutError
                 began_s = time.monotonic()
                 async with asyncio.timeout_at(lease_ends_s):
-                    result = await self._send(lease, request, [reader.traceparents.get(i.position) for i in items])
+                    result = await self._send(lease, request, [reader.traceparents.get(each) for each in positions])
                 is_slow = time.monotonic() - began_s >= QUICK_S
                 lease = structs.replace(lease, slowness=QUICK_IN_A_ROW if is_slow else max(0, lease.slowness - 1))
         except asyncio.CancelledError:  # The process stops. Another one should not have to wait for the lease.
@@ -222,9 +223,9 @@ class Pusher:
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             reached, result = lease.position, AttemptResult(Code.SENDER_FAILED)
-        if items:
+        if positions:
             self._note_fault(lease.stream, is_local=result.ours or result.code is Code.SECRET_UNUSABLE)
-        record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
+        record = partial(settle, lease=lease, result=result, items=len(positions), reached=reached)
         pause_ends_s = asyncio.get_running_loop().time() + min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
         is_failing = await self._end_lease(record, tenant, max(lease_ends_s, pause_ends_s))
         path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
