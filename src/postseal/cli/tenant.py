@@ -2,15 +2,18 @@
 
 # ruff: noqa: PLC0415 - the other `tenant` commands start faster without these imports
 
+from collections.abc import Coroutine
 from functools import cache
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
+import psycopg
 from typer import BadParameter, Option, Typer
 
 from postseal.cli.command import Session, TenantName, command
 from postseal.cli.output import confirm, say
 from postseal.database.access import Access
+from postseal.errors import Unavailable
 from postseal.process import explaining_interruption, run_until_signal
 from postseal.settings import Settings, load_settings
 
@@ -86,12 +89,22 @@ def move_tenant(
         )
     with explaining_interruption(lambda: say(MOVE_INTERRUPTED)), session.access(migrates=False) as here:
         if to is None:
-            cell = run_until_signal(resume_here(here))
+            cell = _run_move(resume_here(here))
         else:
             settings = load_settings({}, to)  # The environment describes the source.
             with Session(settings, session.as_json).access(migrates=False) as there:
-                cell = run_until_signal(run(here, there, settings))
+                cell = _run_move(run(here, there, settings))
     session.print({"tenant": tenant, "cell": cell})
+
+
+def _run_move(work: Coroutine[Any, Any, int | None]) -> int | None:
+    from postseal.recovery.watchdog import ServerSilent
+
+    try:
+        return run_until_signal(work)
+    except (Unavailable, ServerSilent, psycopg.Error):
+        say(MOVE_INTERRUPTED)
+        raise
 
 
 @command(app, "delete")
