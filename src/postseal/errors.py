@@ -271,6 +271,12 @@ PATTERNS: Final = {
     "sha256:[0-9a-f]{64}": "sha256: and 64 characters of 0-9 and a-f",
     "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}": "a UUID in lower case",
     "[a-z_][a-z0-9_]{0,39}": "1 to 40 characters of a-z, 0-9 and _ that do not begin with a digit",
+    "[1-9][0-9]?/[1-9][0-9]?": "i/n, as in 2/8",
+    "[0-9a-f]*": "characters of 0-9 and a-f",
+    "[a-z_]*": "characters of a-z and _",
+    "[a-z0-9_]+": "characters of a-z, 0-9 and _",
+    "[ -~]*": "printable ASCII characters",
+    "[!-~]+": "printable ASCII characters without spaces",
     "(debug|info|warning|error)": "debug, info, warning or error",
     r"https?://[^/\\s]+": "a URL without a path or a final slash",
 }
@@ -283,14 +289,6 @@ _TYPES: Final = {
     "object": "an object",
 }
 _PATTERN: Final = re.compile(r"Expected `str` matching regex '\^(.*)\\\\Z'")
-
-
-def broken_rule(error: Exception, outer: str = "the body") -> str:
-    """Describe which member of `outer` failed msgspec's validation and why, without repeating its value."""
-    rule, _, location = str(error).partition(" - at `$")
-    if rule.startswith(("Invalid enum value", "Object contains unknown field")):
-        rule = "has an unknown member or value"
-    return f"{location.strip('`.') or outer}: {plain_rule(rule)}"
 
 
 def plain_rule(message: str) -> str:

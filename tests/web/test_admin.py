@@ -408,6 +408,22 @@ def test_an_unknown_query_parameter_is_refused(
     assert valid in advice
 
 
+@pytest.mark.parametrize(
+    ("path", "body", "advice"),
+    [
+        ("/admin/credentials", {"role": "s3cret"}, "role: has an unknown value. Use consumer, "),
+        ("/admin/credentials", {"s3cret": 1}, "the body: has an unknown member. Use role, "),
+        ("/admin/devices?status=s3cret", None, "silent"),
+    ],
+)
+def test_a_refusal_lists_the_allowed_names(site: Site, operator: str, path: str, body: object, advice: str) -> None:
+    method, raw = ("POST", json.dumps(body).encode()) if body else ("GET", b"")
+    answer = site.ask(request(method, f"/v1{path}", raw, credential=operator, content_type="application/json"))
+    assert refusal(answer) == (400, "request_invalid")
+    assert advice in answer.document["detail"]
+    assert "s3cret" not in answer.document["detail"]
+
+
 def test_a_credential_in_the_query_is_not_echoed(site: Site, operator: str) -> None:
     answer = read(site, operator, f"/projects?{operator}")
     assert refusal(answer) == (400, "request_invalid")

@@ -11,7 +11,7 @@ from msgspec import inspect
 
 from postseal.console.visit import NONE, Page, Visit, names_tenant, operations
 from postseal.delivery.sweep import sweep_now
-from postseal.errors import AdminError, Reason, Refused, broken_rule
+from postseal.errors import AdminError, Reason, Refused
 from postseal.http.routing import check_raw_data, max_request_bytes
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
@@ -24,6 +24,7 @@ from postseal.registry.operation import (
     SecretResult,
     Table,
     View,
+    broken_rule,
     document_of,
     fields_of,
     parse_time,
@@ -109,7 +110,7 @@ def read_request(request_type: type[In], texts: Mapping[str, str]) -> In:
     try:
         return msgspec.convert(values, request_type, strict=False)
     except msgspec.ValidationError as error:
-        raise AdminError(Reason.REQUEST_INVALID, broken_rule(error, "the form")) from None
+        raise AdminError(Reason.REQUEST_INVALID, broken_rule(error, request_type, "the form")) from None
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from msgspec.inspect import IntType, ListType
 from starlette.datastructures import Headers, QueryParams
 
 from postseal.database.pool import Database
-from postseal.errors import INVALID_JSON, Reason, Refused, broken_rule
+from postseal.errors import INVALID_JSON, Reason, Refused
 from postseal.http.request import Request
 from postseal.http.responses import NO_STORE, Response, from_content
 from postseal.limits import share_of
@@ -37,6 +37,7 @@ from postseal.registry.operation import (
     Keyid,
     Operation,
     Uuid,
+    broken_rule,
     fields_of,
     load_operations,
     out_of_scope,
@@ -304,7 +305,7 @@ def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
             raw = msgspec.json.encode(_outline_decoder(schema).decode(raw))
         return _decoder(schema).decode(raw)
     except msgspec.ValidationError as error:
-        raise Refused(Reason.REQUEST_INVALID, broken_rule(error, name)) from None
+        raise Refused(Reason.REQUEST_INVALID, broken_rule(error, schema, name)) from None
     except (ValueError, RecursionError):
         raise Refused(Reason.REQUEST_INVALID, f"{name} {INVALID_JSON}") from None
 
@@ -323,7 +324,7 @@ def read_headers(headers: Headers, schema: type[Q]) -> Q:
     try:
         return msgspec.convert(_single_values(schema, headers.getlist), schema)
     except msgspec.ValidationError as error:
-        raise Refused(Reason.REQUEST_INVALID, broken_rule(error)) from None
+        raise Refused(Reason.REQUEST_INVALID, broken_rule(error, schema)) from None
 
 
 def _read_path(request: Request) -> dict[str, str]:
@@ -362,7 +363,7 @@ def _parse_query(text: bytes, schema: type[Q], *, is_strict: bool) -> Q:
     try:
         query = msgspec.convert(values, schema, strict=False)
     except msgspec.ValidationError as error:
-        raise Refused(Reason.REQUEST_INVALID, broken_rule(error)) from None
+        raise Refused(Reason.REQUEST_INVALID, broken_rule(error, schema)) from None
     for name, attribute in zip(schema.__struct_encode_fields__, schema.__struct_fields__, strict=True):
         # msgspec also accepts 1.0 and 1e0 as integers, and "null" as None.
         if type(getattr(query, attribute)) in (int, type(None)) and not values.get(name, "0").isdecimal():

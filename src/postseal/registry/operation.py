@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
+from functools import cache, cached_property
 from importlib import import_module
 from inspect import getdoc
 from typing import Annotated, Any, Concatenate, Final, Generic, Literal, LiteralString, ParamSpec, TypeVar
@@ -31,7 +31,7 @@ from psycopg import AsyncCursor
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
-from postseal.errors import AdminError, Reason, Refused, TenantFenced, broken_rule
+from postseal.errors import AdminError, Reason, Refused, TenantFenced, plain_rule
 from postseal.limits import pause_if_busy, share_of
 from postseal.registry import OPERATION_MODULES
 from postseal.settings import Settings
@@ -105,6 +105,41 @@ def fields_of(request: type[Struct]) -> dict[str, Field]:
             field.name, field.encode_name, field.type, info, field.required, field.default, **attributes
         )
     return fields
+
+
+def broken_rule(error: Exception, schema: Any, outer: str = "the body") -> str:
+    """Describe which member of `outer` failed msgspec's validation and why, without repeating its value."""
+    rule, _, location = str(error).partition(" - at `$")
+    if rule.startswith(("Invalid enum value", "Object contains unknown field")):
+        names = _list_allowed(_type_info(schema), re.findall(r"\w+", location))
+        rule = "has an unknown " + ("value" if rule.startswith("Invalid") else "member")
+        rule += f". Use {', '.join(names)}" if names else ""
+    return f"{location.strip('`.') or outer}: {plain_rule(rule)}"
+
+
+_type_info = cache(inspect.type_info)
+
+
+def _list_allowed(info: inspect.Type, path: list[str]) -> list[str]:
+    """Return the member names or the values that the type allows at `path`."""
+    match info:
+        case inspect.Metadata():
+            return _list_allowed(info.type, path)
+        case inspect.UnionType():
+            return [name for each in info.types for name in _list_allowed(each, path)]
+        case inspect.CollectionType():
+            return _list_allowed(info.item_type, path[1:])
+        case inspect.StructType() if path:
+            members = [each.type for each in info.fields if each.encode_name == path[0]]
+            return _list_allowed(members[0], path[1:]) if members else []
+        case inspect.StructType():
+            return [each.encode_name for each in info.fields]
+        case inspect.LiteralType():
+            return [str(each) for each in info.values]
+        case inspect.EnumType():
+            return [str(each.value) for each in info.cls]
+        case _:
+            return []
 
 
 def milliseconds(at: datetime) -> int:
@@ -509,7 +544,7 @@ class Operation(Generic[In, Out]):
         try:
             request = msgspec.json.decode(msgspec.json.encode(request), type=self.request_type)
         except msgspec.ValidationError as error:
-            raise AdminError(Reason.REQUEST_INVALID, broken_rule(error)) from None
+            raise AdminError(Reason.REQUEST_INVALID, broken_rule(error, self.request_type)) from None
         except RecursionError:
             raise AdminError(Reason.REQUEST_INVALID, "the request is nested too deep") from None
         for field in self.fields.values():
