@@ -321,6 +321,20 @@ def test_migrate_removes_stray_row_level_security(on_database: Cli, access: Acce
     assert on_database("verify").code == 0
 
 
+@pytest.mark.parametrize("table", ["credentials", "intents"])
+def test_migrate_keeps_row_level_security_with_a_foreign_policy(on_database: Cli, access: Access, table: str) -> None:
+    """Regression: the role that the policy restricted could then read every row."""
+    with as_owner(access) as owner:
+        owner.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY".encode())
+        owner.execute(f"CREATE POLICY reporting ON {table} USING (tenant = 'acme')".encode())
+        runs = [on_database("migrate", "--plan"), on_database("migrate")]
+        kept = owner.execute("SELECT relname FROM pg_class WHERE relrowsecurity AND relforcerowsecurity").fetchall()
+        owner.execute(f"DROP POLICY reporting ON {table}".encode())
+    assert on_database("migrate").code == 0
+    assert kept == [(table,)]
+    assert [(run.code, f"policy reporting on table {table}" in run.err) for run in runs] == [(1, True)] * 2
+
+
 def test_a_fleet_code_expires_at_a_time_or_after_a_duration(on_database: Cli) -> None:
     on_database("tenant", "create", "acme")
     on_database("project", "create", "acme", "apollo")

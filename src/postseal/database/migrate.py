@@ -318,6 +318,9 @@ WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND
   AND (relforcerowsecurity OR relname <> ALL (%(secured)s))
 ORDER BY relname
 """
+POLICIES: LiteralString = """
+SELECT tablename, policyname FROM pg_policies WHERE schemaname = 'postseal' AND tablename = ANY (%s) ORDER BY 1, 2
+"""
 MISSING_GRANT = "missing grant: "
 
 
@@ -352,7 +355,7 @@ async def compare_grants(connection: Connection) -> list[str]:
 def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: bool = False) -> int:
     """Restore the privileges, policies and row-level security of a current schema. Return the number of repairs.
 
-    Raises StartupError if some remain missing.
+    Raises StartupError if some remain missing, or if a repair would lift a policy that no migration creates.
     """
     text = re.sub(r"--.*", "", "\n".join(each.text for each in migrations())).replace("{prefix}", prefix)
 
@@ -363,6 +366,12 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
     with nullcontext() if is_dry_run else _migration_lock(connection), connection.transaction():
         connection.execute("SET LOCAL search_path = postseal")
         missing, hidden = find_missing(), connection.execute(RESTRICTED, _listed_tables()).fetchall()
+        for table, policy in connection.execute(POLICIES, [[table for table, _ in hidden]]):
+            if f"CREATE POLICY {policy} ON {table} " not in text:
+                raise StartupError(
+                    f"postseal cannot work with the policy {policy} on table {table}. Use a view to restrict the"
+                    " policy's roles, drop the policy, and run `postseal migrate` again."
+                )
         if not (missing or hidden) or is_dry_run:
             return len(missing) + len(hidden)
         _execute(connection, "SET LOCAL ROLE {}", f"{prefix}_owner")
