@@ -369,7 +369,7 @@ def silent_requests(device: Device, monkeypatch: pytest.MonkeyPatch) -> Iterator
         yield requests
 
 
-def test_the_threads_share_one_grace_period_on_a_silent_link(
+def test_the_upkeep_gets_no_further_grace_period_on_a_silent_link(
     device: Device, silent_requests: list[bytes], monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: the receiver, the sender and the upkeep each got a period of their own, one after another."""
@@ -382,11 +382,41 @@ def test_the_threads_share_one_grace_period_on_a_silent_link(
         until(lambda: device._store.is_stopping)
         clock.monotonic = lambda: time.monotonic() + 50
 
-    with ThreadPoolExecutor() as threads, device.connected(print):
+    connection: Any = device.connected(print)
+    with ThreadPoolExecutor() as threads, connection:
         until(lambda: len(silent_requests) == 3)
+        sender = connection._disconnects[0].__self__.sender  # Its own period ends at once.
+        monkeypatch.setattr(sender, "join", lambda wait_s=None: threading.Thread.join(sender, wait_s and 0))
         threads.submit(pass_the_period)
         started_s = time.monotonic()
     assert time.monotonic() - started_s < 50
+
+
+def test_a_receiver_that_uses_up_its_grace_period_leaves_time_for_the_upload(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the block aborted the upload as soon as it had given up on a claim."""
+    clock, may_upload = SimpleNamespace(monotonic=time.monotonic, time_ns=time.time_ns), threading.Event()
+    monkeypatch.setattr(client, "time", clock)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 50.0)
+    monkeypatch.setattr(client, "_wake", lambda _: device._store.is_stopping and may_upload.set())
+
+    def hold(request: bytes) -> bytes | None:
+        may_upload.wait()
+        return b"" if b"/claim" in request else None
+
+    def pass_the_period() -> None:
+        until(lambda: device._store.is_stopping)
+        clock.monotonic = lambda: time.monotonic() + 100
+
+    monkeypatch.setattr(batches, "BATCH_EVENTS", 1)
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 41)])
+    with listening(between(plane.url, hold)) as port, ExitStack() as held:
+        held.callback(may_upload.set)
+        set_url(device, f"http://127.0.0.1:{port}")
+        with ThreadPoolExecutor() as threads, device.connected(print):
+            threads.submit(pass_the_period)
+    assert device.status().streams[0].pending == 0
 
 
 @pytest.mark.parametrize("handler", [None, print])

@@ -577,7 +577,7 @@ class _Background:
             active_s = self._stop_receiver(has_raised, active_s)
             self.flushing.set()
             _wake(self._wakeup)
-            self.sender.join(self._find_deadline_s(active_s) - time.monotonic())
+            self.sender.join(SHUTDOWN_GRACE_S)  # A link that was too slow for the receiver may still carry the events.
             if self.sender.is_alive():
                 self.aborting.set()
                 self.sender.join()
@@ -617,7 +617,7 @@ class _Background:
         return active_s
 
     def _find_deadline_s(self, active_s: float) -> float:
-        """On a silent link, all threads share one grace period."""
+        """On a silent link, the receiver and the upkeep share one grace period."""
         return max(active_s, self._workers().session.last_response.at_s) + SHUTDOWN_GRACE_S
 
     def _read_keyid(self) -> str | None:
