@@ -783,3 +783,12 @@ def test_an_old_failure_to_receive_leaves_the_status_of_a_device_that_only_sends
     os.utime(home / f"condition.{subject}", (0, 0))
     opened(home).sync()
     assert problems(device) == {}
+
+
+@pytest.mark.parametrize(("code", "age_s"), [("not_the_service", 6 * 3_600), ("claim_repeated", 1e8)])
+def test_a_report_does_not_hide_a_lasting_failure_to_receive(home: Path, opened: Opened, code: str, age_s: float):
+    """Regression: it vanished between two runs of a timer. So did the sign that another program has used the key."""
+    Conditions(home).report("receiving", code, "claims are refused")
+    os.utime(home / "condition.receiving", (time.time() - age_s,) * 2)
+    (device := opened(home)).sync()
+    assert problems(device) == {"receiving": code}

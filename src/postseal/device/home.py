@@ -35,7 +35,6 @@ KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated
 SHARED_CODES: Final = ("unreachable", "proxy_failed", "credential_refused")
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
-RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 # A sparse file needs no block, so on a full disk its size stores one of these codes, counted from 1. Only append.
 SPARSE_CODES: Final = (
     *("disk_full", "unreachable", "proxy_failed", "not_the_service", "credential_refused", "handler_failed"),

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.home import RETRY_OVERDUE_S, FileLock, Home
+from postseal.device.home import ABANDONED_S, KEY_CODES, FileLock, Home
 from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import Renewer
 from postseal.device.outbox import Outbox, Stream
@@ -74,9 +74,10 @@ class Reporter:
         home = self._home
         if not receipt.has_overdue_commands:
             home.conditions.clear("receiver")
-            for each in [] if self._has_receiver() else home.conditions.current():  # No claim will end these.
-                if each.subject.startswith(("command", "failed command", "settling", "receiving")):
-                    home.conditions.expire(each.subject, RETRY_OVERDUE_S)
+            for each in home.conditions.current():  # Only a claim ends these otherwise.
+                is_about_claims = each.subject.startswith(("command", "failed command", "settling", "receiving"))
+                if is_about_claims and each.code not in KEY_CODES and not self._has_receiver():
+                    home.conditions.expire(each.subject, ABANDONED_S)
         elif not self._has_receiver():
             advice = "Start the application with a handler, or run `postseal device receive --follow --exec PROGRAM`."
             home.conditions.report("receiver", "not_receiving", "commands wait, and no process receives them", advice)
