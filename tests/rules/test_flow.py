@@ -278,6 +278,14 @@ def test_a_quick_receiver_that_becomes_slow_recovers(work_s: float):
     assert send_to_queueing_receiver(3, work_s, stalls=False, is_warm=True) * work_s > 0.25 * 1080
 
 
+def test_timeouts_that_are_an_hour_apart_do_not_limit_a_quick_receiver():
+    """The idle time counted as overload, so the retry of one hanging payload kept all other deliveries waiting."""
+    flow = make_warm_flow()
+    for began_s in (1.0, 3_600.0):
+        flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=began_s, now_s=began_s + 15)
+        assert flow.shared_limit == pytest.approx(75)
+
+
 @pytest.mark.parametrize(
     ("result", "duration_s", "limit"),
     [

@@ -213,6 +213,7 @@ MIN_GATEWAY_TIMEOUT_S = 1.0  # a quicker failure is no timeout
 GATEWAY_TIMEOUTS = 8  # this many without a success show an overload; fewer may be a receiver's ordinary failures
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
 LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
+TIMEOUT_GAP_S = 2 * LONGEST_WAIT_S  # a longer time between two timeouts is no continuing overload
 REJOIN_S = 30.0  # this wait replaces LONGEST_WAIT_S once another worker has succeeded
 CLAIM_AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
 
@@ -248,7 +249,8 @@ class Flow:
         self._leased = 0  # by all workers, at the latest claim
         self._timeout_s = 0.0  # the duration of the latest request that timed out
         self._claimed_s = inf  # the latest claim under the shared limit
-        self._timeouts_since_s = inf  # the first timeout since the latest success
+        self._timeouts_since_s = inf  # the first of the current series of timeouts, which a success ends
+        self._timed_out_s = -inf  # the latest timeout
         self._concurrency = concurrency
         self._limit = min(INITIAL_CONCURRENCY, concurrency)
         self._pauses = self._gateway_timeouts = 0  # since the last success
@@ -349,8 +351,9 @@ class Flow:
             self._gateway_timeouts += 1
             is_timeout = self._gateway_timeouts >= GATEWAY_TIMEOUTS
         if is_timeout and began_s >= self._succeeded_s:
-            self._claimed_s, self._timeout_s = now_s, now_s - began_s
-            self._timeouts_since_s = min(self._timeouts_since_s, now_s)
+            is_continued = began_s - self._timed_out_s < TIMEOUT_GAP_S
+            self._timeouts_since_s = min(self._timeouts_since_s, now_s) if is_continued else now_s
+            self._claimed_s, self._timed_out_s, self._timeout_s = now_s, now_s, now_s - began_s
             # The receiver may have become slower, and only a success would show that.
             duration_s = max(self._duration_s, (now_s - self._timeouts_since_s) / DURATION_AGING)
             self.shared_limit = max(1, self._estimate_limit(duration_s))
