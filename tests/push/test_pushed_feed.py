@@ -299,6 +299,23 @@ async def test_a_batch_size_that_hangs_is_not_tried_again_for_ten_minutes(projec
         assert await push_sizes(project, receiver, 3) == [2, 3, 4]
 
 
+async def test_a_new_url_lets_a_halved_batch_grow_at_once(project: Project):
+    await project.send(*range(4, 12))
+    async with receiving(response(504), response(504), NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=4)
+        assert await push_sizes(project, receiver, 3) == [4, 4, 2]
+        await project.run(webhooks.change_webhook, url=receiver.url + "new")
+        assert await push_sizes(project, receiver, 3) == [2, 3, 4]
+
+
+async def test_batches_grow_again_if_the_halved_size_also_times_out(project: Project):
+    """Regression: each short stall halved the batch and renewed the ten minutes, until the batch had one item."""
+    await project.send(*range(4, 16))
+    async with receiving(*[response(504), response(504), NO_CONTENT] * 2) as receiver:
+        await project.create(receiver, max_items=8)
+        assert await push_sizes(project, receiver, 8) == [8, 8, 4, 4, 4, 2, 3, 4]
+
+
 @pytest.mark.parametrize(("events", "sizes"), [(8, [4, 4, 2, 1, 2, 3]), (3, [3, 3, 1, 2])], ids=["long", "not_full"])
 async def test_batches_grow_at_once_after_an_outage(project: Project, events: int, sizes: list[int]):
     await project.send(*range(4, events + 1))

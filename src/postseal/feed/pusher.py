@@ -416,12 +416,13 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 # A new URL during the request cancels the delay. So does `send-now` during a retry, because it resets `failures`.
-# `too_large_at` stays set only if halving a full batch once helps. Further failures suggest an outage instead.
+# `too_large_at` stays set only if halving a full batch once helps. A second halving suggests another cause than size.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
     slowness = %(slowness)s,
     too_large_at = CASE WHEN %(is_too_large)s AND failures = 1 AND batch_items = %(items)s AND batch_items > 1
+                             AND (too_large_at BETWEEN now() - interval '10 minutes' AND now()) IS NOT TRUE
                         THEN now() WHEN NOT %(is_too_large)s THEN too_large_at END,
     failing_since = CASE WHEN %(is_throttled)s AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                          THEN failing_since ELSE coalesce(failing_since, now()) END,

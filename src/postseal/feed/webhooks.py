@@ -164,7 +164,8 @@ class WebhookChange(SubscriptionName):
 CHANGE: LiteralString = """
 UPDATE webhooks
 SET url = coalesce(%(url)s::text, url), max_items = coalesce(%(max_items)s::integer, max_items),
-    batch_items = coalesce(%(max_items)s::integer, batch_items), retry_at = NULL, failures = 0, slowness = 0
+    batch_items = coalesce(%(max_items)s::integer, batch_items), too_large_at = NULL,
+    retry_at = NULL, failures = 0, slowness = 0
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 IF_DIFFERENT: LiteralString = "AND (url <> %(url)s::text OR max_items <> %(max_items)s::integer)"

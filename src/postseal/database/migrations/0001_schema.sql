@@ -414,7 +414,7 @@ CREATE TABLE webhooks (
     UNIQUE (tenant, stream),
     FOREIGN KEY (tenant, project, subscription) REFERENCES subscriptions ON DELETE CASCADE
 ) WITH (fillfactor = 50);
-GRANT SELECT, INSERT, UPDATE (url, max_items, batch_items, retry_at, failures, slowness), DELETE
+GRANT SELECT, INSERT, UPDATE (url, max_items, batch_items, too_large_at, retry_at, failures, slowness), DELETE
     ON webhooks TO {prefix}_admin;
 GRANT SELECT (tenant, project, subscription, failing_since) ON webhooks TO {prefix}_ingest;
 GRANT SELECT, UPDATE (batch_items, token, claimed_at, leased_until, batch, batch_end, retry_at, failures, failing_since,
