@@ -86,7 +86,7 @@ groups:
         expr: increase(postseal_refusals_total{reason="signing_unavailable"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: This server cannot sign for a tenant. Look for not_signed in the log, then copy or create the key.
+          summary: A tenant's signing key is unusable here. Look for not_signed or signing_key_not_used in the log.
 
       - alert: PostsealSweepFailing
         expr: increase(postseal_sweep_failures_total[1h]) > 10
