@@ -85,6 +85,11 @@ def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, access
     file.unlink()
     assert "--new-deployment-key" in outbound("migrate").why
     assert not file.exists()
+    with as_owner(access) as owner:  # A run that fails later must not replace the key without an audit event.
+        owner.execute("ALTER TABLE holds ENABLE ROW LEVEL SECURITY; CREATE POLICY other ON holds USING (true)")
+        failed = outbound("migrate", "--new-deployment-key")
+        owner.execute("ALTER TABLE holds DISABLE ROW LEVEL SECURITY; DROP POLICY other ON holds")
+    assert (failed.code, file.exists()) == (1, False)
     assert "rotate-secret" in outbound("migrate", "--new-deployment-key").text
     with as_owner(access) as owner:
         assert owner.execute("SELECT FROM platform_audit_events WHERE action = 'deployment-key.replace'").rowcount == 1

@@ -314,12 +314,13 @@ def migrate(
             for file in (access.passfile, key_file):
                 file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             migrations = access.migrate(new_passwords=new_passwords)
-            # Only after migrating, which fails if the roles file, and therefore the key, is on another machine.
-            _prepare_key(key_file, access, is_new=new_deployment_key)
-            if cell is not None:
-                run_until_signal(number_cell(access, cell))
         with connect_at_startup(access.owner) as connection:
             grants = 0 if plan and migrations else restore_grants(connection, access.prefix, is_dry_run=plan)
+        if not plan:
+            if cell is not None:
+                run_until_signal(number_cell(access, cell))
+            # This is last, so that no other failure can leave a replaced key without its audit event.
+            _prepare_key(key_file, access, is_new=new_deployment_key)
     if new_deployment_key and not plan:
         audit = partial(record_event, tenant=None, account=session.account, action="deployment-key.replace", detail={})
         session.run(Part.ADMIN, lambda database: database.transact(audit, tenant=None))
