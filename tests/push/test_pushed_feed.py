@@ -430,6 +430,21 @@ async def test_repeated_timeouts_and_lost_connections_shrink_the_batch(project: 
     assert positions(receiver) == [[1, 2, 3, 4], [1, 2, 3, 4], [1, 2], [1], [2, 3], [4]]
 
 
+@pytest.mark.parametrize(("quick_s", "last_batches"), [(0.0, [[1, 2], [3, 4]]), (3600.0, [[1, 2, 3, 4]])])
+async def test_server_errors_shrink_the_batch_only_if_they_are_slow(
+    project: Project, monkeypatch: pytest.MonkeyPatch, quick_s: float, last_batches: list[list[int]]
+):
+    """Behind nginx, a receiver's timeout appears as 502. After an outage, it got the same full batch for ever."""
+    monkeypatch.setattr(pusher, "QUICK_S", quick_s)
+    await project.send(4)
+    async with receiving(response(502), response(500), NO_CONTENT) as receiver:
+        await project.create(receiver)
+        for _ in range(3):
+            project.pass_time(10)
+            await project.drain()
+    assert positions(receiver) == [[1, 2, 3, 4], [1, 2, 3, 4], *last_batches]
+
+
 async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ):

@@ -449,8 +449,10 @@ async def settle(
         return None
     delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
     delay_s = max(delay_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
+    # A gateway may report the receiver's timeout with any 5xx status.
+    is_slow_error = result.code is Code.STATUS_5XX and lease.slowness == QUICK_IN_A_ROW and not result.throttled
+    may_be_size = is_slow_error or result.code in SHRINKING_CODES or result.status in SHRINKING_STATUSES
     # The first retry keeps the batch's size, and so its `webhook-id`.
-    may_be_size = result.code in SHRINKING_CODES or result.status in SHRINKING_STATUSES
     is_too_large = may_be_size and lease.failures > 0 and items > 0
     values |= {"delay_s": delay_s, "is_too_large": is_too_large, "is_throttled": result.throttled}
     row = await (await connection.execute(BACK_OFF, values)).fetchone()
