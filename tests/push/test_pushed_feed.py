@@ -90,8 +90,9 @@ class Project:
 
 
 @pytest.fixture
-async def project(access: Access, tmp_path: Path) -> AsyncIterator[Project]:
+async def project(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Project]:
     """A project whose feed has three events."""
+    monkeypatch.setattr(pusher, "QUICK_S", 3600.0)  # A busy machine must not make a push count as slow.
     local = {"allowed_cidrs": ("127.0.0.0/8",), "allow_http": True}
     settings = Settings(data_dir=str(tmp_path), send_timeout_s=100, stop_grace_s=0, poll_s=0.05, **local)
     async with running_service(settings, access) as service, composed_worker(settings, access) as delivery:
