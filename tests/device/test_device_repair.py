@@ -78,6 +78,27 @@ def test_a_damaged_database_is_repaired(
     assert device.status().conditions == []
 
 
+@pytest.mark.parametrize("snapshot", ["current", "stale", "missing"])
+def test_a_repair_counts_the_rejected_events_that_it_loses(home: Path, opened: Opened, snapshot: str):
+    """Regression: fillers had taken their sequences, so the repair reported that nothing was lost."""
+    file, copy = home / "device.db", home / "device.db-copy"
+    with Device(home) as device:
+        device.send_all([Event("acme.unknown", {})] * 40)
+        stale = copy.read_bytes()
+        device.sync()
+        device._store.write("UPDATE streams SET next = next")  # The snapshot gets the cursors.
+    content = file.read_bytes()
+    scribble(file, next(n for n in range(len(content) // 4096) if b"kind_unknown" in content[n * 4096 :][:4096]))
+    if snapshot != "current":
+        copy.write_bytes(stale if snapshot == "stale" else b"")
+    repair.rebuild(file, create, keeps_acknowledged=True)
+    device = opened(home)
+    saved = len(device.outbox.entries("rejected"))
+    assert saved < 40
+    lost = "an unknown number" if snapshot == "missing" else f"up to {40 - saved}"
+    assert f": {saved} waiting events were saved, {lost} may be lost" in str(device.status().conditions)
+
+
 @pytest.mark.parametrize(
     "damage",
     [

@@ -65,7 +65,7 @@ Snapshot = dict[str, list[Row]]  # The tables `device` and `streams`.
 
 class _Report(msgspec.Struct, frozen=True):
     saved: int
-    lost: int  # Assigned sequences that have neither an event nor an acknowledgement.
+    lost: int | None  # An upper bound for the missing pending and rejected events. None means unknown.
 
 
 class _Pages:
@@ -118,7 +118,8 @@ def past_repairs(file: Path) -> Iterator[Condition]:
 
 def _describe(folder: Path) -> Condition:
     report = msgspec.json.decode((folder / "report.json").read_bytes(), type=_Report)
-    result = f"{report.saved} waiting events were saved, up to {report.lost} may be lost"
+    lost = "an unknown number" if report.lost is None else f"up to {report.lost}"
+    result = f"{report.saved} waiting events were saved, {lost} may be lost"
     text = f"the device's database was damaged and is repaired: {result}"
     advice = f"The damaged files are in {folder}: delete this folder when you no longer need it."
     if not any(folder.glob("*.db")):
@@ -221,9 +222,10 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
                 PRAGMA temp_store = MEMORY;
                 CREATE TEMP TABLE omitted (project, sequence, PRIMARY KEY (project, sequence)) WITHOUT ROWID;
                 BEGIN""")
-            saved = _decode_snapshot(snapshot.read_all()) or {}
-            _copy_rows(database, pages, saved, keeps_acknowledged=keeps_acknowledged)
-            report = _reconcile(database)
+            _copy_rows(database, pages, keeps_acknowledged=keeps_acknowledged)
+            saved = _drop_older_identity(database, _decode_snapshot(snapshot.read_all()) or {})
+            _apply_snapshot(database, saved)
+            report = _reconcile(database, has_snapshot=bool(saved))
             database.execute("COMMIT")
             database.execute("PRAGMA main.journal_mode = WAL")
         replace_private(folder / "report.json", msgspec.json.encode(report))
@@ -354,7 +356,7 @@ def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
     return struct.pack(">II", first, second)
 
 
-def _copy_rows(database: sqlite3.Connection, pages: _Pages, snapshot: Snapshot, *, keeps_acknowledged: bool) -> None:
+def _copy_rows(database: sqlite3.Connection, pages: _Pages, *, keeps_acknowledged: bool) -> None:
     names = ("device", "streams", "events", "received")
     tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
     conflicting: list[Row] = []
@@ -370,15 +372,17 @@ def _copy_rows(database: sqlite3.Connection, pages: _Pages, snapshot: Snapshot, 
                     conflicting.append(row)
     for row in conflicting:  # On a damaged page, SQLite can give two events the same id.
         _insert(database, "events", row | {"id": None}, "IGNORE")
-    snapshot = _drop_older_identity(database, snapshot)
-    next_sequences = dict(database.execute("SELECT project, next FROM streams").fetchall())
+
+
+def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> None:
+    streams = {row["project"]: row for row in select_all(database, "streams")}
     for table, rows in snapshot.items():
         for row in rows:
-            if table == "streams" and is_next_plausible(database, row):
-                row["next"] = max(row["next"], next_sequences.get(row["project"], 1))
+            if table == "streams" and (stored := streams.get(row["project"])) and is_next_plausible(database, row):
+                row.update({name: max(row[name], stored[name]) for name in ("next", "rejected")})
             _insert(database, table, row, "REPLACE")
     if snapshot:  # An unknown name is damaged. `_reconcile` adds the project again if it has events.
-        unknown = next_sequences.keys() - {row["project"] for row in snapshot["streams"]}
+        unknown = streams.keys() - {row["project"] for row in snapshot["streams"]}
         database.executemany("DELETE FROM streams WHERE project = ?", [[project] for project in unknown])
     database.execute("UPDATE device SET checksum = ?", [NO_CHECKSUM])
 
@@ -435,14 +439,18 @@ def _read_route(payload: bytes, member: str) -> str:
     return str(msgspec.json.decode(payload, type=Row)["route"].get(member))
 
 
-def _reconcile(database: sqlite3.Connection) -> _Report:
-    """Make the events consistent with the identity and the streams, and count the missing events."""
+def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool) -> _Report:
+    """Make the events consistent with the identity and the streams, and count the missing events.
+
+    Without the snapshot, a stream's counters may be missing or as old as the events that remain.
+    """
     if database.execute("SELECT 1 FROM device").fetchone() is None:
         # The tenant of these events is unknown, and they must not reach another one.
-        [lost] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged'").fetchone()
         for table in ("events", "streams", "received"):
             database.execute(f"DELETE FROM {table}")  # noqa: S608 - constants
-        return _Report(saved=0, lost=lost)
+        return _Report(saved=0, lost=None)
+    # Fillers have the sequences of rejected events, so only this counter shows that a rejected event is missing.
+    [rejected] = database.execute("SELECT total(rejected) FROM streams").fetchone()
     # A rename moves only the pending events, so a rejected event may still have the previous name.
     database.create_function("route", 2, _read_route)
     database.execute("""
@@ -466,13 +474,14 @@ def _reconcile(database: sqlite3.Connection) -> _Report:
     # If the snapshot is stale too, the service may already have a sequence. Allow its event to be renumbered.
     database.execute("UPDATE streams SET overtaken_below = next")
     [saved] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged' AND NOT is_filler").fetchone()
-    [lost] = database.execute("""
-        SELECT coalesce(sum(next - 1 - contiguous - (
+    select = """
+        SELECT max(0, ? - total(rejected)) + total(max(0, next - 1 - contiguous - (
             SELECT count(*) FROM (
                 SELECT project, sequence FROM events WHERE state <> 'rejected' UNION SELECT * FROM omitted
             ) e WHERE e.project = s.project AND sequence > contiguous
-        )), 0) FROM streams s""").fetchone()
-    return _Report(saved, max(0, lost))
+        ))) FROM streams s"""
+    [lost] = database.execute(select, [rejected]).fetchone()
+    return _Report(saved, int(lost) if has_snapshot else None)
 
 
 def _read_records(pages: _Pages) -> Iterator[tuple[int, list[Any]]]:
