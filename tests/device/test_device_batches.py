@@ -264,8 +264,27 @@ def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, de
     assert plane.cursor("sensor") == (1_059, 1_059)
     [rejected] = device.outbox.entries("rejected")
     assert (rejected.reason, rejected.data["uptimeMs"]) == ("body_too_large", 1)
+    assert "status 413" in str(rejected.detail)
     device.outbox.retry(rejected.number)
     assert device.sync().acknowledged == 1
+
+
+@pytest.mark.parametrize(
+    ("response", "cause"),
+    [(answer("500 X", PAGE), "status 500"), (answer("408 X", problem("request_timeout")), "request_timeout")],
+    ids=["gateway", "slow link"],
+)
+def test_a_short_fault_rejects_nothing_although_the_window_is_full(
+    plane: Plane, device: Device, response: bytes, cause: str
+):
+    """Regression: a gateway's disk was full for seconds, and large events were rejected."""
+    device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * 1_030])
+    with through(device, plane, lambda body: response if b"eHh4eHh4eHh4" in body else None):
+        with pytest.raises(Unreachable, match=f"event 1 of apollo: .*{cause}"):
+            device.sync(retry_for_s=0)
+        assert cause in str(device.status().conditions)
+    device.sync()
+    assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
 
 
 def test_a_backlog_passes_refused_events_in_batches(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
@@ -336,6 +355,7 @@ def test_faults_that_do_not_depend_on_the_event_reject_nothing(
 ):
     """A proxy drops the first event until the window is full. A gateway then drops uploads of any content."""
     monkeypatch.setattr(http, "SHORT_PAUSE_S", 0.002)
+    monkeypatch.setattr(sender, "MAX_GAP_S", -60.0)
     send(device, 1, idempotency_key=LONG_KEY)
     device._store.write("UPDATE streams SET next = 2000")  # The next event is beyond the window.
     send(device, 2)

@@ -78,14 +78,20 @@ def reasons(device: Device) -> list[str | None]:
     return [entry.reason for entry in device.outbox.entries("rejected")]
 
 
-@pytest.mark.parametrize(("later", "gap_s"), [(1_030, 3_600), (2, -60)], ids=["full window", "after an hour"])
-def test_the_losses_of_several_processes_reject_an_event(
-    plane: Plane, device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, later: int, gap_s: int
+@pytest.mark.parametrize(
+    ("later", "has_room"), [(1_030, True), (1_030, False), (2, True)], ids=["full window", "small disk", "few events"]
+)
+def test_the_losses_of_several_processes_reject_an_event_after_an_hour(
+    plane: Plane, device: Device, cron: Cron, *, later: int, has_room: bool
 ):
     """Regression: each process counted from zero, and had time for one loss."""
-    monkeypatch.setattr(sender, "MAX_GAP_S", gap_s)
     device.send_all([LARGE, *beats(later)])
     cron.duration_s = large_takes(math.inf)
+    cron.run(120, sender.MIN_LOSSES + 1)
+    assert reasons(device) == []
+    if not has_room:
+        device.outbox.drop_acknowledged()
+    device._store.write("UPDATE events SET ended_ms = ended_ms - 3700000")
     cron.run(120, sender.MIN_LOSSES)
     assert (reasons(device), plane.cursor("sensor")) == (["body_too_large"], (later + 1, later + 1))
     device.outbox.retry(1)

@@ -304,7 +304,8 @@ class Sender:
                 batcher.store_stuck()
                 stalled = 0 if step is _Step.PROGRESS else stalled + (step is _Step.RETRY)
                 if step is _Step.DEFER or stalled > MAX_STALLED_PASSES:
-                    raise _deferred()
+                    paused = batcher.paused.values() if batcher.beyond_window else ()  # They keep the window full.
+                    raise next((pause.error for pause in paused), _deferred())
                 if step in (_Step.PROGRESS, _Step.STUCK):
                     job.progress_s = time.monotonic()
                 if step is _Step.PROGRESS:
@@ -531,7 +532,12 @@ class Sender:
         """
         # An acknowledgement's timestamp comes from the later of the two clocks.
         now_ms = time.time_ns() // 1_000_000 - min(read_identity(self._store).skew_ms or 0, 0)
-        if not (control := self._outbox.find_delayed(event, self.batcher.beyond_window, now_ms - MAX_GAP_S * 1_000)):
+        before_ms, beyond = now_ms - MAX_GAP_S * 1_000, 0
+        if self.batcher.beyond_window and (pause := self.batcher.paused.get(event.number)):
+            is_definite = pause.error.code == "request_too_large"  # Any failure but a 413 may be a short fault.
+            if is_definite or self._outbox.record_blocking(event.number, now_ms) < before_ms:
+                beyond = self.batcher.beyond_window  # A small disk keeps no acknowledged event as a control.
+        if not (control := self._outbox.find_delayed(event, beyond, before_ms)):
             return False
         try:
             for _ in range(random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
@@ -556,8 +562,8 @@ class Sender:
         batcher = self.batcher
         batcher.suspects, batcher.is_probing = {}, False  # The control requests served as the probe.
         batcher.stuck[event.number] = batcher.stuck.get(event.number, 0) + 1
-        if batcher.stuck[event.number] >= MIN_LOSSES:
-            refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall stopped it, or the link is too slow for it")
+        if batcher.failure and batcher.stuck[event.number] >= MIN_LOSSES:
+            refused = Refused(Reason.BODY_TOO_LARGE, f"it never got through: {batcher.failure.problem}")
             self._count(self._outbox.settle([(event, refused)], 0), report)
             batcher.forget([event])
             batcher.beyond_window = 0  # The filler goes next, and moves the window.
