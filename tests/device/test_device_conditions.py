@@ -215,6 +215,7 @@ def test_a_lock_holder_is_stuck_only_if_no_sync_progresses_while_the_machine_run
         assert problems(device) == {subject: "stuck"}
         assert f"process {other.pid} " in device.status().conditions[0].text
         device._workers.syncer._show_progress(SyncReport(), is_delivering=True)
+        device._workers.receiver.show_progress()
         assert problems(device) == {}
 
 
@@ -742,6 +743,108 @@ def test_a_long_handler_is_not_taken_for_a_missing_receiver(
     assert problems(device) == {}
     device.sync()
     assert problems(device) == {"receiver": "not_receiving"}
+
+
+def pass_time(home: Path, monkeypatch: pytest.MonkeyPatch, *, running_s: float, wall_s: float) -> None:
+    """The running time excludes a suspension of the machine and a step of its clock."""
+    monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + running_s)
+    os.utime(home / "receiving", (at_s := (home / "receiving").stat().st_mtime - wall_s, at_s))
+
+
+def make_overdue(plane: Plane) -> None:
+    plane.deliver("sensor")
+    plane.query("UPDATE queue SET due_at = now() - interval '1 minute' WHERE tenant = %s")
+
+
+def test_a_receiver_that_freezes_outside_a_handler_is_a_condition(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    """Regression: its lock counted as a working receiver, so commands waited unnoticed."""
+    code = """
+import ctypes
+from postseal.device.claims import Claims
+Claims.claim = lambda *_: print(flush=True) or ctypes.PyDLL(None).pause()
+with Device(home) as device:
+    device.receive(print)"""
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0)
+    with subprocess.Popen(program(home, code), stdout=subprocess.PIPE) as other:
+        try:
+            other.stdout.readline()
+            make_overdue(plane)
+            pass_time(home, monkeypatch, running_s=0, wall_s=86_400)
+            device.sync()
+            assert (problems(device), caplog.text) == ({}, "")
+            pass_time(home, monkeypatch, running_s=400, wall_s=400)
+            device.sync()
+            assert problems(device) == {"receiving": "stuck"}
+            line = f"process {other.pid} of this device has been receiving for more than 5 minutes. If it hangs, stop"
+            assert line in caplog.text
+            code = "sys.modules['postseal.device.home'].STUCK_S = -2; from postseal.cli import own_device as cli"
+            sync = program(home, f"{code}; cli.run(['sync', '--home', home])")
+            assert line in subprocess.run(sync, capture_output=True, text=True, check=True).stderr
+        finally:
+            other.kill()
+    assert problems(device) == {}
+
+
+@pytest.mark.parametrize("step", ["handler", "settlement", "download"])
+def test_a_receiver_that_has_worked_for_long_is_not_stuck(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, step: str
+):
+    """The step starts 400 s after the claim. The wall clock has stepped too."""
+    code = f"""
+from http.client import HTTPResponse
+from postseal.device import handling, receive
+def wait():
+    print(flush=True)
+    sys.stdin.read()
+def age():
+    time.monotonic = lambda now=time.monotonic: now() + 400
+def read(response, size, read=HTTPResponse.read1, parts=[]):
+    if parts:
+        wait()
+    if b"envelope" in (part := read(response, size)):
+        parts.append(age())
+    return part
+if {step!r} == "download":
+    HTTPResponse.read1 = read
+handling.stamp = lambda file, ahead_s=0, stamp=handling.stamp: stamp(file, ahead_s * 1_000)  # A long lease.
+receive.Receiver._settle = lambda *_: wait()
+Device(home).receive(lambda _: wait() if {step!r} == "handler" else age())"""
+    plane.deliver("sensor")
+    with subprocess.Popen(program(home, code), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        try:
+            assert other.stdout.readline()
+            pass_time(home, monkeypatch, running_s=400, wall_s=86_400)
+            assert problems(device) == {}
+        finally:
+            other.kill()
+
+
+def test_a_pause_that_the_service_asks_for_is_no_missing_receiver(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0)
+    monkeypatch.setattr(Receiver, "_claim", Mock(side_effect=Unreachable("too many requests", retry_after_s=1_800)))
+    make_overdue(plane)
+    with device.connected(print):
+        pass
+    for elapsed_s, subjects in ((1_000, {"receiving"}), (1_000, {"receiving", "receiver"})):
+        pass_time(home, monkeypatch, running_s=elapsed_s, wall_s=elapsed_s)
+        device.sync()
+        assert problems(device).keys() == subjects
+
+
+def test_a_suspension_between_two_claims_is_no_missing_receiver(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0)
+    monkeypatch.setattr("postseal.wire.report.OVERDUE_S", 3_600)
+    device.receive(print)
+    make_overdue(plane)
+    pass_time(home, monkeypatch, running_s=0, wall_s=86_400)
+    device.sync()
+    assert problems(device) == {}
 
 
 def test_a_rewritten_path_is_a_condition_and_blocks_no_project(plane: Plane, device: Device):

@@ -30,6 +30,7 @@ from postseal.device.outbox import MAX_PENDING, Outbox, Stream
 from postseal.device.receive import Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
 from postseal.device.report import Reporter, read_version
+from postseal.device.responses import MAX_RETRY_AFTER_S
 from postseal.device.results import Results
 from postseal.device.sender import BLOCKED, SyncReport, rejected_condition
 from postseal.device.store import RESERVE_BYTES, Store
@@ -101,6 +102,7 @@ class _Workers:
         self.syncer = Syncer(home, store, keys, outbox, connect)
         self.down, http = HttpClient(session), HttpClient(session)
         self.receiver = Receiver(home, store, outbox, self.down, Renewer(home, store, keys, self.down), results)
+        self.down.on_data = self.receiver.show_progress
         self.upkeep, self.renewer = _Upkeep(http), Renewer(home, store, keys, http)
         self._reporter = Reporter(home, store, outbox, http, self.renewer)
         self._conditions, self._trusted = home.conditions, TrustedKeys(store, http, home.conditions)
@@ -692,6 +694,9 @@ class _Background:
         started_s, had_backlog = time.monotonic(), self._has_backlog
         try:
             report = receive(handle, wait_s=0 if had_backlog else MAX_WAIT_S, stop=self.draining, in_threads=True)
+        except Unreachable as error:
+            self._workers().receiver.show_progress(min(error.retry_after_s or 0, MAX_RETRY_AFTER_S))
+            raise
         finally:
             self.served.set()
         self._has_backlog &= report.claimed > 0

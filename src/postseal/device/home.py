@@ -187,6 +187,12 @@ def read_stamp_age_s(file: Path) -> float:
     return STAMP_EPOCH_S + time.monotonic() - file.stat().st_mtime
 
 
+def _is_idle(file: Path) -> bool:
+    with suppress(OSError):
+        return abs(read_stamp_age_s(file)) > STUCK_S
+    return True
+
+
 class Home:
     """The private directory of one device. It may not exist yet."""
 
@@ -206,6 +212,7 @@ class Home:
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.progress = self.root / "progress"  # A sync stamps this file at its start, and every few seconds.
+        self.polled = self.root / "polled"  # A receiver stamps this file as it works, and ahead for a pause.
         self.waiting = self.root / "waiting"  # A sync stamps this file to ask another for the `syncing` lock.
         self.conditions = Conditions(self.root)
         self._gives_way_until_s = -math.inf
@@ -276,7 +283,8 @@ class Home:
                 return file_error(self.root, "written", error)
             advice = "Try again later. If this persists, stop the application that uses this device."
             busy = Busy(f"another process of this device is still {activity}", advice=advice)
-            return self._explain_holder(lock, activity, may_hang=activity != "syncing" or self._is_sync_idle()) or busy
+            may_hang = activity != "syncing" or _is_idle(self.progress)
+            return self._explain_holder(lock, activity, may_hang=may_hang) or busy
 
         lock = FileLock(self.root / activity, explain, records_holder=True)
         timeout_s = LOCK_TIMEOUT_S if timeout_s is None else timeout_s
@@ -304,13 +312,15 @@ class Home:
 
     def find_stuck(self, pending_age_s: float = 0) -> Generator["Condition"]:
         """Describe the processes that hold a lock, and are suspended or seem to hang. They cannot report that."""
-        is_idle, reported = self._is_sync_idle(), self.conditions.get("receiving")
+        is_idle, reported = _is_idle(self.progress), self.conditions.get("receiving")
         # Busy handlers can keep the `receiving` lock forever. That matters only if events or another receiver wait.
         is_awaited = (is_idle and pending_age_s > STUCK_S) or bool(reported and reported.code == "stuck")
-        named = {0}
+        is_frozen, named = False, {0}
+        with suppress(OSError):  # `check_handlers` covers a receiver that is in a handler.
+            is_frozen = _is_idle(self.polled) and not any(self.root.glob("handling.*"))
         for activity, subject, may_hang in (
             ("syncing", "sending", is_idle),
-            ("receiving", "receiving", is_awaited),
+            ("receiving", "receiving", is_awaited or is_frozen),
             ("renewing", "renewal", True),
             ("writing", "database", False),  # This lock does not record since when it is held.
         ):
@@ -321,11 +331,6 @@ class Home:
         if (pid := system.find_suspended_in_transaction(self.database)) not in named:
             text = f"database: process {pid} was suspended while it used {self.database}"
             yield Condition("database", "stuck", text, f"Resume it with `kill -CONT {pid}`, or end it.")
-
-    def _is_sync_idle(self) -> bool:
-        with suppress(OSError):
-            return abs(read_stamp_age_s(self.progress)) > STUCK_S
-        return True
 
     def _explain_holder(self, lock: "FileLock", activity: str, *, may_hang: bool) -> Unreachable | None:
         if system.is_suspended(pid := lock.holder_pid):

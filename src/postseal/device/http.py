@@ -6,7 +6,7 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -147,6 +147,7 @@ class HttpClient:
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
         self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
+        self.on_data: Callable[[], object] = bool  # Called for each part of a response, which may arrive for minutes.
         self.session, self.connection = session, Connection(group=session)
         self.failover = Failover(self.connection, session.last_response, self.blames_address)
         self._lock = threading.Lock()
@@ -319,6 +320,7 @@ class HttpClient:
                         part := response.read1(1 << 16)
                     ):
                         raw += part
+                        self.on_data()
                         arriving_s = time.monotonic() - body_started_s
                         # The service's problem documents are short.
                         on_progress(0 if is_problem or len(raw) > credit_bytes else len(part))

@@ -33,7 +33,7 @@ from postseal.device.commands import Command, Handlers, fingerprint, result_even
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt, Watcher, end_overdue_orphan
-from postseal.device.home import FileLock, Home, IdentityChanged
+from postseal.device.home import FileLock, Home, IdentityChanged, stamp
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
@@ -146,6 +146,8 @@ class Receiver:
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self._settlements = Settlements(self._claims, http)
         self._call, self._watcher = _Call(), Watcher(home)
+        # Shows other processes that this receiver works, or that it resumes after a pause of so many seconds.
+        self.show_progress = partial(stamp, home.polled)
 
     @property
     def is_handling(self) -> bool:
@@ -260,6 +262,7 @@ class Receiver:
 
     def _claim_and_handle(self, wait_s: int) -> None:
         """Claim again while the claims are full and grow, or a settlement may have freed the next command."""
+        self.show_progress()
         self._keys.resume(identity := read_identity(self._store))
         with self._call.lock:
             self._results.resume(identity)
@@ -449,6 +452,7 @@ class Receiver:
 
     def _download_on_own_connection(self, download: Download) -> Claim | None:
         http = self._call.downloads[download.first.project] = HttpClient(self._http.session)
+        http.on_data = self.show_progress
         try:
             return self._download(download, http)
         finally:

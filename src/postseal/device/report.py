@@ -12,10 +12,12 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.home import ABANDONED_S, KEY_CODES, FileLock, Home
+from postseal.device import system
+from postseal.device.home import ABANDONED_S, KEY_CODES, FileLock, Home, read_stamp_age_s
 from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import Renewer
 from postseal.device.outbox import Outbox, Stream
+from postseal.device.responses import MAX_RETRY_AFTER_S
 from postseal.device.store import Store
 from postseal.errors import DeviceError, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
@@ -81,10 +83,16 @@ class Reporter:
         elif not self._has_receiver():
             advice = "Start the application with a handler, or run `postseal device receive --follow --exec PROGRAM`."
             home.conditions.report("receiver", "not_receiving", "commands wait, and no process receives them", advice)
+        elif stuck := next((each for each in home.find_stuck() if each.subject == "receiving"), None):
+            home.conditions.report("receiver", stuck.code, stuck.text, stuck.advice)  # That process cannot log it.
 
     def _has_receiver(self) -> bool:
-        """Whether a process has just started to receive, or still holds the lock, as during a long handler."""
+        """Whether a process has just received, pauses as the service has asked, or still holds the lock."""
         is_recent = 0 < self._home.idle_s("receiving") < report.OVERDUE_S
+        failure = self._home.conditions.get("receiving")
+        pause_s = MAX_RETRY_AFTER_S if failure and (not failure.pid or system.is_running(failure.pid)) else 0
+        with suppress(OSError):  # The stamp ignores a suspension and a step of the clock.
+            is_recent |= -pause_s <= read_stamp_age_s(self._home.polled) < report.OVERDUE_S
         return is_recent or FileLock(self._home.root / "receiving").is_held()
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
