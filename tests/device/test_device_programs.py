@@ -90,9 +90,12 @@ def test_quick_programs_do_not_overlap(plane: Plane, home: Path):
     assert plane.states("sensor") == ["delivered"] * 6
 
 
-def test_a_timeout_kills_the_process_group_and_retries_the_command(plane: Plane, home: Path):
+@pytest.mark.parametrize("wrapper", ["", "timeout 600"])
+def test_a_timeout_kills_the_programs_children_and_retries_the_command(plane: Plane, home: Path, wrapper: str):
+    """Regression: `timeout` leads a process group of its own, so its child overlapped with the next attempt."""
     plane.deliver("sensor")
-    script = '[ -s "$1/runs" ] && exit; sleep 600 2>&- & echo $! > "$1/runs"; wait # secret'
+    child = """sh -c 'echo $$ > "$0/runs"; exec sleep 600' "$1" """
+    script = f'[ -s "$1/runs" ] && exit; {wrapper} {child} >&- 2>&- & wait # secret'
     # The time limit starts when the program has started its child.
     setup = """
 import subprocess

@@ -204,7 +204,7 @@ def unlock(descriptor: int) -> None:
 
 @contextmanager
 def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
-    """Yield `Popen` options for a child that leads a process group and locks a file. Windows supports neither.
+    """Yield `Popen` options for a child that leads a session and locks a file. Windows supports neither.
 
     A record lock survives exec but not fork. So the child holds it until it exits, and its daemons do not inherit it.
     """
@@ -224,7 +224,7 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
                 os.write(descriptor, b"%d 0" % os.getpid())  # The format of `FileLock`.
 
     try:
-        yield {"process_group": 0, "pass_fds": [descriptor], "preexec_fn": lock}
+        yield {"start_new_session": True, "pass_fds": [descriptor], "preexec_fn": lock}
     finally:
         os.close(descriptor)
 
@@ -246,14 +246,24 @@ def find_overdue_child(lock_file: Path, limit_s: float) -> int:
 
 
 def kill_child(pid: int) -> bool:
-    """Kill a child that was started with `child_options`, and its process group. Return False if that is forbidden."""
+    """Kill a child that was started with `child_options`. Return False if that is forbidden.
+
+    This also kills its process group and, on Linux, the other groups of its session. `timeout` starts such a group.
+    """
     try:
         if sys.platform == "win32":
             os.kill(pid, signal.SIGTERM)
         else:
             os.killpg(pid, signal.SIGKILL)
     except OSError as error:
-        return not isinstance(error, PermissionError)
+        if isinstance(error, PermissionError):
+            return False
+    if sys.platform == "linux":
+        with suppress(OSError):
+            for member in [int(each.name) for each in Path("/proc").glob("[0-9]*")]:
+                with suppress(OSError):  # Ask the kernel for the session, because /proc may show another PID namespace.
+                    if os.getsid(member) == pid:
+                        os.killpg(os.getpgid(member), signal.SIGKILL)
     return True
 
 
