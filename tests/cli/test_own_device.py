@@ -279,6 +279,7 @@ def test_init_says_that_heartbeats_have_replaced_lost_events(device: Machine):
 
 
 def test_events_from_stdin_are_queued_atomically(device: Machine):
+    assert "Nothing is stored until stdin ends" in " ".join(device("send", "--help").text.split())
     lines = device("send", "heartbeat", "-", "--json", stdin=f"{HEARTBEAT}\n\n{HEARTBEAT}\n").lines
     assert [sent["sequence"] for sent in lines] == [1, 2]
     assert "cannot be sent" in device("send", "heartbeat", "-", stdin=f"{HEARTBEAT}\n{{}}\n").why

@@ -165,7 +165,8 @@ def parser() -> ArgumentParser:
 
     option = add("send", _send)
     option("kind", metavar="KIND", help="heartbeat, task-status, … or a custom kind.")
-    option("data", metavar="JSON", help="The event's data as an object, or - to read one object per line from stdin.")
+    from_stdin = "With -, read one object per line from stdin. Nothing is stored until stdin ends, then all or none."
+    option("data", metavar="JSON", help=f"The event's data as an object. {from_stdin}")
     option("--project", help="Required if the device has several projects.")
     option("--idempotency-key", metavar="KEY", help="Repeating a key does not create a second event.")
 
