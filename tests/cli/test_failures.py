@@ -1,6 +1,7 @@
 """A failed command exits with 1 and prints one actionable line without secrets."""
 
 import asyncio
+import os
 import re
 import socket
 import subprocess
@@ -249,6 +250,31 @@ def test_a_misplaced_secret_is_not_echoed(command: tuple[str, ...]) -> None:
     misplaced += f" -----BEGIN PRIVATE KEY-----\n{secret}\n-----END PRIVATE KEY-----"
     ran = subprocess.run([POSTSEAL, *command, misplaced], capture_output=True, text=True, check=False)
     assert ran.stderr.count("***") == len(kinds) + 2
+    assert "c4nary" not in ran.stderr
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
+@pytest.mark.parametrize(
+    "command",
+    [("tenant", "list"), ("device", "status"), (), ("device", "outbox"), ("serve", "--port")],
+    ids=["typer argument", "argparse argument", "typer command", "argparse command", "typer value"],
+)
+def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encoding: str) -> None:
+    """Regression: Typer wrote past the filter if stderr was ASCII, and the filter missed these forms."""
+    token = ("c4nary" * 8)[:43]
+    misplaced = [
+        "https://user:a 'c4nary\" \\@host",
+        f"https://user:{token * 7}@host",
+        "user:c4nary@host:3128",
+        "nats://c4nary@host",
+        "host=db password = 'a c4nary'",
+        "PGPASSWORD=c4nary",
+        f"psl_{token}",
+        *(f"{before}{kind}{token}" for before in ("\n", "c") for kind in ("pse_", "psf_", "whsec_", f"ps_{'0' * 32}_")),
+    ]
+    environment = os.environ | {"PYTHONIOENCODING": encoding}
+    ran = subprocess.run([POSTSEAL, *command, *misplaced], capture_output=True, text=True, check=False, env=environment)
+    assert (ran.returncode, "***" in ran.stderr) == (2, True)
     assert "c4nary" not in ran.stderr
 
 

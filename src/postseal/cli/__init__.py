@@ -27,18 +27,26 @@ ON_DEVICE = {
 
 # Credentials, codes, webhook secrets, private keys and passwords. The one group that matches stays visible.
 SENSITIVE = (
-    r"\b(ps_[0-9a-f]{32}_|ps[ef]_|whsec_)[\w+/=-]{20,}|(BEGIN PRIVATE KEY-----)(?:[\w\s+/=]|\\n)+"
-    r'|(password=)[^\s"\\]+|(:/+[^\s:/]*:)[^\s"]{1,256}(?=@)'
+    r"(ps_[0-9a-f]{32}_|\bps[efl]_|ps[efl]_(?=[\w-]{43})|whsec_)[\w+/=-]{20,}"
+    r"|(BEGIN PRIVATE KEY-----)(?:[\w\s+/=]|\\n)+"
+    r"""|((?i:password) ?= ?)(?:'[^'"]*'|[^\s"\\]+)|(:/+[^\s:/]*:)[^\s"]{1,256}(?=@)"""
 )
+LOGIN = r"(?s)(?:://[^:/]*)?(:.+@)"  # The password or token in a URL. Only in an argument is its end certain.
 
 
 class _SecretFilter:
     """Masks secrets on stderr. Any error may quote an argument or a setting that contains a secret by mistake."""
 
+    buffer = None  # Typer would write to it directly on a Windows console, or if the encoding is ASCII.
+
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
+        matches = (re.search(LOGIN, form) for word in sys.argv for form in (word, repr(word)))
+        self._logins = [match[1] for match in matches if match]
 
     def write(self, text: str) -> int:
+        for login in self._logins:
+            text = text.replace(login, ":***@")
         return self._stream.write(re.sub(SENSITIVE, r"\1\2\3\4***", text))
 
     def __getattr__(self, name: str) -> Any:
