@@ -67,6 +67,53 @@ def test_a_receiver_with_a_rate_limit_gets_nearly_its_rate(rate: int):
     assert receiver.refused < receiver.taken * 0.1
 
 
+class LeakyBucket(Receiver):
+    """Takes `rate` requests per second and a burst of `burst`, as `limit_req` of nginx does."""
+
+    def __init__(self, rate: int, burst: int, refusal: AttemptResult) -> None:
+        super().__init__(rate, refusal)
+        self._burst, self._empty_s = burst, 0.0
+
+    def answer(self, now_s: float) -> AttemptResult:
+        """The answer to a request that arrives now."""
+        if (self._empty_s - now_s) * self.rate > self._burst:
+            self.refused += 1
+            return self.refusal
+        self._empty_s = max(self._empty_s, now_s) + 1 / self.rate
+        self.taken += 1
+        return AttemptResult()
+
+
+@pytest.mark.parametrize(("workers", "rate"), [(1, 5), (3, 5), (3, 2), (8, 5)])
+def test_workers_stay_below_a_limit_that_allows_bursts_and_asks_for_long_pauses(workers: int, rate: int):
+    """The workers took the accepted burst for the rate, and exceeded the limit again after each pause."""
+    receiver = LeakyBucket(rate, 10, AttemptResult(Code.RATE_LIMITED, 60.0))
+    planned = {Flow(16, 0.0): list[float]() for _ in range(workers)}
+    paused_until_s, chance = 0.0, Random(1)  # as stored in the database
+    for step in range(18_000):
+        now_s = step / 10
+        for flow, times in chance.sample([*planned.items()], workers):
+            if now_s < paused_until_s:
+                flow.on_paused(paused_until_s - now_s, now_s)
+                times.clear()
+            elif not times and flow.room(now_s, 0):
+                times.append(now_s + flow.begin(now_s))
+            if times and times[0] <= now_s:
+                times.clear()
+                if pause := flow.record(receiver.answer(now_s), began_s=now_s, now_s=now_s):
+                    paused_until_s = now_s + pause.seconds
+    assert receiver.taken > 0.55 * rate * 1800
+
+
+def test_a_low_rate_ends_after_twenty_minutes_without_a_pause():
+    flow = Flow(16, 0.0)
+    for now_s in (0.0, 61.0):
+        flow.room(now_s, 0)
+        flow.record(AttemptResult(), began_s=now_s, now_s=now_s)
+        flow.record(AttemptResult(Code.RATE_LIMITED, 60.0), began_s=now_s, now_s=now_s)
+    assert [flow.room(now_s, 0) for now_s in (121.0, 1322.0)] == [1, 6]
+
+
 def test_a_pause_lasts_as_long_as_the_receiver_asked():
     """At most an hour. Older requests that fail only make it longer."""
     flow = Flow(16, 0.0)

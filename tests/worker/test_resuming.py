@@ -78,6 +78,21 @@ async def test_a_call_that_changes_nothing_keeps_the_pause(
     assert sql(access, schedule) == before
 
 
+async def test_a_worker_slows_down_after_a_pause_that_another_worker_stored(access: Access, database: Database):
+    """Only the refused worker slowed down, so the others exceeded the limit again after the pause."""
+    make_destination(access, queued=20)
+    clock = StillClock()
+    one = batch_worker(database, answering(AttemptResult()), clock=clock)
+    await run_batch(one)
+    sql(access, "UPDATE destination_health SET paused_until = now() + interval '1 hour'")
+    clock.now_s += 10
+    await one.run_once()
+    sql(access, "UPDATE destination_health SET paused_until = NULL")
+    clock.now_s += 3600
+    await run_batch(one)
+    assert one.totals.delivered == 16 + 2  # The receiver accepted 1.6 requests per second.
+
+
 async def test_a_redrive_keeps_the_pause(access: Access, database: Database, operator: Operator):
     """Each redrive overrode the receiver's Retry-After, for all of the destination's deliveries."""
     make_destination(access, queued=1)

@@ -63,6 +63,8 @@ class Due(Struct, frozen=True, gc=False):
     """How often operators have ended a pause of the destination."""
     is_failing: bool = False
     """Whether the database records the destination as failing. A new worker knows nothing else about it."""
+    paused_s: float = 0.0
+    """The rest of the stored pause. Nothing is due during a pause."""
 
 
 DUE_PUSHES: LiteralString = """
@@ -98,7 +100,7 @@ WITH RECURSIVE streams AS (
 )
 SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
        coalesce(floor(date_part('epoch', due.fresh) * 1000)::bigint, 0), coalesce(h.resumes, 0),
-       h.failing_since IS NOT NULL
+       h.failing_since IS NOT NULL, greatest(date_part('epoch', h.paused_until - statement_timestamp()), 0)
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s
 LEFT JOIN LATERAL (
     SELECT h.paused_until, h.resumes, h.failing_since FROM destination_health h
@@ -127,7 +129,7 @@ async def find_due(connection: Connection, *, after: Position, limit: int) -> li
 
 
 HasRoom = Callable[[Due], bool]
-"""Whether the worker could push to a destination now."""
+"""Whether the worker could push to a destination now. The worker also learns of stored pauses from these calls."""
 QuickStreams = Mapping[str, AbstractSet[int]]
 """The quick destinations by tenant."""
 NONE_QUICK: QuickStreams = {}
@@ -169,7 +171,7 @@ class RoundRobin:
             return []
         if age_s >= MIN_SCAN_GAP_S and self._make_space():
             self._scanned_s = self._clock()
-            await self._scan()
+            await self._scan(has_room)
             self._scan_took_s = self._clock() - self._scanned_s
         return self._pop_batch(has_room, quick)
 
@@ -221,7 +223,7 @@ class RoundRobin:
             self._waiting_count = sum(map(len, self._waiting.values()))
         return self._waiting_count < MAX_WAITING_STREAMS
 
-    async def _scan(self) -> None:
+    async def _scan(self, has_room: HasRoom) -> None:
         """Continue the pass over all tenants. Start the next pass if the rest of this one has nothing due."""
         may_stop = self._position == START
         for _ in range(PAGES_PER_SCAN):
@@ -229,6 +231,9 @@ class RoundRobin:
             if stream != LAST_STREAM:
                 stream = max(stream, self._resume_after.pop(tenant, 0))
             page = await self._read_page((tenant, stream))
+            for due in page:
+                if due.paused_s:
+                    has_room(due)
             may_stop |= self._add(page)
             if len(page) < STREAMS_PER_PAGE:
                 self._position = START
@@ -296,6 +301,8 @@ class Concurrency:
         # A failover can lower `resumes`. Pushes in flight keep the old flow.
         if due.resumes and due.resumes != self.get_flow(*destination).resumes:
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
+        if due.paused_s and destination in self._flows:
+            self._flows[destination].on_paused(due.paused_s, self._clock())
         if self._available(*destination, due.is_failing) <= 0:
             return False
         room = self._room(destination, self._by_destination[destination])

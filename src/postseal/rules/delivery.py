@@ -189,7 +189,7 @@ def decide(
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0  # without `Retry-After`
 MAX_RETRY_AFTER_S = 3600.0  # the cap on `Retry-After`
-MIN_RATE = 1.0
+MIN_RATE = 1.0  # per worker; lower after a long pause
 MIN_RATE_SHARE = 0.7  # one refusal keeps at least this fraction of the rate
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
@@ -198,7 +198,10 @@ START_SHARE = 0.9  # the fraction of the accepted rate at which requests resume
 GROWTH_S = 30.0  # the time in which the rate about doubles; longer after a long pause
 QUICK_GROWTH_S = 1.0  # the same while no limit is confirmed
 GROWTH_PAUSES = 12.0
-SLOWEST_GROWTH_S = 300.0
+SLOWEST_GROWTH_S = 900.0
+LONGEST_LIMIT_S = 1200.0  # the rate limit is dropped after this time without a pause
+LONG_PAUSE_S = 5.0  # a longer pause costs more than a rate that is too low
+RELAPSE_SHARE = 0.5  # the fraction of the rate that remains after a relapse
 UNLIMITED_GROWTH = 50.0  # the rate limit is dropped after growing by this factor
 RATE_WINDOW_S = 10.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
@@ -230,6 +233,7 @@ class Flow:
 
     * Throttling (429, 503, 403 with `Retry-After`) pauses the destination. Requests then resume slightly below the last
       accepted rate. The rate recovers within seconds at first, and slowly once a second refusal confirms a limit.
+    * A long pause soon after another is a relapse. It halves the rate, because the receiver has accepted a burst.
     * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
     * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
     * Concurrency starts low, and each finished request raises it by one, as in TCP's slow start (RFC 5681, 3.1).
@@ -261,7 +265,7 @@ class Flow:
         self._since_s = now_s
         self._refused_s: float | None = None  # the time of the refusal, until the new rate is set
         self._rate: float | None = None
-        self._resumed_s = now_s
+        self._resumed_s = -inf
         self._growth_s = QUICK_GROWTH_S
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
         self._last_refusal_s = -inf
@@ -292,6 +296,11 @@ class Flow:
     def suspects_payloads(self) -> bool:
         """Whether hanging payloads may be keeping the limit low, so that other deliveries should be tried too."""
         return self._timeouts_since_s < inf and (self.shared_limit or inf) < self._concurrency
+
+    def on_paused(self, pause_s: float, now_s: float) -> None:
+        """Take a long stored pause as a refusal. Otherwise each worker would need pauses of its own to slow down."""
+        if pause_s > LONG_PAUSE_S and not self.is_paused(now_s):
+            self.record(AttemptResult(Code.RATE_LIMITED, pause_s), began_s=now_s, now_s=now_s)
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
@@ -383,10 +392,14 @@ class Flow:
         """Decide whether a refusal confirms a limit. It does not if it is the first, or slowing down does not help."""
         # A receiver that allows bursts also refuses below the measured rate. Only short pauses are worth that risk.
         is_in_doubt = self._growth_at(now_s) < 1 and pause_s <= FIRST_PAUSE_S
-        if self._rate is None or is_in_doubt:
+        if (self._rate is None or is_in_doubt) and not self._is_relapse(now_s):
             self._growth_s = QUICK_GROWTH_S
         else:
             self._growth_s = min(max(GROWTH_S, GROWTH_PAUSES * pause_s), SLOWEST_GROWTH_S)
+
+    def _is_relapse(self, refused_s: float) -> bool:
+        """Whether a long pause lasts longer than the sending since the previous pause."""
+        return self.paused_until_s - refused_s > max(LONG_PAUSE_S, refused_s - self._resumed_s)
 
     def _tolerate(self, attempted: AttemptResult, now_s: float) -> bool:
         """Count a refusal without `Retry-After`; returns whether refusals are too rare to slow the destination."""
@@ -419,7 +432,7 @@ class Flow:
         if self._rate is None:
             return None
         growth = self._growth_at(now_s)
-        if growth > UNLIMITED_GROWTH:
+        if growth > UNLIMITED_GROWTH or now_s - self._resumed_s > LONGEST_LIMIT_S:
             self._rate = None
             return None
         return self._rate * growth
@@ -428,7 +441,10 @@ class Flow:
         """Resume after a pause at the last accepted rate, or with a single probe request."""
         if self._accepted >= 1:
             measured = self._accepted / max(1.0, refused_s - self._since_s)
-            self._rate = max(MIN_RATE, MIN_RATE_SHARE * (self._rate or 0.0), measured)
+            rate = max(MIN_RATE_SHARE * (self._rate or 0.0), measured)
+            if self._is_relapse(refused_s):
+                rate *= RELAPSE_SHARE
+            self._rate = max(rate, MIN_RATE * min(1.0, GROWTH_PAUSES * LONG_PAUSE_S / self._growth_s))
         else:
             self._limit = 1
         self._refused_s = None
