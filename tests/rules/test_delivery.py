@@ -113,3 +113,16 @@ def test_an_intent_is_rejected_when_retrying_cannot_help(code: EnqueueCode):
 def test_default_retries_last_three_days_even_with_the_shortest_delays():
     delays_s = [Backoff().delay_s(attempt, random=1.0) for attempt in range(1, Settings().attempt_limit)]
     assert sum(delays_s) >= 3 * 86_400
+
+
+@pytest.mark.parametrize(
+    ("status", "is_ordered", "attempt", "delay_s"),
+    [(503, True, 1, 0.5), (503, True, 2, 10), (500, True, 1, 5), (503, False, 1, 5)],
+)
+def test_an_ordered_delivery_is_retried_quickly_after_its_first_503(
+    status: int, is_ordered: bool, attempt: int, delay_s: float
+):
+    """Behind a rate limit that answers 503, every second request stopped the destination for five seconds."""
+    result = AttemptResult(Code.STATUS_5XX, status=status)
+    decision = decide(result, attempt=attempt, attempt_limit=8, backoff=BACKOFF, random=0, is_ordered=is_ordered)
+    assert decision == Decision(Verdict.RETRY, Code.STATUS_5XX, delay_s)

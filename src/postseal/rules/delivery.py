@@ -183,9 +183,12 @@ def decide(
         return Decision(Verdict.DEAD, attempted.code)
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
     delay_s = backoff.delay_s(attempt - schedule_attempt, random)
+    if is_ordered and attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and attempt - schedule_attempt == 1:
+        delay_s = min(delay_s, ORDERED_RETRY_S)  # This may be a rate limit, which `Flow` finds from close refusals.
     return Decision(Verdict.RETRY, attempted.code, max(requested_s, delay_s))
 
 
+ORDERED_RETRY_S = 0.5
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0  # without `Retry-After`
 MAX_RETRY_AFTER_S = 3600.0  # the cap on `Retry-After`
