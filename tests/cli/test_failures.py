@@ -1,6 +1,7 @@
 """A failed command exits with 1 and prints one actionable line without secrets."""
 
 import asyncio
+import io
 import os
 import re
 import socket
@@ -15,6 +16,7 @@ from ran import Cli
 from running import POSTSEAL, on
 
 from fleet import as_owner
+from postseal.cli import _SecretFilter
 from postseal.cli.output import one_line_errors
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS
@@ -267,6 +269,7 @@ def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encod
         f"https://user:{token * 7}@host",
         "user:c4nary@host:3128",
         "nats://c4nary@host",
+        "nats://c4nary1@host:4222,nats://c4nary2@other:4222",
         "host=db password = 'a c4nary'",
         "PGPASSWORD=c4nary",
         f"psl_{token}",
@@ -276,6 +279,19 @@ def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encod
     ran = subprocess.run([POSTSEAL, *command, *misplaced], capture_output=True, text=True, check=False, env=environment)
     assert (ran.returncode, "***" in ran.stderr) == (2, True)
     assert "c4nary" not in ran.stderr
+
+
+def test_json_in_an_argument_is_not_taken_for_a_login() -> None:
+    data = '{"n":1,"to":"ann@example.com"}'
+    command = [POSTSEAL, "device", "status", data, "nats://c4nary@host"]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert f"{data} nats://***@host" in ran.stderr
+
+
+def test_a_large_argument_does_not_delay_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the search for logins took quadratic time, which would be hours for this argument."""
+    monkeypatch.setattr("sys.argv", ["postseal", "a:" * 2_000_000])
+    assert _SecretFilter(io.StringIO()).write("text") == 4
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,8 @@ SENSITIVE = (
     r"|(BEGIN PRIVATE KEY-----)(?:[\w\s+/=]|\\n)+"
     r"""|((?i:password) ?= ?)(?:'[^'"]*'|[^\s"\\]+)|(:/+[^\s:/]*:)[^\s"]{1,256}(?=@)"""
 )
-LOGIN = r"(?s)(?:://[^:/]*)?(:.+@)"  # The password or token in a URL. Only in an argument is its end certain.
+# The password or token of a URL in an argument, where the last @ certainly ends it. A brace marks JSON instead.
+LOGIN = r"(?s)[^:{]*(?:://[^:/@]*)?((://|:).+@)"
 
 
 class _SecretFilter:
@@ -41,12 +42,12 @@ class _SecretFilter:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        matches = (re.search(LOGIN, form) for word in sys.argv for form in (word, repr(word)))
-        self._logins = [match[1] for match in matches if match]
+        matches = (re.match(LOGIN, form) for word in sys.argv for form in (word, repr(word)))
+        self._logins = {match[1]: f"{match[2]}***@" for match in matches if match}
 
     def write(self, text: str) -> int:
-        for login in self._logins:
-            text = text.replace(login, ":***@")
+        for login, masked in self._logins.items():
+            text = text.replace(login, masked)
         return self._stream.write(re.sub(SENSITIVE, r"\1\2\3\4***", text))
 
     def __getattr__(self, name: str) -> Any:
