@@ -1,5 +1,6 @@
 """`postseal device receive --exec` without `--follow`, while a program is slow or hangs."""
 
+import errno
 import os
 import shlex
 import signal
@@ -14,7 +15,7 @@ from plane import Plane, program
 
 from family import stat_of
 from postseal.device import Device
-from postseal.device.system import child_options
+from postseal.device.system import child_options, kill_child
 from until import WAIT_LIMIT_S, until
 
 PROJECTS = ("apollo", "zeus")
@@ -176,6 +177,30 @@ def test_a_timeout_kills_no_process_that_may_be_unrelated(home: Path, holder: st
             assert (ran.returncode, "wait until the program" in ran.stderr, other.poll()) == (1, True, None)
         finally:
             other.kill()
+
+
+def test_a_serial_port_does_not_become_the_terminal_of_a_program(tmp_path: Path):
+    """Regression: the program led a session, so its exit hung up the port and ended its daemons."""
+    code = "import os; os.tcgetpgrp(os.open(os.ttyname(os.openpty()[1]), os.O_RDWR))"
+    with child_options(tmp_path / "lock") as options:
+        ran = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False, **options)
+    assert f"[Errno {errno.ENOTTY}]" in str(ran.stderr)
+
+
+def test_killing_a_program_reaches_nested_groups_and_spares_other_sessions(tmp_path: Path):
+    nested = """timeout 600 sh -c 'timeout 600 sh -c "echo; exec sleep 600"; :'"""
+    script = f"{nested} & setsid sh -c 'echo >&2; read line; echo alive >&2' >&-; :"
+    with child_options(tmp_path / "lock") as options:
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        child = subprocess.Popen(["sh", "-c", script], **(options | pipes))
+    with child:
+        assert child.stdout
+        assert child.stderr
+        child.stdout.readline()
+        child.stderr.readline()
+        assert kill_child(child.pid)
+        assert not child.stdout.read()  # The pipe ends with the last process that has it open.
+        assert b"alive" in child.communicate()[1]
 
 
 def test_an_unexpected_error_in_a_programs_thread_fails_the_run(plane: Plane, home: Path):

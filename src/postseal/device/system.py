@@ -204,9 +204,10 @@ def unlock(descriptor: int) -> None:
 
 @contextmanager
 def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
-    """Yield `Popen` options for a child that leads a session and locks a file. Windows supports neither.
+    """Yield `Popen` options for a child that leads a process group and locks a file. Windows supports neither.
 
     A record lock survives exec but not fork. So the child holds it until it exits, and its daemons do not inherit it.
+    The child leads no session, because a serial port that it opens would then become its controlling terminal.
     """
     if sys.platform == "win32":
         yield {}
@@ -224,7 +225,7 @@ def child_options(lock_file: Path) -> Generator[dict[str, Any]]:
                 os.write(descriptor, b"%d 0" % os.getpid())  # The format of `FileLock`.
 
     try:
-        yield {"start_new_session": True, "pass_fds": [descriptor], "preexec_fn": lock}
+        yield {"process_group": 0, "pass_fds": [descriptor], "preexec_fn": lock}
     finally:
         os.close(descriptor)
 
@@ -246,25 +247,34 @@ def find_overdue_child(lock_file: Path, limit_s: float) -> int:
 
 
 def kill_child(pid: int) -> bool:
-    """Kill a child that was started with `child_options`. Return False if that is forbidden.
-
-    This also kills its process group and, on Linux, the other groups of its session. `timeout` starts such a group.
-    """
+    """Kill a child that was started with `child_options`, and its process groups. Return False if that is forbidden."""
     try:
         if sys.platform == "win32":
             os.kill(pid, signal.SIGTERM)
         else:
+            nested = _find_nested_groups(pid)  # Once a parent has died, nothing links its children to it.
             os.killpg(pid, signal.SIGKILL)
+            for group in nested:
+                with suppress(OSError):
+                    os.killpg(group, signal.SIGKILL)
     except OSError as error:
-        if isinstance(error, PermissionError):
-            return False
-    if sys.platform == "linux":
-        with suppress(OSError):
-            for member in [int(each.name) for each in Path("/proc").glob("[0-9]*")]:
-                with suppress(OSError):  # Ask the kernel for the session, because /proc may show another PID namespace.
-                    if os.getsid(member) == pid:
-                        os.killpg(os.getpgid(member), signal.SIGKILL)
+        return not isinstance(error, PermissionError)
     return True
+
+
+def _find_nested_groups(group: int) -> list[int]:
+    """Return the process groups that descend from a group in its session, as under `timeout`. This needs Linux."""
+    children, groups = dict[int, list[int]](), [group]
+    with suppress(OSError):
+        if sys.platform == "linux" and Path("/proc/self").readlink().name == str(os.getpid()):  # Our PID namespace.
+            for pid in [int(each.name) for each in Path("/proc").glob("[0-9]*")]:
+                with suppress(OSError):
+                    if os.getpgid(pid) == pid != os.getsid(pid):
+                        parent = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()[1])
+                        children.setdefault(os.getpgid(parent), []).append(pid)
+    for each in groups:  # The list grows during the loop.
+        groups += children.pop(each, [])
+    return groups[1:]
 
 
 def is_running(pid: int) -> bool:
