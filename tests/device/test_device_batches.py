@@ -287,6 +287,14 @@ def test_a_short_fault_rejects_nothing_although_the_window_is_full(
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
 
 
+def test_the_start_of_a_full_window_is_written_once(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each retry of the event made a durable commit, for an hour."""
+    send(device, 1)
+    assert [device.outbox.record_blocking(1, now_ms) for now_ms in (2_000, 1_000)] == [2_000, 1_000]
+    monkeypatch.setattr(device._store, "transaction", None)
+    assert device.outbox.record_blocking(1, 3_000) == 1_000
+
+
 def test_a_backlog_passes_refused_events_in_batches(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: their retries went first, and each was followed by a probe of one event."""
     monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.0)

@@ -508,11 +508,14 @@ class Outbox:
         rows = self._store.query(select, event.project, event.sequence, before_ms, number, event.number)
         return self.load([row[0] for row in rows], or_state="acknowledged")
 
-    def record_blocking(self, number: int, now_ms: int) -> float:
-        """Return since when a pending event has kept the window full. Its `ended_ms` keeps that time."""
-        update = "UPDATE events SET ended_ms = ?1 WHERE id = ?2 AND ifnull(ended_ms > ?1, 1)"  # A clock may go back.
-        self._store.write(update, now_ms, number)
-        return self._store.query("SELECT total(ended_ms) FROM events WHERE id = ?", number)[0][0]
+    def record_blocking(self, number: int, now_ms: int) -> int:
+        """Return when a pending event first kept the window full. The first call stores it in `ended_ms`."""
+        select = "SELECT ended_ms FROM events WHERE id = ? AND ended_ms <= ?"  # A clock may go back.
+        if rows := self._store.query(select, number, now_ms):
+            return rows[0][0]
+        self._make_room(0)
+        self._store.write("UPDATE events SET ended_ms = ? WHERE id = ?", now_ms, number)
+        return now_ms
 
     def _correct_future_times(self, project: str, after: int) -> None:
         """Reset acknowledgement times that lie in the future. Only the first events above `after` are checked."""

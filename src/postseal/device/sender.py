@@ -536,7 +536,7 @@ class Sender:
         if self.batcher.beyond_window and (pause := self.batcher.paused.get(event.number)):
             is_definite = pause.error.code == "request_too_large"  # Any failure but a 413 may be a short fault.
             if is_definite or self._outbox.record_blocking(event.number, now_ms) < before_ms:
-                beyond = self.batcher.beyond_window  # A small disk keeps no acknowledged event as a control.
+                beyond = self.batcher.beyond_window  # This event can be the control, even if none is acknowledged.
         if not (control := self._outbox.find_delayed(event, beyond, before_ms)):
             return False
         try:
