@@ -303,7 +303,7 @@ def _sync(args: Namespace) -> None:
         say(". ".join(explain_blocked(project, reason)))
     if report.rejected:
         problems.append(rejected_condition(report.rejected))
-    # A stuck receiver cannot log its own problem, which does not fail the sync.
+    # A stuck receiver cannot log its own problem, so the sync prints it without failing.
     for problem in (*problems, *(each for each in conditions if (each.subject, each.code) == ("receiving", "stuck"))):
         say(str(problem))
     if report.blocked or problems:
