@@ -287,6 +287,25 @@ def test_a_short_fault_rejects_nothing_although_the_window_is_full(
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
 
 
+def test_an_event_that_keeps_the_window_full_is_uploaded_once_per_attempt(plane: Plane, device: Device):
+    """Regression: four uploads in each attempt were costly on a metered link."""
+    device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * 1_030])
+    uploads: list[bytes] = []
+
+    def refuse(body: bytes) -> bytes | None:
+        if b"eHh4eHh4eHh4" not in body:
+            return None
+        uploads.append(body)
+        return answer("500 X", PAGE)
+
+    with through(device, plane, refuse):
+        for _ in range(2):
+            uploads.clear()
+            with pytest.raises(Unreachable):
+                device.sync(retry_for_s=0)
+    assert len(uploads) == 1
+
+
 def test_the_start_of_a_full_window_is_written_once(device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: each retry of the event made a durable commit, for an hour."""
     send(device, 1)

@@ -475,6 +475,7 @@ class Sender:
             return self._on_stuck(events[0], job.report) if is_stuck else _Step.LOST
         verdicts, now_ms = result
         beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
+        is_newly_full = bool(beyond) and not batcher.beyond_window
         batcher.beyond_window = min(beyond, key=lambda event: len(event.envelope)).number if beyond else 0
         refusals = [verdict.refusal() for verdict in verdicts]
         reasons = [None if refused is None else refused.reason for refused in refusals]
@@ -495,7 +496,7 @@ class Sender:
             return _Step.DONE
         if RefusalAction.WAIT in actions:
             self._reconciled_inode = None  # An earlier event may be missing.
-            return _Step.RETRY if beyond and batcher.paused else _Step.DEFER
+            return _Step.RETRY if is_newly_full and batcher.paused else _Step.DEFER
         return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
 
     def _deliver(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int] | None:
