@@ -424,6 +424,14 @@ def test_a_refusal_lists_the_allowed_names(site: Site, operator: str, path: str,
     assert "s3cret" not in answer.document["detail"]
 
 
+@pytest.mark.parametrize("body", [{"role": "x - at `$.s3cret"}, {"x - at `$" + ".s3cret" * 1000: 1}])
+def test_input_that_imitates_a_location_is_not_echoed(site: Site, operator: str, body: object) -> None:
+    raw = json.dumps(body).encode()
+    answer = site.ask(request("POST", f"{ADMIN}/credentials", raw, credential=operator, content_type="application/json"))
+    assert refusal(answer) == (400, "request_invalid")
+    assert "s3cret" not in answer.document["detail"]
+
+
 def test_a_credential_in_the_query_is_not_echoed(site: Site, operator: str) -> None:
     answer = read(site, operator, f"/projects?{operator}")
     assert refusal(answer) == (400, "request_invalid")

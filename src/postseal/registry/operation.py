@@ -107,14 +107,20 @@ def fields_of(request: type[Struct]) -> dict[str, Field]:
     return fields
 
 
+MAX_LOCATION_CHARS: Final = 200
+
+
 def broken_rule(error: Exception, schema: Any, outer: str = "the body") -> str:
     """Describe which member of `outer` failed msgspec's validation and why, without repeating its value."""
-    rule, _, location = str(error).partition(" - at `$")
+    rule = str(error)
+    # The message may quote input of any length before the location.
+    found = re.search(r" - at `\$\.?([\w.\[\]-]+)`\Z", rule[-MAX_LOCATION_CHARS:])
+    location = found[1] if found else ""
     if rule.startswith(("Invalid enum value", "Object contains unknown field")):
         names = _list_allowed(_type_info(schema), re.findall(r"\w+", location))
         rule = "has an unknown " + ("value" if rule.startswith("Invalid") else "member")
         rule += f". Use {', '.join(names)}" if names else ""
-    return f"{location.strip('`.') or outer}: {plain_rule(rule)}"
+    return f"{location or outer}: {plain_rule(rule)}"
 
 
 _type_info = cache(inspect.type_info)
