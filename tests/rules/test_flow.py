@@ -114,6 +114,16 @@ def test_a_low_rate_ends_after_twenty_minutes_without_a_pause():
     assert [flow.room(now_s, 0) for now_s in (121.0, 1322.0)] == [1, 6]
 
 
+def test_a_low_rate_also_ends_while_the_worker_is_idle():
+    """The twenty minutes began with the worker's next claim, even if that came a day later."""
+    flow = Flow(16, 0.0)
+    for now_s in (0.0, 61.0):
+        flow.room(now_s, 0)
+        flow.record(AttemptResult(), began_s=now_s, now_s=now_s)
+        flow.on_paused(60.0, now_s)
+    assert flow.room(86_400.0, 0) == 6
+
+
 def test_a_pause_lasts_as_long_as_the_receiver_asked():
     """At most an hour. Older requests that fail only make it longer."""
     flow = Flow(16, 0.0)

@@ -452,4 +452,5 @@ class Flow:
             self._limit = 1
         self._refused_s = None
         self._accepted = 0.0
-        self._since_s = self._resumed_s = self._next_s = now_s
+        self._since_s = self._next_s = now_s
+        self._resumed_s = self.paused_until_s  # An idle worker gets here much later.
