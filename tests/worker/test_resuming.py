@@ -93,6 +93,37 @@ async def test_a_worker_slows_down_after_a_pause_that_another_worker_stored(acce
     assert one.totals.delivered == 16 + 2  # The receiver accepted 1.6 requests per second.
 
 
+async def test_send_now_ends_a_pause_that_another_worker_stored(access: Access, database: Database, operator: Operator):
+    make_destination(access, queued=20)
+    clock = StillClock()
+    one = batch_worker(database, answering(AttemptResult()), clock=clock)
+    await run_batch(one)
+    sql(access, "UPDATE destination_health SET paused_until = now() + interval '1 hour'")
+    clock.now_s += 10
+    await one.run_once()
+    await send_all_now(operator, PendingDeliveries("apollo", "erp"))
+    clock.now_s += 10
+    assert (await run_batch(one)).delivered == 4
+
+
+async def test_a_paused_destination_causes_no_scans(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """The worker waited for room for the paused destination, so each push of any tenant woke it for another scan."""
+    make_destination(access, queued=20)
+    clock, wakes = StillClock(), list[None]()
+    one = batch_worker(database, answering(AttemptResult()), clock=clock)
+    await run_batch(one)
+    sql(access, "UPDATE destination_health SET paused_until = now() + interval '1 hour'")
+    clock.now_s += 10
+    await one.run_once()
+    make_destination(access, tenant="other", queued=1)
+    monkeypatch.setattr(one, "wake", lambda: wakes.append(None))
+    clock.now_s += 10
+    assert (await run_batch(one)).delivered == 1
+    assert len(wakes) == 1  # after the claim
+
+
 async def test_a_redrive_keeps_the_pause(access: Access, database: Database, operator: Operator):
     """Each redrive overrode the receiver's Retry-After, for all of the destination's deliveries."""
     make_destination(access, queued=1)

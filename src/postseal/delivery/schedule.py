@@ -129,7 +129,7 @@ async def find_due(connection: Connection, *, after: Position, limit: int) -> li
 
 
 HasRoom = Callable[[Due], bool]
-"""Whether the worker could push to a destination now. The worker also learns of stored pauses from these calls."""
+"""Whether the worker could push to a destination now. Scans also pass paused destinations, so that it slows down."""
 QuickStreams = Mapping[str, AbstractSet[int]]
 """The quick destinations by tenant."""
 NONE_QUICK: QuickStreams = {}
@@ -233,7 +233,10 @@ class RoundRobin:
             page = await self._read_page((tenant, stream))
             for due in page:
                 if due.paused_s:
-                    has_room(due)
+                    has_room(due)  # This reports the pause to the worker.
+                    if due.stream in self._waiting.get(due.tenant, ()):
+                        del self._waiting[due.tenant][due.stream]
+                        self._waiting_count -= 1
             may_stop |= self._add(page)
             if len(page) < STREAMS_PER_PAGE:
                 self._position = START
@@ -301,12 +304,15 @@ class Concurrency:
         # A failover can lower `resumes`. Pushes in flight keep the old flow.
         if due.resumes and due.resumes != self.get_flow(*destination).resumes:
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
-        if due.paused_s and destination in self._flows:
-            self._flows[destination].on_paused(due.paused_s, self._clock())
         if self._available(*destination, due.is_failing) <= 0:
             return False
         room = self._room(destination, self._by_destination[destination])
         return room > 0 and room >= self._room(destination, 0) * MIN_FREE_SHARE
+
+    def record_pause(self, due: Due) -> None:
+        """Record a stored pause, if this worker has pushed to the destination."""
+        if flow := self._flows.get((due.tenant, due.stream)):
+            flow.on_paused(due.paused_s, self._clock())
 
     def acquire(self, tenant: str, streams: Sequence[int], limit: int, failing: Collection[int] = ()) -> dict[int, int]:
         """Divide up to `limit` permits equally between `streams`. The least busy come first if permits are scarce."""

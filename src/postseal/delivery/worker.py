@@ -282,6 +282,9 @@ class Worker:
         return []
 
     def _has_room(self, due: Due) -> bool:
+        if due.paused_s:  # A free permit would not help, so the worker does not wait for one.
+            self._concurrency.record_pause(due)
+            return False
         until_s = self._limited_until_s.get(due.tenant)
         has_room = (until_s is None or self._clock() >= until_s) and self._concurrency.has_room(due)
         self._is_waiting_for_room |= not has_room
