@@ -105,6 +105,19 @@ def test_workers_stay_below_a_limit_that_allows_bursts_and_asks_for_long_pauses(
     assert receiver.taken > 0.55 * rate * 1800
 
 
+def test_rare_random_pauses_do_not_keep_lowering_the_rate():
+    """Each pause counted as a rate limit, although the receiver had long accepted a higher rate."""
+    flow, chance, taken, next_s = Flow(16, 0.0), Random(1), 0, 0.0
+    for step in range(120_000):
+        now_s = step / 50
+        if now_s >= next_s and flow.room(now_s, 0):
+            next_s = now_s + flow.begin(now_s)
+            result = AttemptResult(Code.RATE_LIMITED, 30.0) if chance.random() < 0.001 else AttemptResult()
+            flow.record(result, began_s=now_s, now_s=now_s)
+            taken += result.delivered
+    assert taken > 8 * 2400
+
+
 def test_a_low_rate_ends_after_twenty_minutes_without_a_pause():
     flow = Flow(16, 0.0)
     for now_s in (0.0, 61.0):

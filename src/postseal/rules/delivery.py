@@ -205,6 +205,7 @@ SLOWEST_GROWTH_S = 900.0
 LONGEST_LIMIT_S = 1200.0  # the rate limit is dropped after this time without a pause
 LONG_PAUSE_S = 5.0  # a longer pause costs more than a rate that is too low
 RELAPSE_SHARE = 0.5  # the fraction of the rate that remains after a relapse
+UNEXPLAINED_SHARE = 0.7  # load does not explain a refusal below this fraction of the best rate
 UNLIMITED_GROWTH = 50.0  # the rate limit is dropped after growing by this factor
 RATE_WINDOW_S = 10.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
@@ -237,6 +238,7 @@ class Flow:
     * Throttling (429, 503, 403 with `Retry-After`) pauses the destination. Requests then resume slightly below the last
       accepted rate. The rate recovers within seconds at first, and slowly once a second refusal confirms a limit.
     * A long pause soon after another is a relapse. It halves the rate, because the receiver has accepted a burst.
+    * A long pause well below the best rate so far is probably random, so the rate recovers within seconds.
     * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
     * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
     * Concurrency starts low, and each finished request raises it by one, as in TCP's slow start (RFC 5681, 3.1).
@@ -266,6 +268,8 @@ class Flow:
         self._shortest_s = inf  # the shortest duration of a success under the shared limit
         self._accepted = 0.0  # successes since `_since_s`
         self._since_s = now_s
+        self._round_accepted, self._round_began_s = 0, now_s  # A round ends when a refusal's pause ends.
+        self._best_rate = 0.0  # the highest mean rate of a round; it includes the pause, so a burst cannot inflate it
         self._refused_s: float | None = None  # the time of the refusal, until the new rate is set
         self._rate: float | None = None
         self._resumed_s = -inf
@@ -427,6 +431,7 @@ class Flow:
             self._accepted /= passed_s
             self._since_s = now_s - 1
         self._accepted += 1
+        self._round_accepted += 1
 
     def _rate_at(self, now_s: float) -> float | None:
         """Return the limit in requests per second, or None."""
@@ -447,10 +452,16 @@ class Flow:
             rate = max(MIN_RATE_SHARE * (self._rate or 0.0), measured)
             if self._is_relapse(refused_s):
                 rate *= RELAPSE_SHARE
+            if measured < UNEXPLAINED_SHARE * self._best_rate and self.paused_until_s - refused_s > LONG_PAUSE_S:
+                self._growth_s = QUICK_GROWTH_S
+                self._best_rate /= 2  # The receiver may have lowered its limit instead.
             self._rate = max(rate, MIN_RATE * min(1.0, GROWTH_PAUSES * LONG_PAUSE_S / self._growth_s))
         else:
             self._limit = 1
         self._refused_s = None
         self._accepted = 0.0
+        round_s = max(1.0, self.paused_until_s - self._round_began_s)
+        self._best_rate = max(self._best_rate, self._round_accepted / round_s)
+        self._round_accepted, self._round_began_s = 0, self.paused_until_s
         self._since_s = self._next_s = now_s
         self._resumed_s = self.paused_until_s  # An idle worker gets here much later.
