@@ -137,6 +137,13 @@ def test_a_low_rate_also_ends_while_the_worker_is_idle():
     assert flow.room(86_400.0, 0) == 6
 
 
+def test_the_rate_does_not_grow_while_a_backoff_delays_the_first_claim():
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(), began_s=0.0, now_s=0.0)
+    flow.record(AttemptResult(Code.RATE_LIMITED, 1.0), began_s=0.0, now_s=0.0)
+    assert flow.room(6.0, 0) == 1
+
+
 def test_a_pause_lasts_as_long_as_the_receiver_asked():
     """At most an hour. Older requests that fail only make it longer."""
     flow = Flow(16, 0.0)

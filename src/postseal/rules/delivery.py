@@ -464,4 +464,4 @@ class Flow:
         self._best_rate = max(self._best_rate, self._round_accepted / round_s)
         self._round_accepted, self._round_began_s = 0, self.paused_until_s
         self._since_s = self._next_s = now_s
-        self._resumed_s = self.paused_until_s  # An idle worker gets here much later.
+        self._resumed_s = min(now_s, self.paused_until_s + LONGEST_PAUSE_S)  # An idle worker gets here much later.
