@@ -426,8 +426,8 @@ def test_a_refusal_lists_the_allowed_names(site: Site, operator: str, path: str,
 
 @pytest.mark.parametrize("body", [{"role": "x - at `$.s3cret"}, {"x - at `$" + ".s3cret" * 1000: 1}])
 def test_input_that_imitates_a_location_is_not_echoed(site: Site, operator: str, body: object) -> None:
-    raw = json.dumps(body).encode()
-    answer = site.ask(request("POST", f"{ADMIN}/credentials", raw, credential=operator, content_type="application/json"))
+    path, raw = f"{ADMIN}/credentials", json.dumps(body).encode()
+    answer = site.ask(request("POST", path, raw, credential=operator, content_type="application/json"))
     assert refusal(answer) == (400, "request_invalid")
     assert "s3cret" not in answer.document["detail"]
 
