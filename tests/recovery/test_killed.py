@@ -81,26 +81,21 @@ def test_interrupted_backup_leaves_no_archive_and_can_be_repeated(
     assert list(archive.parent.iterdir()) == [archive]
 
 
-def test_a_move_that_loses_its_connection_says_that_the_tenant_may_be_paused(access: Access):
+END_BLOCKED = """
+SET LOCAL ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))
+"""
+
+
+@pytest.mark.parametrize(("cause", "code"), [("signal", 130), ("lost connection", 1)])
+def test_interrupted_move_says_that_the_tenant_may_be_paused(access: Access, cause: str, code: int):
     enrol(access)
     with as_owner(access) as owner:
         owner.execute("BEGIN; LOCK TABLE fences")
         with started(access, "tenant", "move", "acme", "--abort", "--force") as process:
             until(lambda: waits_for_lock(access))
-            owner.execute(
-                "SET LOCAL ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_locks "
-                "WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
-            )
+            if cause == "signal":
+                process.send_signal(signal.SIGINT)
+            else:
+                owner.execute(END_BLOCKED)
             assert b"may be paused" in process.communicate(timeout=ENDED_S)[1]
-            assert process.returncode == 1
-
-
-def test_interrupted_move_says_that_the_tenant_may_be_paused(access: Access):
-    enrol(access)
-    with as_owner(access) as owner:
-        owner.execute("BEGIN; LOCK TABLE fences")
-        with started(access, "tenant", "move", "acme", "--abort", "--force") as process:
-            until(lambda: waits_for_lock(access))
-            process.send_signal(signal.SIGINT)
-            assert b"may be paused" in process.communicate(timeout=ENDED_S)[1]
-            assert process.returncode == 130
+            assert process.returncode == code
