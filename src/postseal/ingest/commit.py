@@ -46,7 +46,7 @@ GROUP_ENTRIES = 256
 ENTRY_BYTES = 8192
 """Every ENTRY_BYTES of payload count as one more entry of a group or a queue. This bounds their memory."""
 GATHER_BELOW = 64
-GATHER_S = 0.002
+GATHER_S = 0.001
 """How long a group below GATHER_BELOW entries waits for more, if the previous group had several submissions.
 
 A single caller never waits. Compare PostgreSQL's `commit_delay` and `commit_siblings`.
