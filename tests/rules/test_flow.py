@@ -5,7 +5,8 @@ from random import Random
 
 import pytest
 
-from postseal.rules.delivery import LONGEST_PAUSE_S, AttemptResult, Code, Flow, Pause
+from postseal.rules.delivery import AttemptResult, Code
+from postseal.rules.flow import LONGEST_PAUSE_S, Flow, Pause
 
 THROTTLED = AttemptResult(Code.RATE_LIMITED, 5.0)
 REFUSED = AttemptResult(Code.CONNECT_FAILED)
@@ -285,8 +286,8 @@ def send_to_shared_receiver(flow: Flow, work_s: float) -> tuple[int, int]:
             in_flight.remove((began_s, left_s))
             flow.record(AttemptResult(None if left_s <= 0 else Code.SEND_TIMEOUT), began_s=began_s, now_s=now_s)
             delivered, timeouts = delivered + (left_s <= 0), timeouts + (left_s > 0)
-        if flow.shared_limit:
-            flow.on_counted(len(in_flight), now_s, is_failing=False)
+        if flow.shared.limit:
+            flow.shared.on_counted(len(in_flight), now_s, is_failing=False)
         in_flight += [(now_s, work_s)] * flow.room(now_s, len(in_flight))
     return delivered, timeouts
 
@@ -309,9 +310,9 @@ def test_payloads_are_suspected_while_timeouts_keep_the_limit_low(duration_s: fl
     if duration_s:
         flow.record(AttemptResult(), began_s=0.0, now_s=duration_s)
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=5.0, now_s=20.0)
-    assert flow.suspects_payloads == suspects_payloads
+    assert flow.shared.suspects_payloads == suspects_payloads
     flow.record(AttemptResult(), began_s=20.0, now_s=22.0)
-    assert not flow.suspects_payloads
+    assert not flow.shared.suspects_payloads
 
 
 def send_to_queueing_receiver(workers: int, work_s: float, *, stalls: bool, is_warm: bool = False) -> int:
@@ -330,8 +331,8 @@ def send_to_queueing_receiver(workers: int, work_s: float, *, stalls: bool, is_w
                 requests.remove((began_s, ends_s))
                 flow.record(AttemptResult(None if ends_s <= now_s else Code.SEND_TIMEOUT), began_s=began_s, now_s=now_s)
                 delivered += 120 < ends_s <= now_s
-            if flow.shared_limit:
-                flow.on_counted(sum(map(len, in_flight.values())), now_s, is_failing=not delivered)
+            if flow.shared.limit:
+                flow.shared.on_counted(sum(map(len, in_flight.values())), now_s, is_failing=not delivered)
             for _ in range(flow.room(now_s, len(requests))):
                 requests.append((now_s, idle_s := idle_s + work_s))
     return delivered
@@ -360,7 +361,7 @@ def test_timeouts_that_are_an_hour_apart_do_not_limit_a_quick_receiver():
     flow = make_warm_flow()
     for began_s in (1.0, 3_600.0):
         flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=began_s, now_s=began_s + 15)
-        assert flow.shared_limit == pytest.approx(75)
+        assert flow.shared.limit == pytest.approx(75)
 
 
 @pytest.mark.parametrize(
@@ -379,9 +380,9 @@ def test_a_gateways_timeout_sets_the_shared_limit(result: AttemptResult, duratio
     """Behind a gateway that answered 504 after five seconds, one burst kept the receiver overloaded forever."""
     flow = make_warm_flow()
     for _ in range(8):
-        assert flow.shared_limit is None  # A few such failures are no sign of overload.
+        assert flow.shared.limit is None  # A few such failures are no sign of overload.
         flow.record(result, began_s=1.0, now_s=1.0 + duration_s)
-    assert flow.shared_limit == pytest.approx(limit)
+    assert flow.shared.limit == pytest.approx(limit)
 
 
 def test_successes_that_waited_in_a_queue_hardly_raise_the_shared_limit():
@@ -390,7 +391,7 @@ def test_successes_that_waited_in_a_queue_hardly_raise_the_shared_limit():
     flow.record(AttemptResult(), began_s=15.0, now_s=18.0)
     for _ in range(10):
         flow.record(AttemptResult(), began_s=18.0, now_s=27.0)
-    assert flow.shared_limit == pytest.approx(2.7)
+    assert flow.shared.limit == pytest.approx(2.7)
 
 
 def test_the_shared_limit_ends_gradually():
@@ -401,7 +402,7 @@ def test_the_shared_limit_ends_gradually():
     limits = list[float | None]()
     for now_s in range(24, 1_000, 4):
         flow.record(AttemptResult(), began_s=now_s - 4, now_s=now_s)
-        limits.append(flow.shared_limit)
+        limits.append(flow.shared.limit)
     assert (limits[:3], limits[-1]) == ([2.375, 2.875, 3.375], None)
 
 
@@ -412,7 +413,7 @@ def test_other_workers_do_not_keep_a_worker_out(is_failing: bool, wait_s: float)
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=1.0, now_s=16.0)
     rooms = list[int]()
     for now_s in (17.0, wait_s + 15, wait_s + 16, wait_s + 17):
-        flow.on_counted(16, now_s, is_failing=is_failing)
+        flow.shared.on_counted(16, now_s, is_failing=is_failing)
         rooms.append(flow.room(now_s, 0))
     assert rooms == [0, 0, 1, 0]
 
@@ -423,4 +424,4 @@ def test_the_shared_limit_also_ends_for_a_receiver_that_is_always_slow():
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
     for _ in range(300):
         flow.record(AttemptResult(), began_s=20.0, now_s=32.0)
-    assert flow.shared_limit is None
+    assert flow.shared.limit is None

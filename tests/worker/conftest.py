@@ -21,7 +21,7 @@ def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def full_concurrency(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the slow start, so that a test can fill a destination's concurrency limit with its first batch."""
-    monkeypatch.setattr("postseal.rules.delivery.INITIAL_CONCURRENCY", 1000)
+    monkeypatch.setattr("postseal.rules.flow.INITIAL_CONCURRENCY", 1000)
 
 
 @pytest.fixture

@@ -222,7 +222,7 @@ async def test_a_push_whose_lease_ends_while_it_is_paced_is_not_sent(
         return 1e-9
 
     make_destination(access, queued=1)
-    monkeypatch.setattr("postseal.rules.delivery.Flow.begin", freeze)
+    monkeypatch.setattr("postseal.rules.flow.Flow.begin", freeze)
     assert await run_batch(batch_worker(database, sender := at_once(), clock=clock)) == Counts(claimed=1, released=1)
     assert sender.begun == []
 
@@ -741,7 +741,7 @@ async def test_workers_share_one_limit_while_every_push_times_out(access: Access
 async def test_a_new_worker_starts_with_a_few_requests(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.rules.delivery.INITIAL_CONCURRENCY", 4)
+    monkeypatch.setattr("postseal.rules.flow.INITIAL_CONCURRENCY", 4)
     make_destination(access, queued=100)
     worker = batch_worker(database, at_once(), destination_concurrency=16)
     assert [(await run_batch(worker)).claimed for _ in range(3)] == [4, 8, 16]

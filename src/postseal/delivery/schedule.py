@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from postseal.database.pool import Connection, Database
 from postseal.delivery.pending import execute_indexed
 from postseal.delivery.queue import HEAD
-from postseal.rules.delivery import Flow
+from postseal.rules.flow import Flow, SharedLimit
 
 STREAMS_PER_BATCH = 100
 STREAMS_PER_PAGE = 1_000
@@ -353,9 +353,10 @@ class Concurrency:
             self._flow_order[tenant].append(stream)
         return flow
 
-    def find_shared_flows(self, tenant: str, streams: Sequence[int]) -> dict[int, Flow]:
-        """Return the flows that have a limit for all workers together, by stream."""
-        return {stream: flow for stream in streams if (flow := self._flows.get((tenant, stream))) and flow.shared_limit}
+    def find_shared_limits(self, tenant: str, streams: Sequence[int]) -> dict[int, SharedLimit]:
+        """Return the limits that currently apply to all workers together, by stream."""
+        flows = ((stream, self._flows.get((tenant, stream))) for stream in streams)
+        return {stream: flow.shared for stream, flow in flows if flow and flow.shared.limit}
 
     def _evict_flow(self) -> None:
         """Forget the oldest flow of the tenant that has the most flows."""

@@ -34,7 +34,8 @@ from postseal.errors import TenantFenced, Unavailable
 from postseal.limits import Rate, RateLimiter, metered, paused
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.counters import Outcomes
-from postseal.rules.delivery import AttemptResult, Backoff, Code, Flow, Verdict, decide
+from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
+from postseal.rules.flow import Flow, SharedLimit
 from postseal.tasks import wait_until_set, watching
 from postseal.wire.envelope import wrap
 
@@ -358,7 +359,7 @@ class Worker:
             return dues
         self._limited_until_s.pop(tenant, None)
         streams, failing = [due.stream for due in dues], {due.stream for due in dues if due.is_failing}
-        if shared := self._concurrency.find_shared_flows(tenant, streams):
+        if shared := self._concurrency.find_shared_limits(tenant, streams):
             dues = await self._apply_shared_limits(tenant, dues, shared)
         permits = Counter(self._concurrency.acquire(tenant, streams, queue.MAX_CLAIMED, failing))
         if not permits:
@@ -382,14 +383,14 @@ class Worker:
         self._reports.add_ended(tenant, claimed)
         return _find_still_due(dues, limits, claimed)
 
-    async def _apply_shared_limits(self, tenant: str, dues: Sequence[Due], flows: Mapping[int, Flow]) -> Sequence[Due]:
-        """Tell `flows` how many pushes all workers have in flight. Returns `dues` with the scan positions to use."""
+    async def _apply_shared_limits(self, tenant: str, dues: Sequence[Due], shared: dict[int, SharedLimit]) -> list[Due]:
+        """Tell `shared` how many pushes all workers have in flight. Returns `dues` with the scan positions to use."""
         by_stream = {due.stream: due for due in dues}
-        count = partial(queue.read_load, tenant=tenant, streams=list(flows))
+        count = partial(queue.read_load, tenant=tenant, streams=list(shared))
         for stream, leased, newest_ms in await self._database.transact(count, tenant=tenant):
-            flows[stream].on_counted(leased, self._clock(), is_failing=by_stream[stream].is_failing)
+            shared[stream].on_counted(leased, self._clock(), is_failing=by_stream[stream].is_failing)
             # The oldest payloads may hang the receiver, or the newest. Trying both ends finds a delivery that works.
-            if flows[stream].suspects_payloads and self._chance() < NEWEST_SHARE:
+            if shared[stream].suspects_payloads and self._chance() < NEWEST_SHARE:
                 by_stream[stream] = msgspec.structs.replace(by_stream[stream], fresh_from_ms=newest_ms)
         return list(by_stream.values())
 

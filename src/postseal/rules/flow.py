@@ -1,0 +1,328 @@
+"""Flow control: how many requests one worker sends to one destination, and when (protocol section 7, "Retries").
+
+`Flow` decides on pauses and concurrency. It asks `Pacer` for the request rate after a receiver has refused requests,
+and `SharedLimit` for the concurrency of all workers while requests time out.
+
+Times are seconds of the caller's monotonic clock. Rates are requests per second.
+"""
+
+from http import HTTPStatus
+from math import inf
+from typing import NamedTuple
+
+from postseal.rules.delivery import FIRST_PAUSE_S, MAX_RETRY_AFTER_S, UNREACHABLE, AttemptResult, Code
+
+INITIAL_CONCURRENCY = 4  # a new worker does not know how many requests the receiver can take
+LONG_PAUSE_S = 5.0  # a longer pause costs more than a rate that is too low
+LONGEST_PAUSE_S = 30.0  # without `Retry-After`
+FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
+TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
+MAX_TOLERATED = 4.0
+ISOLATED_REFUSAL_S = 2.0  # below the first backoff, so two refusals within this time concern different deliveries
+
+
+class Pause(NamedTuple):
+    """A pause that the receiver requested. `is_first` means that there was no recent pause."""
+
+    seconds: float
+    is_first: bool
+
+
+class Flow:
+    """The pauses and the concurrency of one destination in one worker.
+
+    * Concurrency starts low, and each finished request raises it by one, as in TCP's slow start (RFC 5681, 3.1).
+    * A refusal (429, 503, or another status with `Retry-After`) pauses the destination and lowers its rate.
+    * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
+    * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
+
+    Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
+    may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
+    """
+
+    def __init__(self, concurrency: int, now_s: float, resumes: int = 0) -> None:
+        self.resumes = resumes
+        self.paused_until_s = -inf
+        self.shared = SharedLimit(concurrency)
+        self._pacer = Pacer(now_s)
+        self._concurrency = concurrency
+        self._limit = min(INITIAL_CONCURRENCY, concurrency)
+        self._pauses = 0  # since the last success
+        self._paused_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
+        self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
+
+    def is_paused(self, now_s: float) -> bool:
+        """Return whether a pause is active."""
+        return now_s < self.paused_until_s
+
+    def room(self, now_s: float, in_flight: int) -> int:
+        """Return how many more deliveries may be claimed now."""
+        if self.is_paused(now_s):
+            return 0
+        self._end_pause(now_s)
+        return self._pacer.cap(self.shared.cap(self._limit - in_flight, now_s), now_s)
+
+    def begin(self, now_s: float) -> float:
+        """Schedule one request and return the seconds to wait before sending it."""
+        self._end_pause(now_s)
+        return self._pacer.schedule(now_s)
+
+    def record(self, attempted: AttemptResult, *, began_s: float, now_s: float) -> Pause | None:
+        """Record the result of a request. Returns the pause that the receiver requested, if any."""
+        if attempted.delivered:
+            self._on_success(began_s, now_s)
+            return None
+        self.shared.on_failure(attempted, began_s, now_s, saw_success=began_s < self._succeeded_s)
+        if attempted.throttled or attempted.status == HTTPStatus.SERVICE_UNAVAILABLE:
+            if attempted.retry_after_s is not None or not self._tolerate(attempted, now_s):
+                return self._pause(attempted, began_s, now_s, is_refusal=True)
+        elif attempted.ours or attempted.code in UNREACHABLE:
+            if began_s >= self._succeeded_s:
+                return self._pause(attempted, began_s, now_s, is_refusal=False)
+        elif began_s > self._paused_s:  # The probe has reached the receiver.
+            self._limit = min(self._concurrency, self._limit + 1)
+        return None
+
+    def on_paused(self, pause_s: float, now_s: float) -> None:
+        """Take a long stored pause as a refusal. Otherwise each worker would need pauses of its own to slow down."""
+        if pause_s > LONG_PAUSE_S and not self.is_paused(now_s):
+            self.record(AttemptResult(Code.RATE_LIMITED, pause_s), began_s=now_s, now_s=now_s)
+
+    def _on_success(self, began_s: float, now_s: float) -> None:
+        self._pauses, self._succeeded_s = 0, now_s
+        self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
+        self._limit = min(self._concurrency, self._limit + 1)
+        self._pacer.on_success(now_s)
+        self.shared.on_success(now_s - began_s)
+
+    def _tolerate(self, attempted: AttemptResult, now_s: float) -> bool:
+        """Count a refusal without `Retry-After`. Returns whether refusals are too rare to slow the destination."""
+        is_isolated = now_s - self._refused_s > ISOLATED_REFUSAL_S and not self._pauses
+        self._refused_s = now_s
+        if self._tolerance >= 1:
+            self._tolerance -= 1
+            return True
+        return is_isolated and not attempted.throttled
+
+    def _pause(self, attempted: AttemptResult, began_s: float, now_s: float, *, is_refusal: bool) -> Pause | None:
+        requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
+        if began_s < self._paused_s:  # The request is older than the pause and says nothing about the speed after it.
+            self.paused_until_s = max(self.paused_until_s, now_s + requested_s)
+            return Pause(requested_s, is_first=False) if attempted.throttled else None
+        pause_s = max(requested_s, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(self._pauses, 10)))
+        if is_refusal and not attempted.throttled:
+            pause_s = FIRST_PAUSE_S  # A bare 503 may concern some deliveries only, and the others must not wait long.
+        is_first = now_s - self._paused_s > FORGET_PAUSE_S
+        self._pauses += 1
+        self._paused_s, self.paused_until_s = now_s, now_s + pause_s
+        if is_refusal:
+            self._pacer.on_refusal(pause_s, now_s)
+        else:
+            self._limit = 1
+        return Pause(pause_s, is_first) if is_refusal and attempted.throttled else None
+
+    def _end_pause(self, now_s: float) -> None:
+        """After a refusal's pause, resume at a lower rate, or with a single probe request if nothing was accepted."""
+        if self._pacer.is_refused and not self.is_paused(now_s):
+            if not self._pacer.has_accepted:
+                self._limit = 1
+            self._pacer.resume(self.paused_until_s, now_s)
+
+
+RATE_WINDOW_S = 10.0
+MIN_RATE = 1.0  # lower after a long pause
+MIN_RATE_SHARE = 0.7  # one refusal keeps at least this fraction of the rate
+RELAPSE_SHARE = 0.5  # the fraction of the rate that remains after a relapse
+UNEXPLAINED_SHARE = 0.7  # load does not explain a refusal below this fraction of the best rate
+START_SHARE = 0.9  # the fraction of the accepted rate at which requests resume
+GROWTH_S = 30.0  # the time in which the rate about doubles
+QUICK_GROWTH_S = 1.0  # replaces GROWTH_S while no limit is confirmed
+GROWTH_PAUSES = 12.0  # after a long pause, the rate doubles in this many times the pause
+SLOWEST_GROWTH_S = 900.0
+UNLIMITED_GROWTH = 50.0  # the rate limit is dropped after growing by this factor
+LONGEST_LIMIT_S = 1200.0  # the rate limit is dropped after this time without a pause
+CLAIM_AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
+
+
+class Pacer:
+    """Spaces the requests to a receiver that has refused some.
+
+    * Requests resume slightly below the last accepted rate, which then grows with the cube of the time.
+    * The rate recovers within seconds at first, and slowly once a second refusal confirms a limit.
+    * A long pause soon after another is a relapse. It halves the rate, because the receiver has accepted a burst.
+    * A long pause well below the best rate so far is probably random, so the rate recovers within seconds.
+    """
+
+    def __init__(self, now_s: float) -> None:
+        self._rate: float | None = None  # at `_resumed_s`; None means no limit
+        self._resumed_s = -inf
+        self._growth_s = QUICK_GROWTH_S
+        self._next_s = -inf  # the earliest start of the next request
+        self._refused_s: float | None = None  # the time of the refusal, until requests resume
+        self._accepted, self._since_s = 0.0, now_s  # the recent successes, and the start of their window
+        self._round_accepted, self._round_began_s = 0, now_s  # A round ends when a refusal's pause ends.
+        self._best_rate = 0.0  # the highest mean rate of a round; it includes the pause, so a burst cannot inflate it
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether `resume` is due after a refusal."""
+        return self._refused_s is not None
+
+    @property
+    def has_accepted(self) -> bool:
+        """Whether the receiver has accepted a request since requests last resumed."""
+        return self._accepted >= 1
+
+    def cap(self, count: int, now_s: float) -> int:
+        """Lower `count` to the number of requests that can start within CLAIM_AHEAD_S."""
+        rate = self._rate_at(now_s)
+        if rate is None:
+            return count
+        ahead_s = now_s + CLAIM_AHEAD_S - max(now_s, self._next_s)
+        return min(count, 1 + int(ahead_s * rate)) if ahead_s > 0 else 0
+
+    def schedule(self, now_s: float) -> float:
+        """Reserve the next start time and return the seconds until then."""
+        rate = self._rate_at(now_s)
+        if rate is None:
+            return 0.0
+        at_s = max(now_s, self._next_s)
+        self._next_s = at_s + 1 / rate
+        return at_s - now_s
+
+    def on_success(self, now_s: float) -> None:
+        """Count an accepted request."""
+        passed_s = now_s - self._since_s
+        if passed_s > RATE_WINDOW_S:  # Earlier requests count as one second at their mean rate.
+            self._accepted /= passed_s
+            self._since_s = now_s - 1
+        self._accepted += 1
+        self._round_accepted += 1
+
+    def on_refusal(self, pause_s: float, now_s: float) -> None:
+        """Decide whether a refusal confirms a limit. It does not if it is the first, or slowing down does not help."""
+        self._refused_s = now_s
+        if not self.has_accepted:  # The previous pause was too short, which says nothing about the rate.
+            return
+        # A receiver that allows bursts also refuses below the measured rate. Only short pauses are worth that risk.
+        is_in_doubt = self._growth_at(now_s) < 1 and pause_s <= FIRST_PAUSE_S
+        if (self._rate is None or is_in_doubt) and not self._is_relapse(now_s, now_s + pause_s):
+            self._growth_s = QUICK_GROWTH_S
+        else:
+            self._growth_s = min(max(GROWTH_S, GROWTH_PAUSES * pause_s), SLOWEST_GROWTH_S)
+
+    def resume(self, paused_until_s: float, now_s: float) -> None:
+        """Set the rate for the time after a refusal's pause, and begin a new round."""
+        if self._refused_s is not None and self.has_accepted:
+            self._set_rate(self._refused_s, paused_until_s)
+        self._refused_s, self._accepted = None, 0.0
+        self._best_rate = max(self._best_rate, self._round_accepted / max(1.0, paused_until_s - self._round_began_s))
+        self._round_accepted, self._round_began_s = 0, paused_until_s
+        self._since_s = self._next_s = now_s
+        self._resumed_s = min(now_s, paused_until_s + LONGEST_PAUSE_S)  # An idle worker gets here much later.
+
+    def _set_rate(self, refused_s: float, paused_until_s: float) -> None:
+        measured = self._accepted / max(1.0, refused_s - self._since_s)
+        rate = max(MIN_RATE_SHARE * (self._rate or 0.0), measured)
+        if self._is_relapse(refused_s, paused_until_s):
+            rate *= RELAPSE_SHARE
+        if measured < UNEXPLAINED_SHARE * self._best_rate and paused_until_s - refused_s > LONG_PAUSE_S:
+            self._growth_s = QUICK_GROWTH_S
+            self._best_rate /= 2  # The receiver may have lowered its limit instead.
+        self._rate = max(rate, MIN_RATE * min(1.0, GROWTH_PAUSES * LONG_PAUSE_S / self._growth_s))
+
+    def _is_relapse(self, refused_s: float, paused_until_s: float) -> bool:
+        """Whether a long pause lasts longer than the sending since the previous pause."""
+        return paused_until_s - refused_s > max(LONG_PAUSE_S, refused_s - self._resumed_s)
+
+    def _growth_at(self, now_s: float) -> float:
+        return START_SHARE + ((now_s - self._resumed_s) / self._growth_s) ** 3
+
+    def _rate_at(self, now_s: float) -> float | None:
+        growth = self._growth_at(now_s)
+        if growth > UNLIMITED_GROWTH or now_s - self._resumed_s > LONGEST_LIMIT_S:
+            self._rate = None
+        return None if self._rate is None else self._rate * growth
+
+
+MIN_GATEWAY_TIMEOUT_S = 1.0  # a quicker failure is no timeout
+GATEWAY_TIMEOUTS = 8  # this many without a success show an overload; fewer may be a receiver's ordinary failures
+DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
+DURATION_AGING = 20.0  # a request is assumed to take at least the time since the first timeout, divided by this
+SHARED_STEP = 0.5  # a success raises the limit by this much
+QUEUED_FACTOR = 1.5  # a success that takes this much longer than the quickest has probably waited in a queue
+QUEUED_SHARED_STEP = 0.02  # replaces SHARED_STEP for such a success
+MAX_SHARED_WORKERS = 4  # the limit ends once it allows this many workers their full concurrency
+RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
+LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
+REJOIN_S = 30.0  # replaces LONGEST_WAIT_S once another worker has succeeded
+TIMEOUT_GAP_S = 2 * LONGEST_WAIT_S  # a longer time between two timeouts is no continuing overload
+
+
+class SharedLimit:
+    """Limits the requests that all workers together have in flight to an overloaded receiver.
+
+    A receiver may still work on requests that have timed out. If nothing succeeds, `limit` is therefore set low enough
+    for the receiver's queue to drain. Successes raise the limit gradually, until it ends and is None again.
+    """
+
+    def __init__(self, concurrency: int) -> None:
+        self.limit: float | None = None
+        self._concurrency = concurrency
+        self._room, self._counted_s = 0, -inf  # from the latest count of all workers' leases
+        self._leased, self._claimed_s = 0, inf  # the count at this worker's latest claim, and its time
+        self._gateway_timeouts = 0  # since the last success
+        self._timeouts_since_s = inf  # the first of the current series of timeouts, which a success ends
+        self._timed_out_s, self._timeout_s = -inf, 0.0  # the time and the duration of the latest timeout
+        self._duration_s = inf  # of the latest success
+        self._shortest_s = inf  # the shortest duration of a success under the limit
+
+    @property
+    def suspects_payloads(self) -> bool:
+        """Whether payloads that hang the receiver may be keeping the limit low. Other deliveries may then succeed."""
+        return self._timeouts_since_s < inf and (self.limit or inf) < self._concurrency
+
+    def cap(self, count: int, now_s: float) -> int:
+        """Lower `count` to the room that a recent count of all workers' leases has left."""
+        return min(count, self._room) if self.limit and now_s - self._counted_s < RECOUNT_S else count
+
+    def on_counted(self, leased: int, now_s: float, *, is_failing: bool) -> None:
+        """Record the number of all workers' leases. Call this before each claim while `limit` is set."""
+        # The timeouts of a worker with a broken network must not keep the others out.
+        is_overdue = now_s - self._claimed_s >= (LONGEST_WAIT_S if is_failing else REJOIN_S)
+        self._room, self._counted_s = max(int(self.limit or 0) - leased, int(is_overdue)), now_s
+        if self._room:
+            self._leased, self._claimed_s = leased, now_s
+
+    def on_failure(self, attempted: AttemptResult, began_s: float, now_s: float, *, saw_success: bool) -> None:
+        """Set the limit after a timeout. `saw_success` says that another request succeeded meanwhile."""
+        if attempted.ours:
+            return
+        is_timeout = attempted.code is Code.SEND_TIMEOUT
+        if attempted.may_be_gateway_timeout and now_s - began_s >= MIN_GATEWAY_TIMEOUT_S:
+            self._gateway_timeouts += 1
+            is_timeout = self._gateway_timeouts >= GATEWAY_TIMEOUTS
+        if is_timeout and not saw_success:
+            is_continued = began_s - self._timed_out_s < TIMEOUT_GAP_S
+            self._timeouts_since_s = min(self._timeouts_since_s, now_s) if is_continued else now_s
+            self._claimed_s, self._timed_out_s, self._timeout_s = now_s, now_s, now_s - began_s
+            # The receiver may have become slower, and only a success would show that.
+            duration_s = max(self._duration_s, (now_s - self._timeouts_since_s) / DURATION_AGING)
+            self.limit = max(1, self._estimate_limit(duration_s))
+
+    def on_success(self, duration_s: float) -> None:
+        """Raise the limit by a step. Ending it at once would overload the receiver again."""
+        self._gateway_timeouts, self._timeouts_since_s, self._duration_s = 0, inf, duration_s
+        if self.limit is None:
+            return
+        self._shortest_s = min(self._shortest_s, duration_s)
+        if duration_s > QUEUED_FACTOR * self._shortest_s:
+            self.limit += QUEUED_SHARED_STEP
+        else:
+            self.limit = max(self.limit + SHARED_STEP, self._leased + 1, self._estimate_limit(duration_s))
+        if self.limit >= MAX_SHARED_WORKERS * self._concurrency:
+            self.limit, self._shortest_s = None, inf
+
+    def _estimate_limit(self, duration_s: float) -> float:
+        """Return how many requests per timeout keep a receiver with one thread busy for DRAIN_LOAD of its time."""
+        return DRAIN_LOAD * self._timeout_s / max(duration_s, 0.001)
