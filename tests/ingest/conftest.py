@@ -33,4 +33,4 @@ async def service(access: Access) -> AsyncIterator[Service]:
 @pytest.fixture
 def long_lock_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a group wait for a locked stream long enough for the test to see it wait."""
-    monkeypatch.setattr(store, "GROUP_BEGINNING", store.BEGINNING)
+    monkeypatch.setattr(store, "BEGIN_GROUP", store.BEGIN_WITH_INDEX_PLANS)

@@ -21,7 +21,7 @@ from fleet import Device, as_owner, enrol, locked_stream, stored
 from postseal import limits
 from postseal.database.access import Access
 from postseal.database.exchange import Statement
-from postseal.database.transaction import BEGINNING, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
+from postseal.database.transaction import BEGIN_WITH_INDEX_PLANS, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
 from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
 from postseal.feed.polls import LongPolls
 from postseal.ingest import commit, store
@@ -160,7 +160,7 @@ def shorter(bound: LiteralString, from_: LiteralString) -> Generator[None]:
     changed = SET_BOUNDS_AND_PLANS.replace(f"'{bound}', '{from_}'", f"'{bound}', '150ms'")
     assert changed != SET_BOUNDS_AND_PLANS
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(store, "GROUP_BEGINNING", (BEGINNING[0], Statement(changed)()))
+        patched.setattr(store, "BEGIN_GROUP", (BEGIN_WITH_INDEX_PLANS[0], Statement(changed)()))
         yield
 
 

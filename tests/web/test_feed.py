@@ -114,7 +114,7 @@ def test_a_filter_costs_what_it_examines(project: Project, monkeypatch: pytest.M
 
 def test_a_later_position_is_not_visible_before_an_earlier_one(project: Project, monkeypatch: pytest.MonkeyPatch):
     """The first commit is held after it has taken its position. The second has to wait for it."""
-    monkeypatch.setattr(store, "GROUP_BEGINNING", store.BEGINNING)
+    monkeypatch.setattr(store, "BEGIN_GROUP", store.BEGIN_WITH_INDEX_PLANS)
     project.send(project.a, 1)
     closed = feed.FeedRange(feed.FeedKey(project.b.tenant, "apollo"), project.b.stream, 1, 4, is_closed=True)
     body = post_batch(project.a.token.reveal(), project.a.envelope(2))

@@ -36,7 +36,7 @@ CANCEL_GRACE_S = 0.5
 INTERRUPT_WAIT_S = 1.0
 """How long to wait for a task to notice that its socket was shut down."""
 INTERRUPT_STEPS = 50
-"""That wait has steps, so that a stall of the process cannot use it up."""
+"""INTERRUPT_WAIT_S is split into this many short waits, so that a stall of the process uses up only one of them."""
 
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
 # The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
@@ -97,10 +97,10 @@ class CommitWitness:
             raise Unavailable("the connection was given up during the commit")
 
 
-BEGINNING: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS_AND_PLANS)())
+BEGIN_WITH_INDEX_PLANS: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS_AND_PLANS)())
 """Begins a transaction with timeouts and with plans that use indexes."""
 COMMIT: Final = Statement("COMMIT")()
-_ANY_BEGINNING: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS)())
+_BEGIN_WITH_DEFAULT_PLANS: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS)())
 _ROLLBACK: Final = Statement("ROLLBACK")()
 _FIND_WRITES: Final = Statement("SELECT true WHERE pg_current_xact_id_if_assigned() IS NOT NULL")()
 # A fence needs no lock: after setting it, `postseal tenant move` waits for the transactions that began earlier.
@@ -117,7 +117,7 @@ class NotBegun(psycopg.OperationalError):
 
 
 @asynccontextmanager
-async def beginning(connection: Connection) -> AsyncGenerator[None]:
+async def first_round_trip(connection: Connection) -> AsyncGenerator[None]:
     """Wrap a transaction's first round trip, which must not write. Raises NotBegun if the primary is lost."""
     try:
         yield
@@ -157,7 +157,7 @@ async def may_write(connection: Connection) -> bool:
     Ending those sessions is not safe: their commits would become visible, and be acknowledged as duplicates.
     """
     if connection not in _admitted:
-        async with beginning(connection):
+        async with first_round_trip(connection):
             if await (await connection.execute(WAITS_FOR_STANDBY, prepare=False)).fetchone() == (True,):
                 return False
         _admitted.add(connection)
@@ -172,7 +172,7 @@ async def require_replicated(connection: Connection) -> None:
     """
     if connection in _replicated:
         return
-    async with beginning(connection):
+    async with first_round_trip(connection):
         if await (await connection.execute(HAS_STANDBY, prepare=False)).fetchone() == (True,):
             if not await may_write(connection):
                 raise Unavailable(NO_STANDBY)
@@ -192,8 +192,8 @@ async def in_transaction(
     with CommitWitness(connection) as witness:
         try:
             is_writable = await may_write(connection)
-            async with beginning(connection):
-                *_, last = await exchange(connection, [*_ANY_BEGINNING, *fence])
+            async with first_round_trip(connection):
+                *_, last = await exchange(connection, [*_BEGIN_WITH_DEFAULT_PLANS, *fence])
             if fence and last.rows:
                 raise TenantFenced
             result = await work(connection)
@@ -211,7 +211,7 @@ async def in_transaction(
 
 async def in_one_exchange(connection: Connection, calls: Sequence[Call], tenant: str | None = None) -> list[Result]:
     """Like `in_transaction`, but run `calls` in a single round trip. Any exception closes the connection."""
-    begin = [*BEGINNING, _REQUIRE_ACTIVE(tenant=tenant.encode())] if tenant else BEGINNING
+    begin = [*BEGIN_WITH_INDEX_PLANS, _REQUIRE_ACTIVE(tenant=tenant.encode())] if tenant else BEGIN_WITH_INDEX_PLANS
     with CommitWitness(connection) as witness:
         try:
             *results, committed = await exchange(connection, [*begin, *calls, COMMIT])

@@ -16,7 +16,7 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 from postseal.database import arrays, clock
 from postseal.database.exchange import Call, Statement
 from postseal.database.pool import Connection, Database
-from postseal.database.transaction import beginning, in_one_exchange
+from postseal.database.transaction import first_round_trip, in_one_exchange
 from postseal.errors import Reason, Refused
 from postseal.registry.authentication import BYTES_A_PERMIT
 from postseal.registry.feed import FeedKey
@@ -282,7 +282,7 @@ class FeedReader:
 
     async def _fetch(self, call: Call) -> list[tuple[Any, ...]]:
         async def read_feed(connection: Connection) -> list[tuple[Any, ...]]:
-            async with beginning(connection):  # A read can be repeated on another connection.
+            async with first_round_trip(connection):  # A read can be repeated on another connection.
                 return (await in_one_exchange(connection, [call], self._feed.tenant))[0].rows
 
         return await self._database.exchange(read_feed, tenant=self._feed.tenant)

@@ -123,7 +123,7 @@ class App:
         # Anonymous and refused requests can bypass the tenants' shares of the event loop. Delaying the response limits
         # them too, because a connection's next request starts only after it.
         if request.caller is None and request.scope["raw_path"] in PROBE_PATHS:
-            # A late probe restarts the process. Strangers can request these paths too, but not from a private address.
+            # A slow health check can get the process restarted, so checks from private addresses have their own queue.
             address = parse_address(request.peer)
             line = "public probes" if address and address.is_global else "private probes"
             await wait_in_line(f"probes of {peer_key(request.peer)}", line)

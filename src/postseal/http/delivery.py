@@ -59,7 +59,7 @@ MAX_BATCH_BYTES = 1024 * 1024
 SMALL_BATCH_BYTES = 64 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
-PERMIT_S = 0.000_125
+CPU_S_PER_PERMIT = 0.000_125
 """Processor time that costs one permit."""
 FIRST_POLL_S = 0.02
 LONGEST_POLL_S = 1.0
@@ -400,7 +400,7 @@ class SenderEndpoints:
         try:
             yield
         finally:
-            self._service.authenticator.charge_caller(caller, int((time.thread_time() - began_s) / PERMIT_S))
+            self._service.authenticator.charge_caller(caller, int((time.thread_time() - began_s) / CPU_S_PER_PERMIT))
 
 
 def _decode_deliveries(raw: bytes) -> NewDelivery | NewDeliveries:

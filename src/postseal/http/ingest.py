@@ -91,7 +91,7 @@ class EnvelopeEndpoints:
         for verdict in verdicts:
             if isinstance(verdict, Refusal):
                 self._refusals.note(verdict, request.caller, request.peer)
-            elif not is_key_proven:  # Anyone can send a duplicate.
+            elif not is_key_proven:  # A duplicate may be a replay, so it does not prove that the caller has the key.
                 is_key_proven = verdict.outcome is not Outcome.DUPLICATE
         if is_key_proven and request.caller:
             self._authenticator.on_key_proven(request.caller, request.peer)

@@ -27,7 +27,7 @@ from postseal.database.transaction import (
     Connection,
     NotBegun,
     abort,
-    beginning,
+    first_round_trip,
     has_ended,
     may_write,
     within_deadline,
@@ -172,7 +172,7 @@ class Committer:
                     verdicts = await connection.commit([entry for each in group for entry in each.entries])
                 except Unavailable as error:
                     _fail(group, error)
-                    await self._step_aside(connection)
+                    await self._reconnect(connection)
                     continue
                 for outcome, count in Counter(v.outcome for v in verdicts if isinstance(v, Receipt)).items():
                     self._metrics.envelopes[outcome].inc(count)
@@ -183,7 +183,7 @@ class Committer:
                     if not submission.verdicts.cancelled():
                         submission.verdicts.set_result(own)
 
-    async def _step_aside(self, connection: "CommitConnection") -> None:
+    async def _reconnect(self, connection: "CommitConnection") -> None:
         """Take no group while this connection cannot be opened and another one is open."""
         while not (connection.is_open or self._is_stopping) and any(each.is_open for each in self._connections):
             try:
@@ -287,7 +287,7 @@ class CommitConnection:
         if not entries and (problem := self._failures.describe()):
             raise Unavailable(problem)  # The empty group of a readiness probe writes no row, so it would succeed.
         self._skips_locked = time.monotonic() < self._skip_locked_until_s
-        # A process can freeze with a feed's lock just after the probe for stalled feeds. The next probe finds it.
+        # A process can freeze with a feed's lock just after `StalledFeeds` has checked. A second retry checks again.
         lock_retries = 1 if self._skips_locked else 2
         other_retries = 1
         while True:
@@ -349,7 +349,7 @@ class CommitConnection:
         if not await may_write(connection):
             raise Unavailable(NO_STANDBY)
         with CommitWitness(connection) as witness:
-            async with beginning(connection):
+            async with first_round_trip(connection):
                 group = await open_group(
                     connection, entries, default_retention_s=self._default_retention_s, skip_locked=self._skips_locked
                 )

@@ -56,7 +56,7 @@ from postseal.wire.payload import (
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
 BYTES_PER_EXTRA_PERMIT = 8192
-PERMIT_S = 0.000_5  # Processor time of one check of a large payload. Rounding down keeps ordinary payloads free.
+CPU_S_PER_PERMIT = 0.000_5  # The cost of checking a payload is rounded down, so ordinary payloads cost no extra permit.
 RESULT_PERMITS = 4  # A command's result needs a query of its own.
 UNKNOWN_KEY_PERMITS = 3
 """Extra cost of an envelope with an unknown key or kind: each one needs a query."""
@@ -219,7 +219,7 @@ class Inbox:
     async def _check_payload(
         self, caller: VerifiedIdentity, envelope: Envelope, unknown_kinds: set[str], run: Callable[..., Any]
     ) -> Entry:
-        """Continue with the route. `run` calls the checks whose cost the payload decides."""
+        """Check the route, key, signature and payload. `run` wraps the costly checks to charge their CPU time."""
         project = None
         try:
             claims: Claims = run(read_claims, envelope.payload)
@@ -263,7 +263,7 @@ class Inbox:
         try:
             return check(*arguments)
         finally:
-            if permits := int((time.thread_time() - began_s) / PERMIT_S):
+            if permits := int((time.thread_time() - began_s) / CPU_S_PER_PERMIT):
                 self.limiter.charge(caller_key(caller), permits)
 
     async def _find_signer(self, caller: VerifiedIdentity, project: str, keyid: str) -> Signer:

@@ -14,7 +14,7 @@ from msgspec import Struct
 from postseal.database import arrays, clock
 from postseal.database.exchange import Statement, exchange
 from postseal.database.transaction import (
-    BEGINNING,
+    BEGIN_WITH_INDEX_PLANS,
     COMMIT,
     LOCK_TIMEOUT,
     SET_BOUNDS_AND_PLANS,
@@ -148,7 +148,7 @@ GROUP_LOCK_TIMEOUT: LiteralString = "200ms"
 GROUP_BOUNDS: LiteralString = SET_BOUNDS_AND_PLANS.replace(
     f"'lock_timeout', '{LOCK_TIMEOUT}'", f"'lock_timeout', '{GROUP_LOCK_TIMEOUT}'"
 )
-GROUP_BEGINNING = (BEGINNING[0], Statement(GROUP_BOUNDS)())
+BEGIN_GROUP = (BEGIN_WITH_INDEX_PLANS[0], Statement(GROUP_BOUNDS)())
 
 _LOCK_STREAMS = Statement(LOCK_STREAMS)
 _LOCK_FREE_STREAMS = Statement(f"{LOCK_STREAMS} SKIP LOCKED")
@@ -170,12 +170,12 @@ async def open_group(
     refused = list({entry.caller.tenant for entry in entries if isinstance(entry, AuditOnly)})
     read_fences = [_READ_FENCES(tenants=arrays.texts(refused))] if refused else []
     if not arrivals:
-        _, _, *fences = await exchange(connection, [*BEGINNING, *read_fences])
+        _, _, *fences = await exchange(connection, [*BEGIN_WITH_INDEX_PLANS, *read_fences])
         group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
         return group
     streams = list({each.stream for each in arrivals})
     keys = list({(each.stream.tenant, each.keyid) for each in arrivals})
-    begin, lock_streams = (BEGINNING, _LOCK_FREE_STREAMS) if skip_locked else (GROUP_BEGINNING, _LOCK_STREAMS)
+    begin, lock_streams = (BEGIN_WITH_INDEX_PLANS, _LOCK_FREE_STREAMS) if skip_locked else (BEGIN_GROUP, _LOCK_STREAMS)
     lock = lock_streams(
         tenants=arrays.texts([key.tenant for key in streams]),
         streams=arrays.int8s([key.stream for key in streams]),

@@ -1,7 +1,7 @@
 """Administrative operations, each defined once for the HTTP API and the command line.
 
     @operation("POST", "/v1/admin/holds", command="hold place TENANT HOLD", status=201)
-    async def place_hold(operator: Operator, request: NewHold) -> PlacedHold: ...
+    async def place_hold(operator: Operator, request: NewHold) -> ChangedHold: ...
 
 Calling an operation validates the request, starts a transaction, authorises the operator and runs the function.
 Projects that the request names in `project` or `projects` must be the operator's. A request that names none needs an

@@ -28,7 +28,7 @@ from postseal.registry.operation import (
 from postseal.settings import MAX_RETENTION_DAYS
 
 MAX_HOLDS: Final = 100
-"""Per tenant. Concurrent requests can exceed it by a few, because an exclusive lock would wait for redrives."""
+"""Per tenant, and approximate. An exact limit needs an exclusive lock, which would wait for running redrives."""
 
 Days = Annotated[int, Meta(ge=1, le=MAX_RETENTION_DAYS)]
 
