@@ -1,1 +1,1 @@
-"""The HTTP surface: parse a request, call one flow, map its result to a status (protocol section 10)."""
+"""The HTTP API: parses a request, calls the service, and maps the result to a status (protocol section 10)."""

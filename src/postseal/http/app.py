@@ -38,7 +38,7 @@ from postseal.service.compose import Service
 from postseal.tasks import SharedTask
 
 DISCONNECT_PERMITS = 50
-"""Rate limit cost of a disconnect. A cancelled handler is not charged for its work, and may cost a connection."""
+"""Rate limit cost of a disconnect. A cancelled handler is not charged, and may close a database connection."""
 
 OPENMETRICS = "application/openmetrics-text"
 CACHE_S = 1.0
@@ -94,7 +94,7 @@ class App:
 
         with ExitStack() as stack:
             request.on_authenticated.append(open_span)
-            stack.callback(request.on_authenticated.clear)  # A reference cycle would keep the body.
+            stack.callback(request.on_authenticated.clear)  # A reference cycle would keep the body in memory.
             response = await self._respond(request)
             error = str(response.status) if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR else None
             tracing.describe({"http.response.status_code": response.status}, error=error)
@@ -120,8 +120,8 @@ class App:
             request.release()
         if delay_s:
             await asyncio.sleep(delay_s)
-        # Anonymous and refused requests can bypass the tenants' shares of the event loop. Delaying the response limits
-        # them too, because a connection's next request starts only after it.
+        # Anonymous and refused requests can bypass the tenants' shares of the event loop. Queueing their responses
+        # limits them too, because a connection's next request starts only after the previous response.
         if request.caller is None and request.scope["raw_path"] in PROBE_PATHS:
             # A slow health check can get the process restarted, so checks from private addresses have their own queue.
             address = parse_address(request.peer)
@@ -137,11 +137,12 @@ class App:
 
     async def respond_invalid(self, request: Request, error: InvalidRequest) -> Response:
         """Refuse a request with valid headers and invalid chunks. The audit event needs its caller and project."""
-        if self._is_console:  # Only its handlers can find the session. They change nothing without a complete body.
+        if self._is_console:
+            # Only the console's handlers can find the session. They change nothing without a complete body.
             if (response := await self.respond(request)).status >= HTTPStatus.BAD_REQUEST:
                 return response
         elif request.credential:
-            with suppress(Exception):  # The response is the same if either is unknown.
+            with suppress(Exception):  # An unknown caller or path does not change the response.
                 request.caller = await self._authenticator.identify(request.peer, request.credential)
                 self._match(request)
         return self.refuse(request, error)

@@ -159,7 +159,7 @@ class SenderEndpoints:
         self._refusals = refusals
         # Decoded data can take thirty times the memory of its JSON, so a batch waits before it is decoded.
         self._batches = Shares(POOL_SIZE // TENANT_SHARES, wait_s=POOL_WAIT_S)
-        # Small batches need little memory, so enough of them may proceed to fill the commit groups.
+        # Small batches need little memory, so their limit is high enough to fill a tenant's commit groups.
         self._small_batches = Shares(MAX_GROUPS * GROUP_ITEMS // MAX_ENQUEUED, wait_s=POOL_WAIT_S)
 
     def routes(self, router: Router) -> list[Route]:
@@ -348,7 +348,7 @@ class SenderEndpoints:
     async def _enqueue(
         self, caller: VerifiedIdentity, project: str, requests: list[DeliveryRequest]
     ) -> list[Enqueued | NotEnqueued]:
-        """A new delivery is charged only for its size. `max_pending` and the group commit limit the number."""
+        """Enqueue, and refund the fixed cost of new deliveries: `max_pending` and group commit limit their rate."""
         results = await self._outbox.enqueue(caller.tenant, project, requests, caller.account)
         if new := sum(isinstance(result, Enqueued) and result.new for result in results):
             self._service.authenticator.refund_caller(caller, CALL_PERMITS + new)

@@ -217,8 +217,8 @@ class DeviceEndpoints:
         public_key, proof = decode_base64url(body.public_key, "publicKey"), decode_base64url(body.proof, "proof")
         digest, name = code_hash(body.code), body.device or None
         tenant = await enrolment.find_tenant(self._service.admin, body.code, public_key, proof, name)
-        # A valid proof costs a transaction, and a reused code also writes rows. So every attempt is charged first, and
-        # refunded only after an outage or the first use of a code.
+        # A valid proof costs a transaction, and a reused code also writes rows. So every attempt takes one of the
+        # peer's permits first. The permit is refunded only after an outage or the first use of a code.
         charged = await authenticator.charge(request.peer, proven=digest.hex() if digest and tenant else "")
         try:
             enrolled = await enrolment.enrol(

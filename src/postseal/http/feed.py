@@ -225,7 +225,7 @@ class FeedEndpoints:
             return page
         with waiting.register(feed, page.next, request.caller) as waiter:
             while waiter.may_wait and not page.items and page.next == page.head:
-                # A commit wakes the readers of all partitions, which may share one credential and its permits.
+                # A commit wakes the readers of all partitions. They may share a credential: slow down near its limit.
                 readers = selection.partitions if authenticator.has_few_permits(request.caller) else 1
                 await asyncio.sleep(min(REREAD_S * readers, deadline_s - time.monotonic()))
                 if not await request.wait_for_more(waiter, deadline_s):
@@ -233,7 +233,7 @@ class FeedEndpoints:
                 try:
                     authenticator.take_permits(request.caller, CALL_PERMITS)
                 except RateLimited:
-                    break  # The empty page tells the reader how far the search has come.
+                    break  # Return the empty page instead of 429, because its `next` saves the progress of the scan.
                 if on_wake:
                     await on_wake()
                 page = await read(page.next, page.check)

@@ -1,10 +1,10 @@
 """Consumes batches of envelopes from NATS JetStream.
 
-Each message becomes a request to the batch endpoint, so the checks, their order, the limits and the audit are HTTP's.
+Each message becomes a request to the batch endpoint, so it gets the same checks, limits and audit as over HTTP.
 Dropping a message loses nothing, because a device keeps its events until it has their verdicts.
 
-All tenants share one queue, so the consumer never waits for a tenant: it refuses the batches that exceed its share.
-The broker drops a flood that is too fast for that, because it limits the backlog of each tenant's subject.
+All tenants share one queue, so the consumer never waits for a tenant. It refuses batches over the tenant's share.
+If batches arrive faster than the consumer can refuse them, the broker drops them: it limits each tenant's backlog.
 """
 
 # The client library leaves some parameters untyped.
@@ -44,11 +44,12 @@ if TYPE_CHECKING:
 STREAM, CONSUMER = "POSTSEAL_ENVELOPES", "postseal"
 PULL_SUBJECT = f"$JS.API.CONSUMER.MSG.NEXT.{STREAM}.{CONSUMER}"
 PULL_EXPIRED = "408"
-PEER = "nats"  # The broker does not name publishers, so they share one peer limit.
+PEER = "nats"  # The broker does not identify publishers, so they all share one peer's rate limit.
 LOOKING_UP = "new credentials"  # Stands in for the tenant while a batch's credential is looked up.
 MAX_MESSAGE_BYTES = MAX_BATCH_BYTES + 16_384  # with room for the credential
 MAX_STREAM_BYTES = 256 << 20
-MAX_TENANT_MESSAGES = 1024  # Exceeds a tenant's share of a process, because a refusal is quicker than a timeout.
+MAX_TENANT_MESSAGES = 1024
+"""More than a process takes from one tenant. A device learns of a refusal at once, but of a drop only by a timeout."""
 MAX_AGE_S = 600
 DUPLICATE_WINDOW_S = 0.1  # The broker's minimum. It keeps every `Nats-Msg-Id` of the window in memory.
 PULL_MESSAGES = 32  # The broker disconnects a client for which it buffers 64 MiB.
@@ -99,8 +100,8 @@ class NatsConsumer:
             await asyncio.sleep(RETRY_S)
 
     async def _consume(self, client: "Client") -> None:
-        # The library's `fetch` would take a publisher's Status header for the broker's. It also needs a pass of the
-        # event loop for each message, so a busy tenant would set the pace of the whole queue.
+        # The library's `fetch` is not used. It would mistake a publisher's Status header for the broker's. It also
+        # needs a pass of the event loop for each message, so a busy tenant would slow down the whole queue.
         pull = msgspec.json.encode({"batch": PULL_MESSAGES, "expires": round(CHECK_EVERY_S * 1e9)})
         inbox, arrived = client.new_inbox(), asyncio.Queue["Msg"]()
         try:
@@ -171,15 +172,15 @@ class NatsConsumer:
     async def _respond_within_share(self, request: Request, size_bytes: int) -> Response:
         authenticator, credential = self._authenticator, request.credential
         try:
-            # Invalid credentials keep their bytes while they wait for the peer limit. Without this lookup, a new valid
-            # credential would compete with them for memory.
+            # Batches without a known tenant share one memory limit, which invalid credentials can fill while they wait
+            # for the peer's rate limit. So find the tenant of a new credential first.
             if not authenticator.recall_tenant(credential):
                 with self._reserve(LOOKING_UP, size_bytes):
                     await authenticator.look_up(credential)
             tenant = authenticator.recall_tenant(credential)
             with self._reserve(tenant, size_bytes):
                 async with self._running.permit(tenant):
-                    # Other tenants' batches may be in the backlog, and refusing a flood is faster than processing it.
+                    # A flooding tenant waits until the backlog is read, because other tenants' batches may be in it.
                     if tenant and self._used_bytes[tenant] > RUNNING_BATCHES * size_bytes:
                         await wait_until_set(self._caught_up, POOL_WAIT_S)
                     return await self._app.respond(request)
@@ -213,7 +214,7 @@ async def ensure_consumer(client: "Client") -> None:
     """Create the stream and the consumer if missing. Existing ones keep their configuration, except for `required`.
 
     Without `no_ack`, the broker would acknowledge to a subject that the publisher chooses, ignoring permissions.
-    Its own API would take that message for a request, for example to purge a tenant's deliveries.
+    The publisher could choose a subject of the JetStream API, for example to purge a tenant's deliveries.
     """
     from nats.js import api, errors  # noqa: PLC0415 - the library is optional
 

@@ -18,7 +18,7 @@ SHARES = 8
 MAX_NONCE_BYTES = 64
 MIN_SHARE_BYTES = 2 * 1024 * 1024  # Twice the largest body.
 UNCOUNTED_BYTES = 16 * 1024
-"""Anonymous bodies with at most this limit bypass the budget, so that a flood cannot block enrolment or sign-in."""
+"""Anonymous bodies bypass the budget if `max_bytes` is at most this. So a flood cannot block enrolment or sign-in."""
 CONTAINER_BYTES = 200  # The memory of a decoded array or object.
 ITEM_BYTES = 64  # The memory of any other decoded value.
 MIN_DECODED_BODIES = 4  # A caller has room for this many decoded bodies, however many values they have.
@@ -90,7 +90,7 @@ class BodyBudget:
         total, share = self._limit_bytes, self._share_bytes
         if caller is None:
             return {"all anonymous": total, f"peer {peer_key(peer)}": share}
-        # A stolen credential can fill several of its device's limit sets. All of them together must leave room.
+        # Each of a device's LIMIT_SETS has its own limit. Together they must not fill the tenant's share.
         own = max(share // (LIMIT_SETS + 1), MIN_SHARE_BYTES // 2) if caller.device else share * 3 // 4
         return {"all authenticated": total, caller.tenant: share, caller_key(caller): own}
 
@@ -152,7 +152,7 @@ class Request:
         self._timeout: asyncio.Timeout | None = None  # Set while the body is arriving.
         self.limits: dict[str, int] = {}
         self.reserved_bytes = self.declared_bytes = 0
-        self._decoded: tuple[dict[str, int], int] | None = None  # The limits and the size of that reservation.
+        self._decoded: tuple[dict[str, int], int] | None = None  # The limits and the size from `reserve_decoded`.
         self.is_encoded = False
         self.nonce = b""
         authorizations: list[bytes] = []
@@ -212,7 +212,7 @@ class Request:
             async with timeout as self._timeout:
                 return await self._read_into(body, max_bytes)
         except TimeoutError:
-            if timeout.when() != self.deadline:  # See `evict`.
+            if timeout.when() != self.deadline:  # `evict` has made the timeout expire early.
                 raise _no_room() from None
             raise BodyRefused(Reason.REQUEST_TIMEOUT, "The body did not arrive in time.", bytes(body)) from None
         finally:
@@ -222,7 +222,7 @@ class Request:
     async def reserve_decoded(self, body: bytes) -> None:
         """Wait for room to decode a JSON body, whose values can take forty times its size. Raises Unavailable.
 
-        Decoded values have shares of their own, so they keep no other body from being read.
+        Decoded values count against separate limits, so they never prevent another body from being read.
         """
         size_bytes = CONTAINER_BYTES * (body.count(b"[") + body.count(b"{")) + ITEM_BYTES * body.count(b",")
         if size_bytes <= UNCOUNTED_BYTES:

@@ -54,7 +54,7 @@ LISTED_NAME_BYTES: Final = 80  # with quotes and indentation
 DATA_EXPANSION: Final = 4
 """Escapes and white space may make `data` this many times as long as the largest payload."""
 MAX_PARAMETERS: Final = 64
-QUOTED_PARAMETER: Final = re.compile(r"[A-Za-z_-]{1,24}")  # Any other name may be a misplaced secret.
+QUOTED_PARAMETER: Final = re.compile(r"[A-Za-z_-]{1,24}")  # Errors quote no other name: it may be a misplaced secret.
 SIGNATURE_REASONS: Final = (Reason.KEY_UNKNOWN, Reason.SIGNATURE_INVALID, Reason.KEY_REVOKED, Reason.KEY_RETIRED)
 PATH_TYPES: Final[dict[str, Any]] = {
     "keyid": Keyid,
@@ -236,14 +236,14 @@ class Router:
         raw = await request.read_body(body.content.media_type, body.max_bytes)
         if not request.declared_bytes:
             self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
-        if request.deadline is not None:  # Many bodies can arrive at once.
+        if request.deadline is not None:  # Many awaited bodies can arrive at once, so queue for the event loop again.
             await share.begin()
         if request.deadline is not None or not request.declared_bytes:
             self.authenticator.require_no_debt(caller)
         await request.reserve_decoded(raw)
         decoded = body.decode(raw)
         signer = await authenticate()  # The credential may have been revoked while the body arrived.
-        if caller.role is Role.OPERATOR:  # A shared verification resumes many requests at once.
+        if caller.role is Role.OPERATOR:  # Requests that shared one uncached verification all resume at once.
             await share.pause_if_busy()
         return ApiRequest(caller, request.peer, path, query, headers, decoded, signer, authenticate)
 
@@ -300,7 +300,8 @@ def _outline_decoder(schema: type[Struct]) -> msgspec.json.Decoder[Any]:
 def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
     """Decode JSON. Raises Refused with a detail that mentions `name` and never quotes the input."""
     try:
-        # msgspec validates every item before it checks a list's length, and every occurrence of a repeated member.
+        # Give a large body a cheap first pass. Otherwise msgspec would validate every item of a list that is too long,
+        # and every occurrence of a repeated member.
         if len(raw) > MAX_BODY_BYTES and isinstance(schema, msgspec.StructMeta):
             raw = msgspec.json.encode(_outline_decoder(schema).decode(raw))
         return _decoder(schema).decode(raw)
@@ -314,7 +315,7 @@ def check_raw_data(raw: bytes, max_payload_bytes: int) -> None:
     """Raise Refused if JSON cannot fit into a payload. Decoding a megabyte of brackets would take most of a second."""
     if len(raw) > DATA_EXPANSION * max_payload_bytes:
         raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {DATA_EXPANSION * max_payload_bytes} bytes")
-    # The canonical form keeps all of these characters, inside strings too.
+    # Canonical JSON keeps all of these characters, even in strings, so their count is a lower bound of its size.
     if len(raw) - len(raw.translate(None, b"[]{}:,")) > max_payload_bytes:
         raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {max_payload_bytes} bytes: send less data")
 
@@ -336,7 +337,7 @@ def _read_path(request: Request) -> dict[str, str]:
 
 def _read_query(request: Request, schema: type[Q], role: Role) -> Q:
     text = request.scope["query_string"]
-    # A device's reads have no filter to lose, and its program may be newer than the service.
+    # A device may be newer than the service, and its reads have no filters, so their unknown parameters are ignored.
     is_strict = role is not Role.DEVICE or request.scope["method"] == "POST"
     return _parse_query(text, schema, is_strict=is_strict) if text else _empty_query(schema)
 
@@ -356,7 +357,7 @@ def _parse_query(text: bytes, schema: type[Q], *, is_strict: bool) -> Q:
         valid = ", ".join(schema.__struct_encode_fields__) or "none"
         raise Refused(Reason.REQUEST_INVALID, f"Unknown query parameter{named}. This request takes: {valid}.")
     values = _single_values(schema, parameters.getlist)
-    if "" in values.values():  # An empty filter or cursor is the same as none, unless it is a number.
+    if "" in values.values():  # An empty optional parameter counts as absent, unless its type is an integer.
         fields = fields_of(schema).values()
         optional = {each.json_name for each in fields if each.default is None and not isinstance(each.type, IntType)}
         values = {name: value for name, value in values.items() if value or name not in optional}
@@ -408,7 +409,7 @@ def operation_routes(service: Service, router: Router) -> list[Route]:
 def _without_path_fields(operation: Operation[Any, Any]) -> type[Struct]:
     """Derive the type of the query or the body."""
     fields = [
-        # A body omits an optional member. A null is more likely a client's bug, and would widen a bulk change.
+        # An optional member may be absent, but not null. A null is probably a bug, and would widen a bulk change.
         (field.name, _without_none(field.annotation), msgspec.field(name=field.json_name, default_factory=NoneType))
         if operation.method == "POST" and field.default is None and not field.null_option
         else (field.name, field.annotation, msgspec.field(name=field.json_name, default=field.default))

@@ -1,9 +1,9 @@
 """Serves HTTP on uvicorn, with the connection limits that make the service safe without a reverse proxy.
 
 `listening` runs the server. A `Connection` sits between the socket and uvicorn's protocol and uses only the asyncio and
-ASGI interfaces. It passes on one request at a time, parses costly input in rounds, rejects oversized and ambiguous
-requests, closes connections of slow clients, and cancels the handler when the client disconnects. Body sizes are
-limited in `request.py`.
+ASGI interfaces. It passes on one request at a time, rejects oversized and ambiguous requests, closes connections of
+slow clients, and cancels the handler when the client disconnects. It parses input in *rounds* of STEPS_PER_ROUND steps,
+and lets other connections run between rounds. `request.py` limits body sizes, and holds the bodies' memory budget.
 """
 
 import asyncio
@@ -50,22 +50,22 @@ CANCEL_S = 1.0  # For handlers that are cancelled after the grace period.
 ACCEPT_RETRY_S = 1.0
 ACCEPT_PAUSE_S = 0.002
 
-MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
+MAX_HEAD_BYTES = 16 * 1024  # For the request line, the headers and all chunk extensions together.
 MAX_HEADERS = 64
-MAX_PATH_ESCAPES = 16  # No route has any, and uvicorn takes long to decode them.
+MAX_PATH_ESCAPES = 16  # No route has percent escapes, and uvicorn is slow to decode them.
 MAX_LENGTH_DIGITS = 20  # httptools allows any number of leading zeros, but `int` does not.
 MAX_CHUNKS = 2048
-STEPS_PER_ROUND = 32  # A read, a chunk's size and its data are one step each. Even a small step costs time.
-HEAD_BYTES_PER_STEP = 64  # Decoding a path, cookies or proxy hops takes long for their size.
+STEPS_PER_ROUND = 32  # A socket read, a chunk's size line and a chunk's data are one step each, however small.
+HEAD_BYTES_PER_STEP = 64  # Headers count by size, because paths, cookies and proxy hops are slow to decode.
 MAX_PIPELINED_BYTES = 64 * 1024
 READ_BYTES = 256 * 1024
-READ_AHEAD_BYTES = 16 * 1024 * 1024  # Divided among the connections, for bodies that are not in the budget yet.
-MIN_READ_AHEAD_BYTES = 16 * 1024  # Must exceed the line ends of MAX_CHUNKS chunks, which are never reserved.
+READ_AHEAD_BYTES = 16 * 1024 * 1024  # Body bytes that all connections may read before handlers reserve memory.
+MIN_READ_AHEAD_BYTES = 16 * 1024  # Must exceed 2 * MAX_CHUNKS: the CRLF after each chunk uses up read-ahead.
 MAX_UNREAD = 128  # Connections per process with an unread response.
 MAX_UNREAD_BYTES = 128 * 1024 * 1024  # The size of their responses. A single response may be larger.
 MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
 SHARES = 16  # A peer, a tenant or all anonymous clients may keep 1/SHARES of the connections of a full process.
-SAMPLED_CONNECTIONS = 32  # Enough to find a caller that has a large part of an owner's connections.
+SAMPLED_CONNECTIONS = 32  # Enough to find a caller that has a large part of a peer's or a tenant's connections.
 WRITE_BUFFER_BYTES = 16 * 1024
 WRITE_PART_BYTES = 64 * 1024
 IDLE_S = 20
@@ -224,7 +224,7 @@ def _max_connections(settings: Settings) -> int:
 
 
 class _Owners:
-    """Connections by peer or by tenant, oldest first."""
+    """Connections grouped by their owner, which is a peer or a tenant. Each group is ordered oldest first."""
 
     def __init__(self, max_connections: int) -> None:
         self._share = max_connections // SHARES
@@ -250,22 +250,22 @@ class _Owners:
         most = max(self._connections.values(), key=len)
         return next(iter(most if len(most) * SHARES > len(self._owners) else self._owners))
 
-    def find_greedy(self, owner: str) -> "Connection | None":
-        """Return a connection of the largest owner's largest user, if that owner has far more than `owner`."""
+    def find_over_share(self, owner: str) -> "Connection | None":
+        """Return a connection of the largest owner, if it exceeds its share and has over twice as many as `owner`."""
         most = max(self._connections.values(), key=len)
-        is_greedy = len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1))
+        is_over = len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1))
         stride = 1 + len(most) // SAMPLED_CONNECTIONS
         # The candidates are a sample, newest first.
-        return _find_largest_user(dict.fromkeys(list(most)[::-stride], 1)) if is_greedy else None
+        return _find_in_largest_group(dict.fromkeys(list(most)[::-stride], 1)) if is_over else None
 
 
-def _find_largest_user(rivals: Mapping["Connection", int]) -> "Connection":
-    """Return the first connection of the tenant that uses the most, and within it of the caller, then of the peer."""
+def _find_in_largest_group(amounts: Mapping["Connection", int]) -> "Connection":
+    """Find the tenant with the largest total, then its largest caller and peer. Return their first connection."""
     used = Counter[tuple[str | None, ...]]()
-    for rival, amount in rivals.items():
-        for name in rival.users:
+    for connection, amount in amounts.items():
+        for name in connection.groups:
             used[name] += amount
-    return max(rivals, key=lambda each: [used[name] for name in each.users])
+    return max(amounts, key=lambda each: [used[name] for name in each.groups])
 
 
 class Guard:
@@ -295,8 +295,8 @@ class Guard:
         victim = (
             self.anonymous.find_oldest()
             or (idle if time.monotonic() - since_s >= EVICTABLE_S else None)
-            or self.by_peer.find_greedy(network)
-            or self.by_tenant.find_greedy(UNKNOWN_TENANT)
+            or self.by_peer.find_over_share(network)
+            or self.by_tenant.find_over_share(UNKNOWN_TENANT)
         )
         if victim:
             self.discard(victim)
@@ -315,10 +315,12 @@ class Guard:
         self.limit_unread()
 
     def limit_unread(self) -> None:
-        """Close the oldest connections of the largest users, until the unread responses are within both limits."""
+        """Close connections until the unread responses are within MAX_UNREAD and MAX_UNREAD_BYTES."""
         sizes = {each: max(each.response_bytes, MAX_UNREAD_BYTES // MAX_UNREAD) for each in self.unread}
         while len(sizes) > 1 and sum(sizes.values()) > MAX_UNREAD_BYTES:
-            oldest = _find_largest_user({each: size for each, size in sizes.items() if each.tenant is None} or sizes)
+            oldest = _find_in_largest_group(
+                {each: size for each, size in sizes.items() if each.tenant is None} or sizes
+            )
             del sizes[oldest]
             self.unread.pop(oldest).cancel()
             oldest.transport.abort()
@@ -418,7 +420,7 @@ class _Framing:
 
 
 class Connection(asyncio.BufferedProtocol):
-    """A protocol to the socket, and a transport to uvicorn. `options` are uvicorn's protocol arguments."""
+    """Acts as the socket's asyncio protocol and as uvicorn's transport. `options` go to uvicorn's protocol."""
 
     def __init__(self, guard: Guard, **options: Any) -> None:
         self._guard = guard
@@ -494,7 +496,7 @@ class Connection(asyncio.BufferedProtocol):
         """Parse one round of input. A request's first round starts immediately, and is enough for most requests."""
         if self._buffer and not self._framing.is_complete:
             self._forward()
-        # A pause for input that no handler reads would hide a disconnect for the duration of a long poll.
+        # Discard excess input that no handler reads. Pausing the socket would hide a disconnect during a long poll.
         if (self._framing.is_complete and len(self._buffer) > MAX_PIPELINED_BYTES) or (
             self._framing.is_body_ignored and self._readable_bytes() <= 0
         ):
@@ -506,7 +508,7 @@ class Connection(asyncio.BufferedProtocol):
         self._update_reading()
 
     def _readable_bytes(self) -> int:
-        """Return how much may be read now. The read-ahead grows with the part of the body that is in the budget."""
+        """Return how many bytes may be read now. The read-ahead grows as the handler reserves memory for the body."""
         if self._framing.is_complete or self._is_discarding or self._is_closed:
             return READ_BYTES
         reserved = self._handler[1].reserved_bytes if self._handler else 0
@@ -529,7 +531,7 @@ class Connection(asyncio.BufferedProtocol):
     async def _receive(self, receive: Receive) -> Message:
         self._require_valid_framing()
         self._has_body_reader = True
-        self._update_reading()  # The handler has reserved the previous part.
+        self._update_reading()  # The handler has reserved memory for the previous part, so more may be read.
         return await receive()
 
     async def _parse_next_round(self) -> None:
@@ -543,7 +545,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._framing.error:
             self._is_discarding = True
             if self._handler and not (self._handler[1].caller or self._has_body_reader):
-                # The audit event needs the caller. The handler gets the error once it has one, or reads the body.
+                # The audit event needs the caller, so raise the error after authentication, or when the body is read.
                 self._handler[1].on_authenticated.append(lambda _caller: self._require_valid_framing())
                 return
             if self._handler or not self._framing.has_head:
@@ -576,7 +578,7 @@ class Connection(asyncio.BufferedProtocol):
         self._handler = cast("asyncio.Task[Any]", asyncio.current_task(self._loop)), request
         try:
             response = await (app.respond_invalid(request, error) if error else app.respond(request))
-            if request.tenant is None:  # A proxy uses one connection for several clients.
+            if request.tenant is None:  # The previous tenant no longer applies: a proxy shares connections.
                 self._set_tenant(None)
             await self._send(send, response)
         except asyncio.CancelledError:
@@ -601,7 +603,7 @@ class Connection(asyncio.BufferedProtocol):
         self.tenant = tenant
         caller = tenant and self._handler and self._handler[1].caller
         key = caller_key(caller) if caller else None
-        self.users = (tenant,), (tenant, key), (tenant, key, self.network)
+        self.groups = (tenant,), (tenant, key), (tenant, key, self.network)
         self._guard.by_tenant.assign(self, tenant or UNKNOWN_TENANT)
         if tenant is None:
             self._guard.anonymous.assign(self, self.network)
@@ -686,7 +688,7 @@ class Connection(asyncio.BufferedProtocol):
         return self._is_closed or self.transport.is_closing()
 
     def pause_reading(self) -> None:
-        """Do nothing. uvicorn would also pause after a complete request, which hides a disconnect."""
+        """Ignore uvicorn's request. It also pauses after a complete request, which would hide a disconnect."""
 
     def resume_reading(self) -> None:
         """Do nothing, because `_update_reading` decides."""
