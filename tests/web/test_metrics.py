@@ -43,7 +43,7 @@ LOG_LINES_PER_S = 2
 def no_caching(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable caching so that each scrape reads the database."""
     monkeypatch.setattr(app, "CACHE_S", 0.0)
-    monkeypatch.setattr("postseal.service.status.BACKLOG_FOR_S", 0.0)
+    monkeypatch.setattr("postseal.service.status.BACKLOG_EVERY_S", 0.0)
 
 
 @pytest.fixture
@@ -257,7 +257,7 @@ def test_output_is_cached(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.anyio
 async def test_a_caller_that_leaves_does_not_cancel_the_scrape(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cancelled read counted as the latest, so a stranger could keep the backlog gauges from changing."""
-    monkeypatch.setattr(status, "BACKLOG_FOR_S", 1000.0)
+    monkeypatch.setattr(status, "BACKLOG_EVERY_S", 1000.0)
     monkeypatch.setattr(status, "BACKLOG_DEADLINE_S", 30.0)
     is_reading, may_end = asyncio.Event(), asyncio.Event()
 

@@ -1,1 +1,1 @@
-"""The composition root, and the status of a running process."""
+"""Builds the service and the worker from their components, and reports the status of a running process."""

@@ -38,9 +38,9 @@ from postseal.settings import Settings
 from postseal.tasks import SharedTask, repeating
 
 SAMPLE_EVERY_S = 1.0
-BACKLOG_FOR_S = 15.0
-PROCESS_FOR_S = 15.0
-"""Reading /proc takes tens of milliseconds on a busy machine, during which no request is served."""
+BACKLOG_EVERY_S = 15.0
+PROCESS_EVERY_S = 15.0
+"""The interval is long because reading /proc takes tens of milliseconds on a busy machine, and blocks requests."""
 BACKLOG_DEADLINE_S = 2.0
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.status")
@@ -61,7 +61,7 @@ Gauges = dict[str, Any]
 
 LIMIT_TIME: LiteralString = "SET LOCAL statement_timeout = '1s'"
 
-# Cursors have no index, so that their updates stay heap-only. Scanning 200,000 streams takes about 0.1 s.
+# This scans the table, because an index on the cursors would prevent HOT updates. 200,000 streams take about 0.1 s.
 READ_GAPS: LiteralString = """
 SELECT count(*) AS streams,
        count(*) FILTER (WHERE above <> '') AS streams_with_gaps,
@@ -239,10 +239,10 @@ class Sampler:
         self._sample_process()
 
     async def sample_backlog(self) -> None:
-        """Update the backlog gauges, at most once per BACKLOG_FOR_S. After a failure they keep their values."""
+        """Update the backlog gauges, at most once per BACKLOG_EVERY_S. After a failure they keep their values."""
         async with self._reading:
             now_s = time.monotonic()
-            if now_s - self._read_at_s < BACKLOG_FOR_S:
+            if now_s - self._read_at_s < BACKLOG_EVERY_S:
                 return
             self._read_at_s = now_s
             try:
@@ -298,13 +298,13 @@ class Sampler:
 
     def _sample_process(self) -> None:
         now_s = time.monotonic()
-        if now_s - self._process_at_s < PROCESS_FOR_S:
+        if now_s - self._process_at_s < PROCESS_EVERY_S:
             return
         self._process_at_s = now_s
         # Empty on systems without /proc.
         known = {sample.name: sample.value for family in self._process.collect() for sample in family.samples}
         metrics = self.metrics
-        if "process_cpu_seconds_total" in known:  # It is also missing while descriptors have run out.
+        if "process_cpu_seconds_total" in known:  # Also missing if the process is out of file descriptors.
             self._advance(metrics.cpu_seconds, known["process_cpu_seconds_total"])
         metrics.processes.set(1)
         metrics.resident_bytes.set(known.get("process_resident_memory_bytes", 0))
@@ -320,7 +320,7 @@ class Sampler:
 
 @asynccontextmanager
 async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
-    """Sample every second and on exit, so that a scrape of any process sees recent values of this one."""
+    """Sample every second and on exit, so that the metrics are recent even if another process serves the scrape."""
 
     async def sample() -> None:
         with logging_errors("not_sampled"):
@@ -334,7 +334,7 @@ async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
 PROBE_DEADLINE_S = 3.0
 PROBE_CACHE_S = 1.0
 SPACE_EVERY_S = 60.0
-"""How often a ready process checks for a full volume. Many servers log each temporary file."""
+"""How often a ready process checks for a full volume. The check writes a temporary file, which many servers log."""
 
 # Each role locks the tables that requests read or write. These modes conflict with no lock that a request takes.
 # The exception releases each lock at once, so the probe cannot deadlock with a migration.
@@ -358,7 +358,8 @@ BEGIN
         EXCEPTION WHEN raise_exception THEN NULL;
         END;
     END LOOP;
-    -- LOCK refuses indexes, sequences and grants on columns. Wait for their holders as long as a request would.
+    -- LOCK TABLE cannot test indexes, sequences, or tables that the role may write only through column grants.
+    -- Poll pg_locks for conflicting locks on them instead, for as long as a request would wait.
     FOR attempt IN 1..20 LOOP
         PERFORM FROM pg_locks l JOIN pg_class c ON c.oid = l.relation JOIN pg_database d ON d.oid = l.database
         WHERE d.datname = current_database() AND c.relnamespace = 'postseal'::regnamespace AND l.locktype = 'relation'
@@ -372,7 +373,7 @@ BEGIN
     RAISE lock_not_available;
 END $$
 """
-# The write-ahead log may be on another volume than the tables. This query spills about 1 MB to the database's own.
+# The write-ahead log may be on another volume than the tables. This query writes about 1 MB to the tables' volume.
 WRITE_TEMPORARY_FILE: LiteralString = """
 DO $$ BEGIN
     SET LOCAL work_mem = '64kB';
@@ -433,7 +434,7 @@ class Readiness:
             _log.warning("not_ready", why=self._fault, connection=_find_connect_failure(unconnected))
         elif before and not self._fault:
             _log.info("ready_again")
-        # A slow probe serves only the callers that waited for it: the database may be back by now.
+        # A slow probe's result is not cached, because the database may have recovered since the probe began.
         self._valid_until_s = max(began_s + PROBE_CACHE_S, self._clock())
 
     async def _probe(self, unconnected: set[Database]) -> str | None:
@@ -465,7 +466,7 @@ class Readiness:
         except Unavailable as error:
             return str(error)
         except TimeoutError:
-            if _find_connect_failure(unconnected):  # It names the host and the role, and this message is public.
+            if _find_connect_failure(unconnected):  # The cause names the host and the role, so it is only logged.
                 return "cannot connect to the database: see `not_ready` in the log for the cause"
             return f"no commit within {PROBE_DEADLINE_S:g} s: check the database's load, locks, disk and standby"
         except psycopg.Error as error:
@@ -504,7 +505,7 @@ async def _probe_grants(connection: Connection) -> None:
 
 
 async def check_key_files(settings: Settings, database: Database, keys: SigningKeys) -> None:
-    """Raise Unavailable if the deployment key or the signing folder is unusable. The message is public: no paths."""
+    """Raise Unavailable if the deployment key or the signing folder is unusable. The public message omits paths."""
 
     async def read(connection: Connection, limit: int | None = 10) -> tuple[bytes | None, list[tuple[str, str]]]:
         return await read_fingerprint(connection), await (await connection.execute(ACTIVE_KEYS, [limit])).fetchall()
@@ -520,6 +521,7 @@ async def check_key_files(settings: Settings, database: Database, keys: SigningK
         ) from None
     if not active or not isinstance(keys, PemFolder) or await asyncio.to_thread(keys.is_usable, active):
         return
-    _, active = await database.transact(partial(read, limit=None), tenant=None)  # Only some files may be missing.
+    # The sampled keys may be the only ones without a file, so check all active keys.
+    _, active = await database.transact(partial(read, limit=None), tenant=None)
     if not await asyncio.to_thread(keys.is_usable, active):
         raise Unavailable("the folder of signing keys is missing, empty or unreadable: check `signing_keys_dir`")

@@ -25,7 +25,7 @@ from postseal.tasks import in_background
 MAX_WORKER_CONNECTIONS = 10
 MIN_PUSH_CONNECTIONS = 16
 PUSHES_PER_BATCH = 512
-"""More than four full claims, so that one tenant, whose share is a quarter, can keep the worker busy."""
+"""One tenant may use a quarter of the connections. That must exceed a full claim, or the worker would be idle."""
 TENANT_CLAIMS = Rate(per_s=500, burst=5_000)
 SPARE_FILES = 128  # for DNS lookups and draining responses, or the database and logs
 
