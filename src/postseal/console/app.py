@@ -38,11 +38,11 @@ FORM: Final = "application/x-www-form-urlencoded"
 MAX_SIGN_IN_BYTES: Final = 16 * 1024
 MAX_FIELDS: Final = 64
 MAX_QUERY_BYTES: Final = 2048
-"""For all pages but forms. Each row of a list can have a link that repeats the query."""
+"""Applies to all pages except forms. It is low because each row of a list can repeat the query in a link."""
 RUNNING_PAGES: Final = 8
 """Per tenant. A page keeps its decoded form and its rows in memory while it waits for its next query."""
 PAGE_PERMITS: Final = 25
-"""The cost of a page in the caller's limit of calls."""
+"""The permits that a page takes from the caller's rate limit."""
 BYTES_A_PERMIT: Final = 512
 """Bytes of a form or a page that cost one more permit. Both take more work than the same amount of JSON."""
 BROKEN_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
@@ -87,7 +87,7 @@ def bind_console(settings: Settings) -> Generator[socket.socket]:
     """Yield the console's listening socket. Raises StartupError."""
     with bind(settings.console_host, settings.console_port) as listener, ExitStack() as stack:
         if has_private_host(settings):
-            # Browsers try ::1 first for such a name. A socket that does not listen keeps other programs away from it.
+            # Browsers try ::1 first for `*.localhost`. Bind that port without listening, so no other program gets it.
             port = listener.getsockname()[1]
             try:
                 stack.enter_context(socket.socket(socket.AF_INET6)).bind(("::1", port))
@@ -151,7 +151,8 @@ class Console:
         """Render a page. As in the API, a refusal is logged and audited, and the caller pays for the size."""
         if isinstance(page, Page) and page.reason:
             refusal, caller = Refusal(page.reason, new_correlation_id()), request.caller
-            if caller and not caller.tenant and visit and visit.project != NONE:  # The visit has found this project.
+            # For a session of all tenants, audit under the tenant and project in the path, which `authorise` checked.
+            if caller and not caller.tenant and visit and visit.project != NONE:
                 caller = replace(caller, tenant=visit.tenant, projects=frozenset([visit.project]))
             self._refusals.audit(refusal, caller, request.peer, request.path.get("project"))
         response = render(page, visit) if isinstance(page, Page) else page
@@ -227,7 +228,7 @@ class Console:
             grant = await self._find_session(request, cookie)
             try:
                 _decode_with_token(await request.read_body(FORM, MAX_SIGN_IN_BYTES), cookie)
-            except Refused:  # Only a failure can be repeated, so a session over its limit may still sign out.
+            except Refused:  # Charge only failures, so that a session over its rate limit can still sign out.
                 self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS)
                 raise
             await self._sessions.end(cookie)

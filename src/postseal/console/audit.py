@@ -40,7 +40,7 @@ class _Action(Struct):
 
 
 def _of_tenant(query: EventQuery, limit: int) -> EventQuery:
-    """Show changes unless the query asks for more. Almost all other audit events are acknowledgements."""
+    """Query the whole tenant. The outcome defaults to `done` (changes), as most other events are acknowledgements."""
     outcome = None if query.outcome == "any" else query.outcome or "done"
     return structs.replace(query, project=None, outcome=outcome, after=None, limit=limit)
 
@@ -55,7 +55,7 @@ async def log_page(visit: Visit, query: EventQuery) -> Page:
 
 
 async def export(visit: Visit, query: EventQuery) -> Response:
-    """Download matching audit events as JSON lines, newest first. If more remain, the last line has their path."""
+    """Download matching audit events as JSON lines, newest first. If more remain, the last line links to them."""
     query, body = _of_tenant(query, EXPORT_PAGE_ROWS), b""
     encode = msgspec.json.Encoder().encode_lines
     for _ in range(EXPORT_PAGES):

@@ -1,7 +1,7 @@
 """The Deliveries pages.
 
-The list operations go through a project destination by destination, and every device is a destination. These queries
-start from the deliveries instead, newest first, so their cost does not depend on the size of the fleet.
+The admin API's list operations visit each destination of a project, and every device is a destination. The queries
+here scan the deliveries instead, newest first, so their cost does not depend on the size of the fleet.
 """
 
 from contextlib import suppress
@@ -125,7 +125,7 @@ def _scan(query: DeliveryQuery) -> LiteralString:
 
 
 async def search(visit: Visit, query: DeliveryQuery, limit: int) -> tuple[list[DeliveryRow], str | None]:
-    """Return matching deliveries and the cursor of the next page. A short or empty page can still have one."""
+    """Return matching deliveries and the cursor of the next page. Even an empty page can have a next page."""
     microseconds, stream, sequence = map(int, query.before.split(":"))
     rows = await visit.fetch(
         DeliveryRow,

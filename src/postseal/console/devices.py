@@ -19,7 +19,7 @@ from postseal.registry.operation import Id, Request
 from postseal.registry.streams import StreamName, show_stream
 
 TIMELINE_ROWS: Final = 6
-"""Entries of each sort, so that frequent events do not displace rare changes."""
+"""The limit applies to each type of entry separately, so that frequent events do not displace rare changes."""
 PREVIOUS: LiteralString = "SELECT max(device) AS device FROM devices WHERE tenant = %(tenant)s AND device < %(search)s"
 
 
@@ -36,7 +36,7 @@ class _Previous(Struct):
 
 
 async def list_page(visit: Visit, query: DeviceQuery) -> Page:
-    """List devices with their status. A search starts the list after the last name that precedes it."""
+    """List devices with their status. To search, start after the last name that sorts before the prefix."""
     after = query.after
     if query.search and not after:
         after = (await visit.fetch(_Previous, PREVIOUS, query))[0].device
@@ -71,7 +71,7 @@ async def device_page(visit: Visit, name: DeviceName) -> Page | Response:
 
 
 async def _timeline(visit: Visit, device: str) -> list[tuple[int, str, Any]]:
-    """Merge the latest events, commands, refusals and changes. Each entry has its time, its sort and its row."""
+    """Merge the latest events, commands, refusals and changes. Each entry has its time, its type and its row."""
     sent, _ = await events.search(visit, events.EventQuery(device), TIMELINE_ROWS)
     commands, _ = await deliveries.search(visit, deliveries.DeliveryQuery(destination=device), TIMELINE_ROWS)
     entries: list[tuple[int, str, Any]] = [(row.accepted_at_ms, "event", row) for row in sent]

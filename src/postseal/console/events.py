@@ -1,4 +1,4 @@
-"""The Events pages: the feed or one device's stream, newest first. They read as the ingest role."""
+"""The Events pages: the feed or one device's stream, newest first. Their queries run as the ingest role."""
 
 from math import ceil
 from typing import Any, Final, LiteralString, NamedTuple
@@ -21,7 +21,7 @@ END: Final = MAX_INTEGER + 1
 
 
 class EventQuery(Request):
-    """A page of events. The cursor is a position in the feed, or with a device a sequence in its stream."""
+    """A page of events. The cursor is a feed position, or a sequence in the stream if `device` is set."""
 
     device: Id | None = None
     kind: KindFilter = None
@@ -46,7 +46,7 @@ class Event(Struct):
 
 
 class EventPage(NamedTuple):
-    """Events, newest first. With a kind, a short or empty page can still have a `next`."""
+    """Events, newest first. With a filter on the kind, a short or empty page can still have a `next`."""
 
     rows: list[Event]
     next: int | None
@@ -141,7 +141,7 @@ def _decode(place: tuple[Any, ...], stored: tuple[Any, ...]) -> Event:
 
 
 async def list_page(visit: Visit, query: EventQuery) -> Page:
-    """List events. The first page follows the feed."""
+    """List events. The first page updates as new events arrive."""
     rows, cursor = await search(visit, query, PAGE_ROWS)
     return Page("events.html", rows=rows, next=cursor)
 

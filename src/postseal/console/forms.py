@@ -53,7 +53,7 @@ BUTTONS: Final = {
 }
 """The submit buttons that are not named after their command."""
 INITIAL: Final = "initial_"
-"""The query parameter `days` fixes a field, and `initial_days` only fills it in."""
+"""The query parameter `days` makes the field `days` read-only. `initial_days` only sets its initial value."""
 CURSORS: Final = {"after", "before", "limit"}
 
 _fields_of = cache(fields_of)
@@ -115,14 +115,14 @@ def read_request(request_type: type[In], texts: Mapping[str, str]) -> In:
 
 @dataclass(frozen=True, slots=True)
 class Input:
-    """A field with its current text. A fixed input names the object whose button opened the form."""
+    """A field with its current text. A fixed input is read-only: it names the object that the form acts on."""
 
     field: Field
     control: str
     text: str
     is_fixed: bool
     is_folded: bool
-    """An unused option of an operation that asks a question, which should stand out."""
+    """Whether it is under "More options". A form that asks for confirmation puts its empty optional inputs there."""
 
     @property
     def choices(self) -> list[Any]:
@@ -163,7 +163,10 @@ def find_operation(visit: Visit, name: str) -> AnyOperation:
 
 
 async def form_page(visit: Visit, name: OperationName) -> Page:
-    """Show an operation's form, or run it. A write needs a POST that has confirmed the same values, if it asks."""
+    """Show an operation's form, or run it.
+
+    A write needs a POST. If the operation asks for confirmation, the POST must include the confirmed values' digest.
+    """
     operation = find_operation(visit, name.operation)
     _check_size(operation, visit.form or {}, visit.service.settings.max_payload_bytes)
     if names_tenant(operation) or operation is sweep_now:

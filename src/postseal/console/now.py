@@ -117,9 +117,9 @@ ATTEMPTS = (
 )
 
 ALERT_KINDS = [kind.value for kind in AlertKind if kind is not AlertKind.DEAD_LETTERS]
-"""The page counts dead letters itself."""
-# A few of each kind, so that a thousand silent devices do not hide a full disk. An alert stays open for some minutes
-# after its problem has ended, but needs no action then.
+"""Dead-letter alerts are left out, because the page counts dead letters itself."""
+# Reads a few alerts of each kind, so that a thousand silent devices do not hide a full disk. `is_present` skips alerts
+# whose problem has ended: they stay open for some minutes, but need no action.
 FIRING: LiteralString = """
 SELECT a.* FROM unnest(%(kinds)s::text[]) AS k (kind)
 CROSS JOIN LATERAL (
@@ -143,7 +143,7 @@ class _Storage(Struct):
 
 
 async def page(visit: Visit, query: NowQuery) -> Page:
-    """Show whether the project is well."""
+    """Show whether the project is healthy."""
     # Only operators of all projects see the alerts and refusals that have no project.
     projects = [visit.project, ""] if visit.grant.has_all_projects else [visit.project]
     history = await History.read(visit, projects, PERIODS[query.period])

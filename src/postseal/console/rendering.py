@@ -64,7 +64,7 @@ def render(page: Page, visit: Visit | None = None) -> Response:
     """Build the response for a page. Without a visit the page has no navigation."""
     template = _environment().get_template(page.template)
     html = template.render(page.variables, visit=visit, http_status=HTTPStatus(page.status))
-    # Jinja's macros and contexts form reference cycles that keep the page's variables, and no API breaks them.
+    # Jinja's macros and contexts form reference cycles that keep the page's variables in memory. Free them now.
     gc.collect(0)
     return from_content(html.encode(), "text/html; charset=utf-8", NO_STORE, *HEADERS, status=page.status)
 
@@ -181,7 +181,7 @@ def json_tokens(value: object) -> list[tuple[str | None, str]]:
     return [(token.lastgroup, plain(token[0]) if token.lastgroup else token[0]) for token in tokens]
 
 
-# Every word of an explanation is ours, because a receiver's own text can contain secrets.
+# Explanations never quote the receiver's response, because it can contain secrets.
 ADVICE_BY_CODE: Final[dict[str, str]] = ADVICE | {
     Code.DNS_FAILED: "the host name was not found: check the URL, and DNS on the sending machine",
     Code.CONNECT_TIMEOUT: "the connection timed out: check the URL, the network and firewalls",

@@ -35,11 +35,11 @@ LINK_LIFETIME: Final = timedelta(minutes=15)
 SESSION_LIFETIME: Final = timedelta(hours=12)
 LINK_ENDED: Final = "the link is used or expired: run `postseal console login` again"
 SIGN_IN_PERMITS: Final = 500
-"""The cost of a sign-in in the caller's limit of calls. Each sign-in stores a session and an audit event."""
+"""The permits that a sign-in takes from the caller's rate limit. Each sign-in stores a session and an audit event."""
 
 
 class Grant(Struct, frozen=True):
-    """The rights of a link or a session. Without a tenant they equal direct access to the database."""
+    """The rights of a link or a session. A grant without a tenant is as powerful as direct database access."""
 
     tenant: str | None
     account: str

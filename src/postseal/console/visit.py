@@ -49,7 +49,10 @@ class Page:
 
 @cache
 def operations() -> dict[str, AnyOperation]:
-    """Return the operations by names such as `devices.invite_device`. A session cannot create its own successor."""
+    """Return the operations by names such as `devices.invite_device`.
+
+    The `console` commands are left out, so that a session cannot extend itself by creating a sign-in link.
+    """
     return {
         f"{each.function.__module__.rpartition('.')[2]}.{each.function.__name__}": each
         for each in [*load_operations(), sweep_now]
@@ -110,12 +113,12 @@ class Visit:
         return needs_tenant and self.operator.tenant_filter is None
 
     def require_tenant(self, operation: AnyOperation) -> None:
-        """Raise `request_invalid` if `lacks_tenant`. The operation would match no rows, and could report success."""
+        """Raise `request_invalid` if `lacks_tenant`. The operation could otherwise match no rows and still succeed."""
         if self.lacks_tenant(operation):
             raise Refused(Reason.REQUEST_INVALID, "this page needs a tenant: choose a project first")
 
     async def run(self, operation: Operation[In, Out], request: In) -> Out:
-        """Run an operation and redact its result. Each statement of a read has two seconds."""
+        """Run an operation and redact its result. Each statement of a read times out after two seconds."""
         self.require_tenant(operation)
 
         async def read(operator: Operator) -> Out:
