@@ -25,20 +25,20 @@ ON_DEVICE = {
 }
 """The `postseal device` commands that run on the device itself."""
 
-# Credentials, codes, webhook secrets, private keys and passwords. The one group that matches stays visible.
+# Credentials, codes, webhook secrets, private keys and passwords. The captured prefix of a match is not masked.
 SENSITIVE = (
     r"(ps_[0-9a-f]{32}_|\bps[efl]_|ps[efl]_(?=[\w-]{43})|whsec_)[\w+/=-]{20,}"
     r"|(BEGIN PRIVATE KEY-----)(?:[\w\s+/=]|\\n)+"
     r"""|((?i:password) ?= ?)(?:'[^'"]*'|[^\s"\\]+)|(:/+[^\s:/]*:)[^\s"]{1,256}(?=@)"""
 )
-# The password or token of a URL in an argument, where the last @ certainly ends it. A brace marks JSON instead.
+# Matches the password or token in an argument that is a URL, up to its last @. A `{` before it indicates JSON.
 LOGIN = r"(?s)[^:{]*(?:://[^:/@]*)?((://|:).+@)"
 
 
 class _SecretFilter:
     """Masks secrets on stderr. Any error may quote an argument or a setting that contains a secret by mistake."""
 
-    buffer = None  # Typer would write to it directly on a Windows console, or if the encoding is ASCII.
+    buffer = None  # On a Windows console or with ASCII encoding, Typer would use `buffer` and bypass the filter.
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -73,7 +73,7 @@ def main() -> None:
 
 
 def _reset_inherited_state() -> None:
-    """Undo settings of the parent that break this process or its children. Other ignored signals stay, as for nohup."""
+    """Undo inherited settings that break this process or its children. Only SIGCHLD is reset, so nohup still works."""
     if sys.platform != "win32":
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # While it is ignored, every child seems to exit with 0.
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
@@ -86,8 +86,8 @@ def _reset_inherited_state() -> None:
 def _switch_user(user: str) -> None:
     """Switch from root to `user`, or exit.
 
-    Linux hides the memory and environment of a process that changed its own user id from that user, until an exec.
-    `runuser` and systemd's `User=` exec after the change, and would show the owner's login to the service.
+    After a process changes its own user id, Linux hides its memory and environment from that user until the next exec.
+    `runuser` and systemd's `User=` exec after the change, so the service could read the database owner's password.
     """
     if sys.platform == "win32":
         sys.exit("postseal: Windows cannot switch users. Unset POSTSEAL_USER.")
@@ -130,7 +130,7 @@ def _program(words: list[str]) -> None:
 
 @contextmanager
 def _loading() -> Generator[None]:
-    """Keep the garbage collector away from modules. They are never garbage, and scanning them slows every command."""
+    """Exclude imported modules from garbage collection. They are never freed, and scans of them slow every command."""
     gc.disable()
     try:
         yield

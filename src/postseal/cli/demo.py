@@ -277,7 +277,7 @@ def run(command: str, *arguments: str, **variables: str) -> Any:
 def start(command: str, **variables: str) -> Generator[dict[str, str]]:
     """Run a postseal server until the block ends, and yield its URLs."""
     words = [*POSTSEAL, *command.split(), "--json"]
-    # In its own process group the server gets one stop signal, ours, and not the terminal's as well.
+    # A separate process group keeps the terminal's Ctrl-C from the server, so that it gets only one stop signal.
     with subprocess.Popen(words, env=os.environ | variables, stdout=subprocess.PIPE, process_group=0) as server:
         try:
             line = server.stdout.readline() if server.stdout else b""

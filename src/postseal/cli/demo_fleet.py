@@ -100,7 +100,7 @@ def running_fleet(url: str, folder: Path, operator: Call, sender: Call) -> Gener
         _work(devices[name])
         if _random.randrange(3) == 0:
             deliver(_random.choice(["analytics", "orders", name]))
-        owner.execute(INVENT_SILENCE, [SILENT])  # The service records the device's real requests with a delay.
+        owner.execute(INVENT_SILENCE, [SILENT])  # Repeated, because the service records real requests with a delay.
 
     logs.configure("error")
     with ExitStack() as stack:

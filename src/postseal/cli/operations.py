@@ -80,7 +80,7 @@ class Usage:
         return usage
 
     def accepts(self, given: dict[str, Any]) -> bool:
-        """Whether `given` has all required parameters and none of another operation."""
+        """Whether `given` has all required parameters, and no parameter that only another operation takes."""
         return self.required <= given.keys() <= {*self.arguments, *self.options, *self.flags}
 
     @property
@@ -189,7 +189,8 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
     """Declare the arguments and options of all usages to Typer. Defaults are left to the request type."""
 
     def declare(name: str, kind: Any, info: Any) -> Parameter:
-        is_required = name != "url" and all(name in usage.required for usage in usages)  # `--url` can stand for it.
+        # Typer must not require `--webhook-url`, because `--url` can supply its value.
+        is_required = name != "url" and all(name in usage.required for usage in usages)
         default = Parameter.empty if is_required else None
         return Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, info])
 
@@ -294,7 +295,8 @@ def _runner(
     if url is None:
         if credential_file is not None:
             raise BadParameter("--credential-file requires --service-url")
-        # The user probably meant the service. Locally, the command would cover all tenants or redirect a destination.
+        # With a credential set, the user probably meant a remote service. Run locally, the command could change all
+        # tenants, or take the service's `--url` for a receiver's URL.
         is_risky = operation.method == "POST" and operation.paths and (tenant is None or "url" in operation.fields)
         if is_risky and os.environ.get("POSTSEAL_CREDENTIAL"):
             fail("POSTSEAL_CREDENTIAL is set: name the service with --service-url, or unset it to use the database")
@@ -394,12 +396,12 @@ def _print(view: View) -> None:
 
 
 BULK_WORK_S: Final = 270
-"""A bulk operation responds only after its last transaction."""
+"""Extra time to wait for a response, because a bulk operation responds only after its last transaction."""
 RATE_LIMIT_WAIT_S: Final = 10
 
 
 class RemoteUnavailable(PostsealError):
-    """A remote request failed. Unlike that of Unavailable, the message says whether the outcome is unknown."""
+    """A remote request failed. The message already says if the outcome is unknown, so no advice is appended."""
 
 
 class RemoteService:
@@ -444,7 +446,7 @@ class RemoteService:
             if operation.method == "POST":
                 has_body = operation.fields.keys() - operation.path_fields
                 arguments = {"document": values if has_body else None, "if_unknown": OUTCOME_UNKNOWN}
-                if "idempotency_key" in operation.fields:  # The service's default would differ if a proxy retried.
+                if "idempotency_key" in operation.fields:  # Choose it here, so that a proxy's retry reuses it.
                     key = values.setdefault(operation.fields["idempotency_key"].json_name, str(uuid4()))
                     arguments["if_unknown"] = f"The outcome is unknown: repeat it only with --idempotency-key {key}"
             work_s = 0 if operation.method == "GET" and operation.atomic else BULK_WORK_S

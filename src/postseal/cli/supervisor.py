@@ -47,7 +47,7 @@ RESTART_DELAY_S = 1.0
 HEARTBEAT_S = 1.0
 MAX_MISSED_HEARTBEATS = 60
 MAX_MISSED_AT_START = 1_000  # A child may wait 16 minutes for the crash recovery of the embedded database.
-KILL_DELAY_S = 2.0  # A child that is not frozen ends its shutdown by itself, and logs the timeout.
+KILL_DELAY_S = 2.0  # Time for a child to log its own shutdown timeout and exit, before the supervisor kills it.
 METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
 
@@ -113,7 +113,7 @@ async def run(
                 async with listening(service, console, routes=Console(service).routes()):
                     await shutdown.requested.wait()
 
-        stack.callback(shutdown.request)  # After a crash, too, the shutdown has a time limit.
+        stack.callback(shutdown.request)  # Start the shutdown timeout even if a part crashes.
         await asyncio.gather(serve_api(), serve_console())
 
 
