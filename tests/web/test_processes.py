@@ -92,6 +92,20 @@ async def test_child_that_hangs_while_starting_is_replaced(tmp_path: Path, monke
     assert (first.returncode, second.returncode) == (-signal.SIGKILL, -signal.SIGKILL)
 
 
+@pytest.mark.anyio
+async def test_child_imports_nothing_from_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Whoever can write there could run code as the service, and read its settings."""
+    (tmp_path / "uvloop.py").write_text("open('imported', 'w')\nraise SystemExit\n")
+    monkeypatch.chdir(tmp_path)
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(Settings(database_url="postgresql://127.0.0.1:1/none"), listener, 1)
+        parent._metrics_folder = str(tmp_path)
+        assert not await parent._start(0)
+        parent._stop()
+        await parent._children[0].wait()
+    assert not (tmp_path / "imported").exists()
+
+
 def test_only_stale_metrics_folders_are_removed(tmp_path: Path) -> None:
     past_every_process = int(Path("/proc/sys/kernel/pid_max").read_text()) + 1
     left_behind = tmp_path / f"{METRICS_PREFIX}{past_every_process}-a"

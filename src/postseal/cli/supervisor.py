@@ -166,7 +166,8 @@ class Supervisor:
             return False
         descriptors = [each.fileno() for each in (self._listener, None if number else self._console) if each]
         self._children[number] = child = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", __name__, str(number), *map(str, descriptors)),
+            # Without -P, a file in the working directory could replace a module.
+            *(sys.executable, "-P", "-m", __name__, str(number), *map(str, descriptors)),
             pass_fds=descriptors,
             env={**os.environ, metrics.FOLDER_VARIABLE: self._metrics_folder},
             stdin=PIPE,
