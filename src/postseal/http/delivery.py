@@ -440,7 +440,7 @@ class Claim(Struct, frozen=True, forbid_unknown_fields=True):
     wait: WaitSeconds = 0
     skip: Annotated[tuple[Id, ...], Meta(description="Projects from which nothing is claimed.")] = ()
     only: Annotated[tuple[Id, ...], Meta(description="Skip all other projects.")] | UnsetType = UNSET
-    token: Annotated[Uuid, Meta(description="A random lease token. A repeat gets the same leases.")] | UnsetType = UNSET
+    token: Annotated[Uuid, Meta(description="A random token. Reusing it returns the same leases.")] | UnsetType = UNSET
     renew: Annotated[bool, Meta(description="Renew the leases with this token, and claim nothing.")] = False
 
 
@@ -462,7 +462,10 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
 
 
 class OmittedDelivery(Struct, frozen=True):
-    """A lease with the claim's token that was renewed, or that the claim's `skip`, `only` or `limit` leaves out."""
+    """A delivery that is leased with the claim's token, but whose envelope is not returned.
+
+    The claim either renewed the lease, or excluded the delivery with `skip`, `only` or `limit`.
+    """
 
     delivery: str
     project: str

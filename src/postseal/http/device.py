@@ -61,7 +61,7 @@ class Enrolment(Struct, frozen=True, forbid_unknown_fields=True, rename="camel")
 class EnrolledDevice(Struct, frozen=True, rename="camel"):
     """The identity of an enrolled device. The credential is shown only once.
 
-    `tenantCreatedAtUs` tells the tenant from one with the same name in another deployment.
+    `tenantCreatedAtUs` distinguishes this tenant from a tenant of the same name in another deployment.
     """
 
     tenant: str
@@ -129,7 +129,7 @@ class SigningKeySet(Struct, frozen=True):
 
 
 class KnownKinds(Struct, frozen=True):
-    """The built-in kinds, the deployment's and the tenant's, in alphabetical order."""
+    """The built-in kinds and the kinds that the deployment or the tenant has added, in alphabetical order."""
 
     kinds: list[str]
 

@@ -27,7 +27,7 @@ MIN_PUSH_CONNECTIONS = 16
 PUSHES_PER_BATCH = 512
 """One tenant may use a quarter of the connections. That must exceed a full claim, or the worker would be idle."""
 TENANT_CLAIMS = Rate(per_s=500, burst=5_000)
-SPARE_FILES = 128  # for DNS lookups and draining responses, or the database and logs
+SPARE_FILES = 128  # for DNS lookups, responses that are being drained, the database and logs
 
 NewScheduler = Callable[[Database], TenantScheduler]
 
