@@ -143,7 +143,7 @@ async def accept(
     async def insert(connection: Connection) -> AcceptedBroadcast:
         on_begin()
         if (unfinished := (await connection.execute(UNFINISHED, values)).rowcount) >= MAX_UNFINISHED:
-            await broadcast_queue.finish(connection, tenant)  # A relay with a backlog postpones this.
+            await broadcast_queue.finish(connection, tenant)  # A relay does this only when it has no backlog.
             unfinished = (await connection.execute(UNFINISHED, values)).rowcount
         inserted = await (await connection.execute(INSERT, values)).fetchone()
         if inserted is None:
@@ -399,7 +399,7 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
         result.in_flight += queued.in_flight
         return keys[-1][0] if keys else None
 
-    # The steps follow a command's lifecycle, so a later step finds a command that changes its state meanwhile.
+    # Unsigned commands come first, so that the second pass finds any that are signed meanwhile.
     for database, cancel in ((operator_outbox(operator).database, cancel_unsigned), (operator.database, cancel_signed)):
         after = 0
         while after is not None:

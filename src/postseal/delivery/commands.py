@@ -90,7 +90,7 @@ class _Row(Command):
 
 
 class _StoredResult(Struct):
-    """A `CommandResult` that ingest has validated. Decoding the values of a page could take more than a second."""
+    """A `CommandResult` that ingest has validated. `value` stays raw: decoding a page of them could take a second."""
 
     kind: Literal["command-result"]
     status: Literal["succeeded", "rejected"]
@@ -165,7 +165,7 @@ def _describe(row: _Row) -> Command:
     if row.has_device_left and row.state == "pending" and not command.done:
         command.code = "device_left"
     if row.result is not None:
-        with suppress(ValueError):  # A device can use the key for an event of another kind.
+        with suppress(ValueError):  # A device can use a result's idempotency key for an event of another kind.
             result = msgspec.json.decode(row.result, type=_ResultEvent).data
             command.state, command.code, command.text = result.status, result.code, result.text or None
             command.value = result.value or None

@@ -101,7 +101,8 @@ _IN_PERIOD: LiteralString = """
     AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
 """
 _MATCHES: LiteralString = f"s.state = 'dead' AND {_IN_PERIOD}"
-# This condition omits `state = 'dead'`. Each variant adds the condition of one index by code, so only that index fits.
+# This omits `state = 'dead'`, the condition of the two indexes without the code. `_variants` adds `length(…) > 0`,
+# the condition of one of the two indexes with the code, so that the planner can use only that index.
 _HAS_CODE: LiteralString = f"s.code = %(code)s AND {_IN_PERIOD}"
 # A named destination costs one index probe, however many dead letters other destinations have.
 _IN_DESTINATIONS: LiteralString = """
@@ -112,7 +113,7 @@ CROSS JOIN LATERAL (
 ) AS dead
 WHERE {scope}
 """.replace("{scope}", IN_SCOPE)
-# Without a destination, one index range per project spares a probe for every device.
+# Without a destination, the query reads one index range per project instead of probing the index for every device.
 _IN_PROJECTS: LiteralString = """
 FROM projects p
 CROSS JOIN LATERAL (
@@ -262,8 +263,8 @@ async def list_dead_letters(operator: Operator, request: DeadLettersQuery) -> De
     return DeadLetterList(items, rows[-1].cursor if len(rows) == request.limit else None)
 
 
-# The locks need a statement of their own. A statement that waits for a lock does not see what the holder inserted, and
-# would miss a replacement.
+# The locks need a statement of their own. A statement that waits for a lock does not see what the holder inserted, so
+# the redrive would miss a new delivery that replaces the dead letter.
 _LOCK: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
@@ -384,7 +385,7 @@ class Scan:
     until: datetime | None = None
     """Fixed by the first batch, so that the scan does not find a redriven delivery that has failed again."""
     wanted: int = 0
-    """The examined dead letters that pass the filters, even without a payload, unless another call took them."""
+    """The number of matches so far, with or without a payload, except those that a concurrent call changed first."""
     is_done: bool = False
 
     async def advance(
@@ -397,7 +398,7 @@ class Scan:
             end = newest + timedelta(microseconds=1)
             self.until = min(end, values["until"] or end)
         time, stream, sequence = self.after or (values["since"] or EPOCH, 0, 0)
-        # The index scan may start at `since` instead of the position, so both advance.
+        # `since` advances with the position, because the planner may start the index scan at either of them.
         values |= {"since": time, "settled_at": time, "stream": stream, "sequence": sequence, "until": self.until}
         values |= {"rows": min(limit, MAX_CHANGED)}
         scan = SCAN["destination" if filters.destination else "project"]
@@ -609,7 +610,7 @@ async def _change_all(
         return changed
 
     total = wanted = 0
-    # A search by code could examine every dead letter in one statement.
+    # The projects are found without the code filter, which `Scan` applies in bounded batches.
     for tenant, project in await operator.transact(_find_projects, replace(filters, code=None)):
         scan, left = Scan(), MAX_COUNTED
         with operator.skip_if_fenced(tenant):

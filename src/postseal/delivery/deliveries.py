@@ -392,7 +392,8 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({last_code}); {retry}")
         if code in (Code.RATE_LIMITED, Code.STATUS_5XX):
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({code}); {retry}")
-        if code == Code.STATUS_4XX:  # A refunded attempt does not store its status, which can also be 403.
+        # This was a 401 with clock skew, or a 403 with Retry-After. A refunded attempt does not store its status.
+        if code == Code.STATUS_4XX:
             retry += " The receiver's clock may differ from the worker's: run `postseal destination test`."
         if code:
             return Why(Wait.BACKING_OFF, f"Attempt {delivery.attempt} failed ({code}) but does not count; {retry}")

@@ -186,7 +186,7 @@ class Target:
 
 
 class Targets:
-    """A cache of targets. A changed secret takes effect with a new version, or else within TARGET_TTL_S."""
+    """A cache of targets. A changed secret takes effect when `get` is given a new version, or within TARGET_TTL_S."""
 
     def __init__(
         self, database: Database, key: DeploymentKey, clock: Callable[[], float], key_file: Path | None = None

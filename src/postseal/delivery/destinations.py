@@ -398,7 +398,7 @@ async def change_destination(operator: Operator, request: DestinationChange) -> 
 
 
 async def _send_batch(operator: Operator, spans: list[Span], has_new_url: bool) -> list[Span]:
-    # Until the current URL has failed, any backoff is from an earlier URL whose change was interrupted.
+    # The same URL again may repeat an interrupted change. Until this URL has failed, any backoff is from the old URL.
     if not (has_new_url or await operator.execute(HAS_NOT_FAILED, stream=spans[0].stream)):
         return []
     _, remaining = await pending.change_next(pending.send_now, operator.connection, operator.tenant, spans, None)
@@ -407,7 +407,7 @@ async def _send_batch(operator: Operator, spans: list[Span], has_new_url: bool) 
 
 async def _change(operator: Operator, request: DestinationChange) -> tuple[Destination, bool, list[Span]]:
     """Change the destination and its first batch. Also returns whether the URL is new, and the deliveries left."""
-    if request.url:  # Only this lock strength also waits for the settlements of failed pushes, and blocks new ones.
+    if request.url:  # FOR UPDATE conflicts with the FOR KEY SHARE lock that the settlement of a failed push takes.
         await operator.execute(FIND + "FOR UPDATE", request)
     row, remaining = await _find(operator, request, lock=True, push_only=bool(request.url)), list[Span]()
     await operator.execute(CHANGE, request, stream=row.stream)
@@ -427,7 +427,7 @@ async def _change(operator: Operator, request: DestinationChange) -> tuple[Desti
     return changed, has_new_url, remaining
 
 
-# This replaces the reason `gone`, or a new URL would undo the operator's decision.
+# This overwrites the reason `gone`. Otherwise a new URL would enable a destination that the operator has disabled.
 DISABLE: LiteralString = """
 UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = %(reason)s
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND (disabled_at IS NULL OR disabled_reason = 'gone')
@@ -493,9 +493,9 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s
 DELETE_SECRETS: LiteralString = "DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = %(stream)s"
 DELETE_BATCHES = 10
 """Batches of deliveries that one step cancels. Senders can enqueue between two steps, so a step must outpace them."""
-# The size of a batch proves nothing, because concurrent changes shorten it. The destination's lock keeps out enqueueing
-# and redrives. A worker needs no such lock to dead-letter a delivery, so all tables are read in one snapshot.
-# A broadcast takes no such lock either. The relay refuses its command, unless the same device has a destination again.
+# A short batch does not prove that nothing is left, because concurrent changes shorten it. The destination's lock keeps
+# out enqueueing and redrives. A worker can still move a delivery to the dead letters, so one snapshot reads all tables.
+# A broadcast can still add a command afterwards. The relay refuses it, unless the device has a destination again.
 FIND_REMAINS: LiteralString = """
 (SELECT FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = %(stream)s ORDER BY number LIMIT 1)
 UNION ALL
@@ -538,7 +538,8 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     cancelled = len(await broadcast_queue.cancel_for_destinations(connection, tenant, [row.stream]))
     step = await pending.cancel(connection, tenant, [Span(row.stream, row.highest)], batches=DELETE_BATCHES)
     cancelled += step.changed
-    # Dead letters precede health rows in the lock order. This is safe, because the destination's lock stops redrives.
+    # This locks dead letters after the health row, against the lock order. Only a redrive could deadlock with that,
+    # and the destination's lock keeps redrives out.
     dismissed = await dead_letters.dismiss_some(
         connection, tenant, name.project, dead_letters.DeadFilter(name.destination)
     )
@@ -678,7 +679,10 @@ async def send_test(operator: Operator, request: DestinationName) -> TestResult:
 
 
 def _advise(result: AttemptResult, url: str, *, is_local: bool) -> str | None:
-    """The sender's advice can describe the server's network. A broker's refusal names only the tenant's stream."""
+    """Choose the advice that the caller may see.
+
+    The sender's advice can describe the server's network, so remote callers get it only for a refusal by NATS.
+    """
     if result.throttled:
         return ADVICE[Code.RATE_LIMITED]
     if is_local or (NATS_URL.fullmatch(url) and result.code is not Code.CONNECT_FAILED):

@@ -173,7 +173,7 @@ Item = tuple[str, str, DeliveryRequest]
 
 
 class _GroupBlocked(Exception):
-    """A group timed out on a lock. The pool would report psycopg's error as an outage."""
+    """A group timed out on a lock. This replaces psycopg's error, which the pool would report as an outage."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -195,7 +195,7 @@ class Outbox:
         default_factory=lambda: Cache(entries=10_000, ttl_s=60.0, clock=time.monotonic), init=False
     )
 
-    def claim_log_line(self, tenant: str, failure: str) -> bool:
+    def should_log(self, tenant: str, failure: str) -> bool:
         """Return True at most once a minute for each failure. Senders and retries would otherwise fill the log."""
         if self.logged_failures.peek((tenant, failure)):
             return False
@@ -273,7 +273,7 @@ class Outbox:
         budget_s: float,
         lock_timeout: str = LOCK_TIMEOUT,
     ) -> AsyncGenerator["_Batch"]:
-        """Lock destinations and enqueue the broadcasts that wait for them. Replacements take effect on exit."""
+        """Lock destinations and enqueue the broadcasts that wait for them. On exit, expire replaced deliveries."""
         locked = await lock_destinations(connection, tenant, names, lock_timeout)
         batch = _Batch(self, tenant, self.kinds, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])
         if locked.has_broadcasts:
@@ -318,7 +318,7 @@ class Outbox:
 
     async def next_sequence(self, tenant: str, project: str, destination: str) -> int:
         """Return the sequence that `enqueue_signed` accepts next, without reserving it. Raises Refused."""
-        # A plain read would be wrong after a restore, because locking makes the destination skip ahead.
+        # A plain read would be wrong after a restore, because a destination skips ahead only when it is locked.
         locked = await self.database.transact(
             lambda connection: self._lock_one(connection, tenant, project, destination), tenant=tenant
         )
@@ -342,7 +342,7 @@ class Outbox:
         """Commit an envelope that the sender signed with an active or retiring key of the tenant. Raises Refused.
 
         The envelope must have the destination's next sequence. Repeating an envelope returns the original delivery.
-        `charging` surrounds the work whose cost the payload decides.
+        `charging` wraps the parsing and validation of the payload, so that the caller can charge for their time.
         """
         if problem := _check_options(attempt_limit, expires_at_ms):
             raise Refused(Reason.REQUEST_INVALID, problem)
@@ -374,7 +374,7 @@ class Outbox:
             if destination.is_retired:
                 raise Refused(Reason.NOT_FOUND, _RETIRED)
             if ids.sequence != destination.highest + 1:
-                # Returned, not raised: a rollback would undo a skip after a restore and make this number wrong.
+                # Raising here would roll back a skip that locking made after a restore, so this number would be wrong.
                 return Refused(Reason.SEQUENCE_CONFLICT, f"the next sequence is {destination.highest + 1}")
             if destination.pending >= destination.max_pending:
                 raise DestinationFull(destination.max_pending)
@@ -427,7 +427,7 @@ class _Batch:
     rows: list[DeliveryRow]
     signing_failure: EnqueueCode | None = None
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
-    """Only the protocol's limit applies to accepted broadcasts, because this process may have a lower setting."""
+    """The protocol's limit while broadcasts are signed: a process with a higher setting may have accepted them."""
     signed_bytes: int = 0
     has_tried: bool = False
     is_behind: bool = False
@@ -485,7 +485,7 @@ class _Batch:
                 (project, account, msgspec.structs.replace(request, destination=name, delivery=new_id()))
                 for project, name in (self.locked.names[target.stream] for target in targets)
             ]
-            # A refusal signs nothing, but it encodes the data too. Hundreds of them could outlast the transaction.
+            # `may_stop`, because even a refused item encodes the data. Hundreds of them could time the transaction out.
             for target, result in zip(targets, await self.enqueue(connection, items, may_stop=True), strict=False):
                 if isinstance(result, Enqueued):
                     target.sequence = result.sequence
@@ -495,7 +495,7 @@ class _Batch:
             await broadcast_queue.record_results(connection, self.tenant, done)
             if codes := Counter(str(target.code) for target in done if target.code):
                 project = items[0][0]
-                if self.outbox.claim_log_line(self.tenant, f"{project} {sorted(codes)}"):
+                if self.outbox.should_log(self.tenant, f"{project} {sorted(codes)}"):
                     _log.warning("broadcast_commands_refused", tenant=self.tenant, project=project, codes=dict(codes))
             if len(done) < len(targets) or (number != waiting[-1].number and time.monotonic() >= self.deadline_s):
                 self.is_behind = True
@@ -610,7 +610,7 @@ class _Batch:
                     self.signed_bytes += len(payload)
                     return Envelope(payload, key.keyid, signature, message, hashlib.sha256(message).digest())
             self.signing_failure = code
-            if self.outbox.claim_log_line(self.tenant, why):
+            if self.outbox.should_log(self.tenant, why):
                 _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
         return NotEnqueued(delivery, self.signing_failure, _NO_KEY)
 
@@ -662,7 +662,7 @@ async def _verify_signature(connection: Connection, tenant: str, envelope: Envel
     """Raise Refused unless a usable key of the tenant has signed the envelope."""
     keys = {key.keyid: key for key in await signing_keys.list_signing(connection, tenant)}
     key = keys.get(envelope.keyid)
-    # A repeat stores nothing. Refusing it after its key has ended would invite a second delivery.
+    # A repeat is accepted even if its key has ended. It stores nothing, and a refused sender might send the data twice.
     if not key and not is_repeat:
         raise Refused(Reason.KEY_UNKNOWN, "the key is not an active or retiring signing key of the tenant")
     if key and not ed25519.verify(key.public_key, envelope.signed_bytes, envelope.signature):

@@ -4,8 +4,8 @@ A failover to an asynchronous standby or a restore rolls the database back. Rece
 would refuse new deliveries that reuse them, so each destination skips ahead.
 
 The newest row of `timelines` identifies the last known server. Every transaction that assigns sequences compares that
-row with its own server, so detection survives restarts. Older files under the same server identity are detected only by
-a process that remembers a later position.
+row with its own server, so detection survives restarts. A restored disk snapshot keeps the server's identity, so only a
+process that remembers a later position detects it.
 """
 
 import asyncio
@@ -38,12 +38,15 @@ DESTINATIONS_PER_CHECK: Final = 500
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
 Position = tuple[int, int]
-"""The write-ahead log's position, and the timeline's ticks. Maintenance of a restored server advances only the log."""
+"""The write-ahead log's position, and `timelines.ticks`, which `check_clock` raises regularly.
+
+The log alone could hide a restore, because maintenance can advance it beyond the remembered position.
+"""
 _positions: dict[datetime, Position] = {}
 """The latest position that this process has seen, keyed by the timeline's start time."""
 
 # A server is identified by its cluster, database, tables and PostgreSQL timeline. Promotion and point-in-time recovery
-# change that timeline. A crash loses nothing before the flushed position.
+# change that timeline. The position is the flushed one, so that a crash does not look like a rollback.
 _SERVER: LiteralString = """
 SELECT concat_ws('/', c.system_identifier, d.oid, 'destinations'::regclass::oid,
                  left(pg_walfile_name(pg_current_wal_flush_lsn()), 8)) AS server,
@@ -160,7 +163,7 @@ UPDATE timelines SET seen_at = clock_timestamp(), ticks = ticks + 1 WHERE timeli
     FOR UPDATE SKIP LOCKED
 )
 """
-# A receiver that is still overloaded asks for a new pause. Returns the number of locked rows that were skipped.
+# Ends all pauses, because an overloaded receiver will ask for a new one. Returns the number of rows skipped as locked.
 END_PAUSES: LiteralString = """
 WITH paused AS MATERIALIZED (
     SELECT tenant, stream FROM destination_health
@@ -284,7 +287,7 @@ _TOO_LATE: LiteralString = """
     ORDER BY q.due_at LIMIT 1
 """
 # No setting or receiver can make a row wait longer than `longest`, which includes a margin of one minute. A row that
-# waits longer proves that the clock was ahead. Its index range is otherwise empty, so a backlog costs nothing.
+# waits longer proves that the clock was ahead. Only such rows are in the scanned index range, so backlogs cost nothing.
 INFER_CLOCK: LiteralString = """
 WITH page AS MATERIALIZED (
     SELECT tenant, stream, mode FROM destinations
@@ -345,7 +348,7 @@ async def watched_database(
 
     async def check(connection: Connection) -> ClockScan:
         nonlocal problem
-        # This comes first: without the standby, the rest of the transaction does not finish.
+        # This is logged first, because a missing synchronous standby keeps the transaction from finishing.
         before, problem = problem, await find_durability_problem(connection)
         if problem not in (None, before):
             _log.error("durability_problem", why=problem)
@@ -356,7 +359,7 @@ async def watched_database(
         nonlocal scan
         after = ("", 0)
         while True:
-            with suppress(Unavailable, psycopg.Error):  # The pool logs both. A provider may hide replication status.
+            with suppress(Unavailable, psycopg.Error):  # The pool logs both. The query may lack a privilege.
                 on_risk(await database.transact(find_failover_risk, tenant=None, kind=OPTIONAL))
             with logging_errors("database_not_checked"), suppress(Unavailable):  # The pool logs an outage.
                 if (scan := await database.transact(check, tenant=None)) != START:

@@ -201,8 +201,8 @@ class _Backlog(Struct):
     page: int
 
 
-# The destinations of a page, except for its first, have fewer than MAX_SCANNED deliveries together. A destination that
-# fails again after an interrupted call moves towards the last page of the next call.
+# The destinations of a page, except for its first, have fewer than MAX_SCANNED deliveries together. The latest failures
+# come last, so that a repeated call reaches the remaining destinations before those that have failed again.
 FIND: LiteralString = """
 SELECT d.tenant, d.project, d.destination, d.stream, d.highest, d.mode = 'push' AS is_push,
        (sum(d.highest - h.settled) OVER (ORDER BY {order}))::bigint / %(scanned)s AS page
@@ -316,8 +316,8 @@ SELECT count(*), (max(ARRAY[stream, sequence]))[2], count(*) FILTER (WHERE stage
        coalesce(array_agg(stream), '{}')
 FROM found
 """
-# The new schedule gets as many attempts as the old one had, or the retries would end earlier. An expired lease can
-# still be settled, so its attempt belongs to the new schedule.
+# The retry schedule restarts with its short delays, so the attempts used so far are refunded. Otherwise the retries
+# would end earlier. An expired lease can still be settled, so its attempt belongs to the new schedule.
 SEND_NOW: LiteralString = """{found}, changed AS (
     UPDATE queue q
     SET due_at = least(q.due_at, clock_timestamp()), schedule_attempt = f.finished,
@@ -494,7 +494,7 @@ async def settle_if_expired(
     """Settle a delivery that has expired by both our clock and the database's, and return whether it was settled.
 
     `key` is the stream and sequence. A status request calls this, so that its sender need not wait for a worker.
-    Do not call this before a refusal, which would report the final state but roll it back.
+    Do not refuse the request afterwards: the error would report the final state, but roll the settlement back.
     """
     if expires_at_ms is None or expires_at_ms > time.time() * 1000:
         return False

@@ -61,7 +61,7 @@ LOCK_NUMBER: LiteralString = HIGHEST_NUMBER + "FOR SHARE"
 LEFT_PROJECTS: LiteralString = """
 SELECT unnest(left_projects) FROM devices WHERE tenant = %(tenant)s AND device = %(device)s
 """
-# The leases with a token. ORDER BY selects the index of the stages.
+# The leases with a given token. ORDER BY makes the planner use the index by stage and due time.
 _LEASED: LiteralString = """unnest(%(streams)s::bigint[]) AS w (stream)
 CROSS JOIN LATERAL (
     SELECT * FROM queue q
@@ -87,8 +87,8 @@ FROM {leased}
 WHERE l.due_at > statement_timestamp() AND d.disabled_at IS NULL AND b.payload IS NOT NULL
 ORDER BY l.stream, l.sequence LIMIT %(limit)s
 """.replace("{leased}", _LEASED)
-# A lease that has run out can be renewed. A replaced delivery counts as expired. The rows are locked in the same order
-# as in a settlement, and the token is checked again under the lock.
+# A lease can be renewed even after its end, but not if the delivery has expired or was replaced. The rows are locked in
+# the same order as in a settlement, and the token is checked again under the lock.
 RENEW_LEASES: LiteralString = """
 WITH leased AS MATERIALIZED (
     SELECT l.tenant, l.stream, l.sequence, b.delivery, d.project FROM {leased}
@@ -374,7 +374,7 @@ class PullQueue:
         async def lease(connection: Connection) -> Claimed:
             limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]
             claimed = await claim(connection, tenant, limits, total=limit)
-            # Ending a delivery locks its stream's health row. A second statement could lock an earlier stream's.
+            # Settling a delivery locks its health row. A second claim could then lock another health row out of order.
             may_deadlock = bool(claimed.ended) and len(streams) > 1
             may_find_more = limit == 1 or bool(claimed.leases or claimed.ended)
             if (unused := limit - len(claimed.leases)) and may_find_more and not may_deadlock:

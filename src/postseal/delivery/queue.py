@@ -9,11 +9,11 @@ To avoid deadlocks, all code that touches these tables takes its locks in this o
 2. `queue` and `settlements`, by stream and sequence
 3. `destination_health`, by stream
 
-A statement that ends deliveries locks their health rows. Later statements of its transaction must therefore not wait
+A statement that settles deliveries locks their health rows. Later statements of its transaction must therefore not wait
 for a queue row, or for the health row of an earlier stream.
 
-A generic plan outlives the statistics it was made for, and a queue is often empty. The statements therefore leave the
-planner only one choice, which the plan tests check:
+PostgreSQL may plan a prepared statement while the queue is empty, and keep that generic plan when the queue has grown.
+The statements are therefore written so that only one plan is possible, which the plan tests check:
 
 * Joins read `q.tenant = ANY (ARRAY[p.tenant]) AND q.b = p.b`, and take all their values from one relation. With plain
   equality, the planner scans a whole index if the table had one row at planning time.
@@ -90,7 +90,7 @@ class Lease(Struct, frozen=True, gc=False):
     url: str | None = None
     """The URL of a push destination at the time of the claim."""
     resumes: int = 0
-    """The destination's `resumes`, which also rises when its secrets change."""
+    """A counter of the destination. It rises when an operator ends a pause or changes the secrets."""
 
     def __repr__(self) -> str:
         return f"Lease({self.delivery}, {self.attempt})"  # Keeps payload, signature and token out of logs.
@@ -136,9 +136,9 @@ class Claimed(Struct, frozen=True):
 
 # Expiry takes precedence over exhausted attempts, because an expired delivery cannot be redriven.
 #
-# A worker that dies with a lease is our fault, so that attempt is free. The bound of 5,000 (over three days of leases)
-# ends a delivery that itself crashes workers. A device's expired lease counts as an attempt. From the tenth
-# attempt on it waits an hour, as a retry does, so that a crashing handler has three days too.
+# A worker's expired lease is our fault, so the attempt is refunded (`free`). Refunds stop at attempt 5,000, after more
+# than three days, because the delivery itself may crash the workers. A device's expired lease counts as an attempt.
+# From the tenth attempt on, the delivery then waits an hour as a retry does, so that its attempts last three days too.
 #
 # The head of an ordered destination is found first and locked afterwards, so that SKIP LOCKED cannot pass over it.
 _CLAIM: LiteralString = """
@@ -342,8 +342,8 @@ class Settled(Struct, frozen=True, gc=False):
 
 
 # `owned` locks all rows in order first, because the deletes and updates of one statement run in no defined order.
-# If the destination's URL has changed since the push, a failure is fenced and its lease is released. The key-share
-# lock makes a failure wait for a concurrent change and read its URL. Only a URL change conflicts with this lock.
+# If the destination's URL has changed since the push, a failure is fenced and its lease is released. FOR KEY SHARE
+# waits for a concurrent URL change, so that the new URL is read. Only a URL change conflicts with this lock.
 # A pause concerns the destination, so it counts even if the lease is lost, for example by a cancellation.
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 SETTLE: LiteralString = """
@@ -622,9 +622,9 @@ async def bring_forward(
     return moved
 
 
-# Each delivery replaces only its predecessor, which has replaced the ones before. A lease keeps its end: the attempt in
-# flight may succeed, but it is not retried. The expiry is the constant 'epoch', which has passed on any clock. `due_at`
-# stays a real time, because scan positions, metrics and alerts read it.
+# Each delivery replaces only its predecessor, which has replaced the ones before. A lease is not cut short: the attempt
+# in flight may succeed, but it is not retried. The expiry is the constant 'epoch', which has passed on any clock.
+# `due_at` stays a real time, because scan positions, metrics and alerts read it.
 EXPIRE_REPLACED: LiteralString = """
 WITH replaced AS MATERIALIZED (
     SELECT q.tenant, q.stream, q.sequence

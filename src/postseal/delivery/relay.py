@@ -39,13 +39,13 @@ from postseal.tasks import wait_until_set
 from postseal.wire.payload import describe_excess, describe_reserved
 
 CONCURRENCY: Final = 2
-"""Tenants served at once, so that one slow signing key blocks no other tenant. Less than a worker's smallest pool."""
+"""Tenants served at once, so that a slow signing key blocks no other tenant. Fewer than a worker has connections."""
 SIGNING_BUDGET_S: Final = 1.0
-"""Per transaction. A concurrent enqueue waits at most 2 seconds for a destination's lock."""
+"""Per transaction. It must be below the 2 seconds that a concurrent enqueue waits for a destination's lock."""
 SLACK_S: Final = 0.1
 """A tenant may be this far ahead of its share of time before it skips a round."""
 MAX_SKIP_S: Final = 10.0
-"""Among a thousand tenants, one stall of the database would otherwise cost a tenant many minutes."""
+"""The longest that a tenant skips rounds. Among 1,000 tenants, one stalled transaction would otherwise cost minutes."""
 TENANTS_PER_PAGE: Final = 1000
 SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
@@ -54,7 +54,7 @@ WAKE_EVERY_S: Final = 2.0
 MAX_WOKEN_DESTINATIONS: Final = 100
 """Per tenant and pass. This bounds the cost of a tenant with many blocked destinations."""
 MAX_WOKEN_FOLLOWERS: Final = MAX_ENQUEUED // 2
-"""Per destination and batch. The next batch has room for this many retries."""
+"""Waiting intents that a batch wakes per destination. They count as retries, which may fill half of the next batch."""
 BATCH_BYTES: Final = 1024 * 1024
 """A batch with this much data takes no further intent."""
 MAX_DETAIL_CHARACTERS: Final = 500
@@ -78,7 +78,7 @@ class WaitingIntent(Struct, frozen=True, gc=False):
     code: str | None
 
     def refuse(self, code: EnqueueCode, detail: str) -> "RefusedIntent":
-        """Describe a refusal. A new code restarts the count of tries, so a long wait cannot use them up."""
+        """Describe a refusal. Only tries with the same code count towards abandoning the intent."""
         return RefusedIntent(self.delivery, code, detail, self.tries if code == self.code else 0)
 
     def __repr__(self) -> str:
@@ -134,8 +134,8 @@ class _Rounds:
 class Relay:
     """Enqueues due intents and calls `on_commit` afterwards. Any number of relays can run concurrently.
 
-    Intents wait while the outbox has no space. Broadcasts already wait while `is_disk_low`, because one of them can
-    take gigabytes, and would stop ingest for all tenants.
+    Intents wait while the outbox has no space. Broadcasts stop earlier, as soon as `is_disk_low`, because one broadcast
+    can take gigabytes, and a full disk would stop ingest for all tenants.
     """
 
     def __init__(
@@ -313,7 +313,7 @@ class Relay:
         requests: dict[WaitingIntent, DeliveryRequest] = {}
         max_bytes, deadline_s = self._outbox.max_payload_bytes, time.monotonic() + SIGNING_BUDGET_S
         for intent in intents:
-            if (requests or refused) and time.monotonic() >= deadline_s:  # The pauses hold up the other tenants.
+            if (requests or refused) and time.monotonic() >= deadline_s:  # Other tenants wait during `pause_if_busy`.
                 break
             await pause_if_busy(tenant)
             try:
@@ -400,8 +400,8 @@ SELECT delivery, project, destination, idempotency_key, data::text, attempt_limi
 """
 
 # New intents keep their order. The batch therefore ends before the first of the `oldest` that another relay has locked.
-# New intents and retries share the size limit by time. The running maximum keeps a clock that was set back from
-# reordering the new intents.
+# New intents and retries count towards the size limit in the order of their due times. `ready_at` is a running maximum,
+# so that a clock that was set back cannot reorder the new intents.
 TAKE_INTENTS: LiteralString = """
 WITH again AS MATERIALIZED (
     SELECT * FROM intents

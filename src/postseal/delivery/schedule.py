@@ -33,11 +33,14 @@ MAX_FLOWS = 20_000
 QUICK_S = 2.0
 """A push is quick if it takes less than this time."""
 QUICK_IN_A_ROW = 5
-"""The quick pushes that make a slow destination quick again. A receiver may hang on only some requests."""
+"""A slow destination counts as quick again after this many quick pushes, because it may hang on only some requests."""
 HANGING = 2 * QUICK_IN_A_ROW
-"""The slowness after a slow failure. A destination counts as hanging until its slowness is down to QUICK_IN_A_ROW."""
+"""The slowness after a slow failure. *Slowness* is the number of quick pushes that a destination needs to be quick.
+
+A destination whose slowness is above QUICK_IN_A_ROW counts as hanging.
+"""
 OTHERS_WEIGHT = 16
-"""Limits the permits that a tenant adds to an overfilled pool, so that many tenants leave permits for other pools."""
+"""See `_has_reserve`. Many tenants that each add permits to an overfilled pool must leave some for the other pools."""
 MIN_FREE_SHARE = 0.25
 """A busy destination waits until this share of its limit is free. Otherwise each claim would return one delivery."""
 
@@ -57,7 +60,7 @@ class Due(Struct, frozen=True, gc=False):
     fresh_from_ms: int = 0
     """The scan position among first attempts. Claims advance it, and each scan resets it to the oldest one.
 
-    While an old snapshot is open, the index keeps an entry for every finished delivery. The position skips them.
+    While an old snapshot is open, the index keeps an entry for every finished delivery. Claims skip those entries.
     """
     resumes: int = 0
     """How often operators have ended a pause of the destination."""
@@ -129,7 +132,7 @@ async def find_due(connection: Connection, *, after: Position, limit: int) -> li
 
 
 HasRoom = Callable[[Due], bool]
-"""Whether the worker could push to a destination now. Scans also pass paused destinations, so that it slows down."""
+"""Whether the worker could push to a destination now. A scan also calls this to tell the worker about a pause."""
 QuickStreams = Mapping[str, AbstractSet[int]]
 """The quick destinations by tenant."""
 NONE_QUICK: QuickStreams = {}
@@ -143,7 +146,7 @@ class TenantScheduler(Protocol):
         ...
 
     def done(self, again: Iterable[Due], /) -> None:
-        """Take the destinations that may have more due: after a claim, and after ordered deliveries are settled."""
+        """Requeue destinations that may have more due. Called after a claim, and after settling ordered deliveries."""
         ...
 
 
@@ -271,13 +274,13 @@ def _pop_ready(streams: OrderedDict[int, Due], candidates: Iterable[int], has_ro
 class Concurrency:
     """Limits one worker's pushes in flight. Each push needs a permit, which the worker acquires before it claims.
 
-    A tenant gets at most as many of all permits as it leaves free, so n tenants leave at least 1 / 2**n of them.
+    A tenant takes permits only until it has as many as remain free, so n tenants leave at least 1 / 2**n of them free.
     A tenant with nothing in flight can always use the remaining permits, for any of its destinations.
 
     Quick and slow destinations have separate pools of `total` permits, so slow receivers do not delay quick ones.
     Hanging and untried destinations get half of the slow pool, so they do not delay slow receivers that succeed.
-    A tenant's share of a pool is as many permits as it leaves free. These pools have a reserve of half their size,
-    from which an idle destination may take one permit, because only a push can show that it has recovered.
+    The limit for a tenant also applies within each pool. Each pool has an additional reserve of half its size. An idle
+    destination may take one permit from the reserve, because only a push can show that it has recovered.
     """
 
     def __init__(self, *, total: int, per_destination: int, clock: Callable[[], float]) -> None:
@@ -301,7 +304,7 @@ class Concurrency:
     def has_room(self, due: Due) -> bool:
         """Whether enough permits are free to make a claim for the destination worthwhile."""
         destination = due.tenant, due.stream
-        # A failover can lower `resumes`. Pushes in flight keep the old flow.
+        # Any change of `resumes` replaces the flow, because a failover can lower it. Pushes in flight keep the old one.
         if due.resumes and due.resumes != self.get_flow(*destination).resumes:
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
         if self._available(*destination, due.is_failing) <= 0:
@@ -396,7 +399,7 @@ class Concurrency:
         return self._flows.get(destination, self._untried).room(self._clock(), in_flight)
 
     def _available(self, tenant: str, stream: int, is_failing: bool) -> int:
-        """Return how many more permits make the tenant's own permits equal to the free ones, in the tightest pool."""
+        """Return how many permits the tenant can take until, in one of the pools, it has as many as remain free."""
         pools = self._pools(tenant, stream)
         gaps = {pool: self._sizes[pool] - self._by_pool[pool] - self._by_tenant[pool][tenant] for pool in pools}
         share = (min(gaps.values()) + 1) // 2
@@ -408,8 +411,8 @@ class Concurrency:
     def _has_reserve(self, tenant: str, pool: str) -> bool:
         """Whether the tenant has fewer permits than it leaves free in the pool and its reserve.
 
-        Other tenants may have overfilled the pool. Each therefore counts with at most one permit, plus OTHERS_WEIGHT
-        for each permit that this tenant already has.
+        Other tenants may have overfilled the pool, which must not lock this tenant out. Each of them therefore counts
+        with at most one permit, plus OTHERS_WEIGHT for each permit that this tenant already has.
         """
         tenants = self._by_tenant[pool]
         own = tenants[tenant]

@@ -195,8 +195,8 @@ CASE WHEN s.state IS NOT NULL THEN s.state
 """
 """A delivery's state, from `queue` q and `settlements` s.
 
-`expired` is final, so it is never derived from the clock, which can go back. It needs a settlement, or a replacement
-and no lease that could still be settled.
+`expired` is final, so it is never derived from the clock, which can go back. A delivery is `expired` if it was settled
+as such, or if it was replaced and has no lease that could still be settled.
 """
 
 FIND_EXISTING: LiteralString = """
@@ -336,7 +336,7 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
 async def finish_appending(connection: Connection, tenant: str, locked: Locked, replacing: dict[QueueKey, str]) -> None:
     """Expire replaced deliveries and count skipped sequences. `replacing` maps new deliveries to their replace keys.
 
-    Call this once per transaction. Only one statement per table can keep the lock order of `queue`.
+    Call this once per transaction. A second call could lock rows out of the order that the module `queue` prescribes.
     """
     if replacing:
         await expire_replaced(connection, tenant, replacing)

@@ -55,8 +55,8 @@ async def block_sweep(connection: Connection, tenant: str) -> None:
 
 
 # The lock on the settlement keeps out a concurrent redrive, which would need the payload for longer.
-# An old `settled_at` may come from a clock that was behind, so the period starts at most `skew_s` ago.
-# Tenants need no shares here: another tenant's backlog changes an expiry only if it lasts longer than `skew_s`.
+# An old `settled_at` may come from a clock that was behind, so the retention starts at most `skew_s` ago.
+# The batch is not divided among tenants: a delay changes an expiry only if the delay is longer than `skew_s`.
 SET_EXPIRIES: LiteralString = """
 WITH ended AS MATERIALIZED (
     SELECT s.tenant, s.stream, s.sequence, s.settled_at
@@ -263,7 +263,7 @@ class Sweeper:
         trimmed = await self._trim()
 
         self.counts.expiries_set += expiries or 0
-        self._has_changed |= bool(expiries or trimmed)  # Expiries can belong to tenants that this round has passed.
+        self._has_changed |= bool(expiries or trimmed)  # A new expiry may need another round of deletions.
         if swept is None:
             return bool(expiries or trimmed)
         self.counts.swept += swept.payloads
@@ -283,7 +283,7 @@ class Sweeper:
     ) -> T | None:
         """Run one part of a step. A part that fails returns None for IDLE_S seconds, and the other parts continue."""
         started_s, batch = time.monotonic(), self._batches.get(part, MAX_BATCH)
-        # At shutdown, each part would wait its own deadline for a database that does not respond.
+        # After a failure, shutdown skips the other parts. Each could wait for its own timeout if the database is down.
         if started_s < self._retry_at_s.get(part, started_s) or (self._failure and self._stop.is_set()):
             return None
         self._batches[part] = max(batch // 2, MIN_BATCH)

@@ -45,7 +45,7 @@ SETTLE_EVERY_S = 0.2
 """The longest that a result waits for the slower pushes of its batch."""
 RENEWALS_PER_LEASE = 3
 MAX_SIGNING_S = 10.0
-"""A batch that has waited this long for its tenant's turns releases the deliveries that it has not signed."""
+"""Signing waits for the tenant's share of the event loop. Deliveries still unsigned after this time are released."""
 CANCEL_TIMEOUT_S = 1.0
 FINAL_SETTLE_TIMEOUT_S = 3.0
 DATABASE_RETRY_S = 1.0
@@ -117,7 +117,7 @@ class BatchReport:
 class _Push:
     lease: Lease
     flow: Flow
-    """The flow control from before the claim. A URL change replaces it, so the old URL cannot pause the new one."""
+    """Taken before the claim. A new URL gets a new flow, so a late response from the old URL cannot pause it."""
     leased_until_s: float
     """The earliest time at which the lease can expire, on the worker's clock."""
     request: PushRequest | Code | None = None
@@ -183,7 +183,7 @@ class Worker:
         self._quiet_until_s: dict[type[Exception], float] = {}  # In an outage, every batch has the same error.
         self._outage = OutageDetector()
         self._stalls = 0
-        self._stalls_at_s = inf
+        self._stall_deadline_s = inf  # If `_watch_stalls` has not run again by then, the process was frozen.
         self._reports = Reports()
         self.outcomes = Outcomes()
         self._batch_permits = asyncio.Semaphore(config.max_batches)
@@ -251,12 +251,12 @@ class Worker:
 
     async def _watch_stalls(self) -> None:
         while True:
-            self._stalls, self._stalls_at_s = self._count_stalls(), time.monotonic() + STALL_S
+            self._stalls, self._stall_deadline_s = self._count_stalls(), time.monotonic() + STALL_S
             await asyncio.sleep(STALL_S / 4)
 
     def _count_stalls(self) -> int:
         """Count how often the process was frozen, including a stall that `_watch_stalls` has not seen yet."""
-        return self._stalls + (time.monotonic() > self._stalls_at_s)
+        return self._stalls + (time.monotonic() > self._stall_deadline_s)
 
     async def _dispatch(self) -> None:
         while not self._is_stopping:
@@ -400,7 +400,7 @@ class Worker:
         await queue.release_claim(connection, tenant, streams, token, age_s=self._clock() - failed_s)
 
     async def _write_deferred(self) -> None:
-        """Release lost claims and store requested pauses once the database is back."""
+        """Once the database is back, release claims whose commit was uncertain, and store requested pauses."""
         while not self._is_stopping:
             await asyncio.sleep(DATABASE_RETRY_S)
             failed: set[str] = set()  # In an outage, each tenant is tried once per pass.
@@ -440,7 +440,7 @@ class Worker:
             task.add_done_callback(partial(on_done, push))
 
     async def _sign(self, batch: _Batch, targets: Mapping[int, Target]) -> None:
-        """Build the requests in the tenant's turns. No attempt has begun, so the waits count against no receiver."""
+        """Build the requests before any push begins, so that a wait for processor time is not blamed on a receiver."""
         until_s = self._clock() + min(MAX_SIGNING_S, self._config.lease_s / RENEWALS_PER_LEASE)
         for push in batch.unsettled:
             if target := targets.get(push.lease.stream):
@@ -467,10 +467,11 @@ class Worker:
             on_slow = asyncio.get_running_loop().call_later(QUICK_S, self._concurrency.record_overdue, *destination)
             stalls = self._count_stalls()
             try:
-                push.attempted = self._excuse(await metered(self._send(lease, request), lambda: lease.tenant), stalls)
+                result = await metered(self._send(lease, request), lambda: lease.tenant)
+                push.attempted = self._mark_stall(result, stalls)
             except asyncio.CancelledError:
-                if batch.timeout.expired() and not self._is_stopping:  # Any other cancellation is our fault.
-                    push.attempted = self._excuse(AttemptResult(Code.SENDER_FAILED), stalls)
+                if batch.timeout.expired() and not self._is_stopping:  # Other cancellations cost no attempt.
+                    push.attempted = self._mark_stall(AttemptResult(Code.SENDER_FAILED), stalls)
                 raise
             finally:
                 on_slow.cancel()
@@ -481,7 +482,7 @@ class Worker:
             if pause.is_first:
                 self._reports.add("paused", lease.destination_path, push.attempted.code)
 
-    def _excuse(self, result: AttemptResult, stalls_before: int) -> AttemptResult:
+    def _mark_stall(self, result: AttemptResult, stalls_before: int) -> AttemptResult:
         """Mark a missing response as our fault if the process was frozen during the push."""
         is_ours = result.code and not result.status and self._count_stalls() > stalls_before
         return msgspec.structs.replace(result, ours=True) if is_ours else result
@@ -517,13 +518,13 @@ class Worker:
                 self.wake()
 
     def _abandon(self, batch: _Batch, pushes: set[_Push]) -> None:
-        """Leave deliveries to their leases. A requested pause is still stored, because all workers must obey it."""
+        """Stop settling, and let the leases expire. A requested pause is still stored, as all workers must obey it."""
         batch.counts.left += len(pushes)
         batch.unsettled -= pushes
         for push in pushes:
             if push.paused_until_s > self._clock():
                 store = partial(self._store_pause, batch.tenant, self._decide(push), push.paused_until_s)
-                # The pause goes first, because the tenant's releases may wait for other transactions.
+                # The pause goes first, because a release that cannot run yet blocks the tenant's later writes.
                 self._deferred.insert(0, _DeferredWrite(batch.tenant, store, push.paused_until_s))
 
     async def _store_pause(self, tenant: str, result: Settlement, until_s: float, connection: Connection) -> None:
@@ -558,7 +559,7 @@ class Worker:
                 batch.counts.fenced += 1
                 continue
             self.outcomes[batch.tenant, push.lease.project, result.verdict] += 1
-            if result.code is Code.GONE and push.lease.failing_long:  # A gateway may answer 410 for a while.
+            if result.code is Code.GONE and push.lease.failing_long:  # A gateway may send 410 by mistake.
                 batch.gone[result.stream] = push.lease
             if result.verdict is Verdict.DELIVERED:
                 batch.counts.delivered += 1
@@ -679,7 +680,7 @@ class OutageDetector:
 
     def __init__(self) -> None:
         self._hosts: dict[str, set[str | None]] = {}  # by tenant
-        self._first_hosts: set[str | None] = set()  # Only one host of a tenant counts for the other tenants.
+        self._first_hosts: set[str | None] = set()  # One per tenant, so no tenant can fake an outage for all.
 
     def classify(self, attempted: AttemptResult, tenant: str, url: str) -> AttemptResult:
         """Return the outcome, marked as our fault during an outage so that it costs no attempt."""

@@ -49,14 +49,14 @@ ADDRESS_TIMEOUT_S = 1.0
 ADDRESS_TIMEOUT_GROWTH = 1.25
 """Each timeout gives the next address more time, so that a distant receiver is reached too."""
 SILENT_FOR_S = 30.0
-"""A silent address comes last for this long. Later retries try it again, because the others may fail in other ways."""
+"""After a connect timeout, an address is tried last for this long. It is short, because the others may be worse."""
 FAILED_FOR_S = 600.0
 MAX_FAILURES = 3
 CONTENT_STATUSES = {400, 409, 413, 415, 422}
 """These refuse the content of a request, so the server probably works."""
 PROXY_CHECK_TIMEOUT_S = 2.0
 PROXY_MAX_STALE_S = 600.0
-"""How long the proxy's last addresses replace a slow or failed lookup."""
+"""How long the proxy's last known addresses are used if its lookup is slow or fails."""
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
@@ -150,9 +150,9 @@ class Peers:
 class AddressOrder:
     """Orders addresses so that failing ones come last. A failure affects only the requests to its own origin.
 
-    A missing response counts MAX_FAILURES times. The count stops there, so that an address that has recovered soon gets
-    its turn when the others fail too. An error response counts once, because it may be about one delivery.
-    For a first attempt, CONTENT_STATUSES never rank an address as low as one without a response.
+    A missing response counts as MAX_FAILURES failures. An error response counts as one, because it may be about one
+    delivery. The count is capped at MAX_FAILURES, so that a recovered address is soon tried when the others fail too.
+    CONTENT_STATUSES are capped one lower, so a first attempt prefers such an address to one without a response.
     """
 
     def __init__(self) -> None:
@@ -175,12 +175,13 @@ class AddressOrder:
 
         Equal addresses rotate, because a retry may come after the failure is forgotten.
         """
-        limit = MAX_FAILURES if attempt == 1 else MAX_FAILURES - 1  # An address may refuse all content.
+        # A retry does not prefer an address that answers with CONTENT_STATUSES, because it may refuse every request.
+        limit = MAX_FAILURES if attempt == 1 else MAX_FAILURES - 1
         return sorted(self.rotate(addresses, attempt), key=partial(self._rank, origin, limit=limit))
 
     def rotate(self, addresses: Sequence[str], attempt: int) -> list[str]:
         """Start each attempt at the next address."""
-        # A name server that rotates its answers would cancel out this rotation, so the first order is kept.
+        # A name server that rotates its answers would cancel out this rotation, so the order first seen is kept.
         key = frozenset(addresses)
         if len(addresses) > 1 and not self._orders.peek(key):
             self._orders.put(key, addresses)
@@ -261,7 +262,7 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Parse response data. Invalid, excessive or unsolicited data closes the connection."""
         if self._reader is None:
-            # A busy receiver may refuse as soon as it accepts. Only a failure can count without a request.
+            # A busy receiver may send an error before it reads the request. An unsolicited success is never accepted.
             if self._is_new and data.startswith(_REFUSALS):
                 self._refusal = data[:MAX_HEAD_BYTES]
             self.close()
@@ -308,7 +309,7 @@ class _ResponseReader:
         self._parser = httptools.HttpResponseParser(self)
 
     def feed(self, data: bytes) -> None:
-        # Only the head of an irregular response is needed. Folded lines would take quadratic time beyond it.
+        # The lenient parser gets only enough for a head, because folded header lines take it quadratic time.
         head_part = data[: max(0, MAX_HEAD_BYTES + 1 - self.size)]
         self._received += head_part
         self.size += len(data)
@@ -378,7 +379,7 @@ class _ResponseReader:
         self._headers = {}  # Keeps interim headers and trailers out of the final head.
 
     def on_message_complete(self) -> None:
-        # The next request needs a new connection to reach another address, or another server behind this address.
+        # A failure closes the connection, so that the next request can reach another address or another backend.
         first_failure = HTTPStatus.MULTIPLE_CHOICES if self._has_alternative else HTTPStatus.INTERNAL_SERVER_ERROR
         status = self._parser.get_status_code()
         is_healthy = status < first_failure or status == HTTPStatus.TOO_MANY_REQUESTS
@@ -462,7 +463,7 @@ class Pool:
                 await connection.request(request.encode())
                 connection.close()
         except OSError as error:
-            # A working proxy may close on this request, which does not explain a timeout.
+            # Even a working proxy may close the connection here, so that counts only if the push failed the same way.
             return isinstance(error, (TimeoutError, ProxyFailed, type(failure)))
         return False
 
@@ -604,7 +605,8 @@ def check_proxy_response(response: Response, origin: Origin, target: str) -> Non
     """Raise ProxyFailed or ReceiverSilent for a proxy's error response, unless it may be the receiver's.
 
     Only the proxy can answer a CONNECT, so the proxy is at fault unless its answer can mean an unreachable receiver.
-    An http:// receiver can forge these responses. It gains no more than with status 429: refunds end after three days.
+    An http:// receiver can forge a proxy's error to get attempts refunded. Status 429 does the same, and in both cases
+    the refunds end after three days.
     """
     status, headers = response
     is_connect = origin.tls

@@ -90,7 +90,7 @@ class PushRequest(Struct, frozen=True):
     """A test has no retries, so the sender itself moves on to the host's other addresses."""
 
     async def sign(self, now_s: float) -> Self:
-        """Return the request with a recent `signature`. Signing can wait for the tenant's turn.
+        """Return the request with a recent `signature`. Signing can wait for the tenant's share of the event loop.
 
         The worker and the pusher therefore call this before they measure the receiver's time.
         """
@@ -225,7 +225,7 @@ class HttpSender:
         return [origin._replace(address=address) for address in await self._resolve(attempt, limit)]
 
     def _record(self, attempt: _Attempt, status: int | None) -> None:
-        """A failure counts against the proxy's address too, because its cause is often unknown."""
+        """Rank the addresses used. A failure counts against the proxy's too, because its cause is often unknown."""
         origin, peers = attempt.origin, attempt.peers
         while peers.unreachable:  # Later requests on the same connection must not count these again.
             address = peers.unreachable.pop()
@@ -312,7 +312,8 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
         minutes = round((receiver_now_s - now_s) / 60)
         direction = "ahead of" if minutes > 0 else "behind"
         advice = f"The receiver's clock is {abs(minutes)} minutes {direction} this machine's. Synchronise both."
-    # The wrong clock may be ours. Other statuses can refuse a single delivery, which must not pause the destination.
+    # The wrong clock may be ours. Only 401 counts: `ours` pauses the destination, and other statuses can concern a
+    # single delivery.
     ours = status == HTTPStatus.UNAUTHORIZED and abs(receiver_now_s - now_s) >= TOLERANCE_S
     return AttemptResult(code, wait_s, ours=ours, advice=advice, status=status)
 
@@ -320,7 +321,7 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
 def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:
     """Read the longest Retry-After (seconds or a date), or for status 429 RateLimit-Reset (seconds or Unix time)."""
     waits_s: list[float] = []
-    for value in headers.get("retry-after", "").split(",")[:16]:  # This cuts off a date's optional weekday.
+    for value in headers.get("retry-after", "").split(",")[:16]:  # A date still parses without its weekday.
         if number := _SECONDS.fullmatch(value.strip()):
             waits_s.append(float(number[0]))
         elif (until_s := _parse_date(value)) is not None:

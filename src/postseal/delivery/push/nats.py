@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 NATS_URL = re.compile("nats:([a-z0-9_-]{1,63})")
 HEADER_BYTES = 4096  # Headers count towards the broker's limit, and exceeding it would close the connection.
-MAX_ACK_BYTES = 4096  # A subscriber can reply in place of the stream, and the reply is parsed as JSON.
+MAX_ACK_BYTES = 4096  # Bounds the JSON that is parsed: any subscriber can reply in place of the stream.
 MESSAGE_TOO_LARGE, STORE_FAILED = 10054, 10077  # JetStream's error codes. A full stream gives the second.
 
 _log = structlog.get_logger("postseal.nats")
@@ -47,7 +47,7 @@ class _Connection:
     def __init__(
         self, tenant: str, connect: Callable[[], Awaitable["Client"]], on_close: Callable[["_Connection"], None]
     ) -> None:
-        self.origin = Origin(tls=False, host="", port=0, tenant=tenant)  # A tenant's HTTP origin has a host.
+        self.origin = Origin(tls=False, host="", port=0, tenant=tenant)  # The empty host matches no HTTP origin.
         self.opened_s = time.monotonic()
         self.attempts = 0
         self._client: Client | None = None

@@ -78,7 +78,7 @@ async def sign(
 ) -> dict[str, str]:
     """Return the three webhook headers, with one signature per secret and `v1a` signatures first.
 
-    Each signature reads the whole body, so it waits for the turn of `tenant`.
+    Each signature hashes the whole body, so it first waits if `tenant` has used up its share of the event loop.
     """
     webhook_id, timestamp = str(delivery), str(int(now_s))
     message = f"{webhook_id}.{timestamp}.".encode() + body
@@ -149,7 +149,7 @@ class DeploymentKey:
         return _FORMAT_VERSION + self._aead.encrypt(secret.key, _associated_data(tenant, stream, secret.scheme))
 
     def open_all(self, tenant: str, stream: int, encrypted: Iterable[tuple[str, bytes]]) -> list[Secret]:
-        """Decrypt (scheme, ciphertext) pairs, unless their key is lost. Raises SecretUnusable if all fail."""
+        """Decrypt (scheme, ciphertext) pairs, skipping those that fail. Raises SecretUnusable if all fail."""
         pairs, decrypted = list(encrypted), list[Secret]()
         for scheme, ciphertext in pairs:
             if ciphertext.startswith(_FORMAT_VERSION):

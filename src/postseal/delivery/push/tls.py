@@ -2,7 +2,7 @@
 
 A receiver chooses the cost of a handshake: OpenSSL can take 0.3 s to parse one small certificate. Handshakes therefore
 run in threads. Later records are cheap, but OpenSSL consumes any number that yield no data, such as HelloRequest,
-KeyUpdate and NewSessionTicket. The limits on HTTP never see them, so each layer of a tunnel counts them here.
+KeyUpdate and NewSessionTicket. These never reach the HTTP parser and its limits, so each TLS layer counts them itself.
 """
 
 import asyncio
@@ -33,14 +33,14 @@ MAX_READS = 128
 MAX_THREADS = 64
 TENANT_THREADS = 2
 MAX_WAIT_S = 10.0
-"""A handshake waits for threads until it is this old."""
+"""A handshake that began this long ago no longer waits for a thread."""
 LONG_STEPS_S = 1.0
-"""If the steps and their waits take longer, a receiver that hangs up may have timed out because of us."""
+"""If our handshake steps and their waits for a thread take longer, a receiver's disconnect counts as our fault."""
 FREE_CPU_MS = 20
 """Only a step's processor time beyond this is charged. An ordinary step takes a few milliseconds."""
 ORIGIN_CPU_MS = Rate(per_s=50, burst=1_000)
 TENANT_CPU_MS = Rate(per_s=100, burst=120_000)
-"""A tenant can add origins. One origin alone does not use this up."""
+"""Keeps a tenant from evading ORIGIN_CPU_MS with many origins. One origin alone cannot use it up."""
 
 _HEADER_BYTES = 5
 _MAX_RECORD_BYTES = 16_384
@@ -149,7 +149,7 @@ class HandshakeThreads:
 
 
 class Layer(asyncio.Protocol, asyncio.Transport):
-    """The protocol of a socket or of an outer layer, and the transport of `protocol`.
+    """One layer of TLS. It is the asyncio protocol of a socket or of an outer layer, and the transport of `protocol`.
 
     Until `shake_hands` returns, a thread may be using `_tls`, `_admitted` and `_outgoing`, so no callback touches them.
     """
@@ -164,7 +164,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         self._allowance = MAX_HANDSHAKE_BYTES
         self._reads = self._record_cost = self._missing_bytes = 0
         self._is_established = self._is_aborted = False
-        self._has_news = asyncio.Event()
+        self._received_or_closed = asyncio.Event()
 
     @property
     def tenant(self) -> str:
@@ -190,8 +190,8 @@ class Layer(asyncio.Protocol, asyncio.Transport):
             while not self._admit():
                 if self.is_closing():
                     raise ConnectionResetError
-                self._has_news.clear()
-                await self._has_news.wait()
+                self._received_or_closed.clear()
+                await self._received_or_closed.wait()
             while self._admit():  # One step takes all records, because each step costs two thread switches.
                 pass
         self._is_established = True
@@ -210,7 +210,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
     def _close(self, exc: Exception | None) -> None:
         """Close the connection and tell the protocol once."""
         self.abort()
-        self._has_news.set()
+        self._received_or_closed.set()
         protocol, self._protocol = self._protocol, asyncio.Protocol()  # Breaks a reference cycle.
         protocol.connection_lost(exc)
 
@@ -218,7 +218,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
         """Keep the records for the handshake, or decrypt them one at a time."""
         self._received.write(data)
         if not self._is_established:
-            self._has_news.set()
+            self._received_or_closed.set()
             if self._received.pending > 2 * MAX_HANDSHAKE_BYTES:  # The handshake will fail on these records.
                 self.abort()
             return
@@ -233,7 +233,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
                     if self._admit():
                         continue
                     break
-                self._record_cost = 0  # The limits on HTTP apply to this record.
+                self._record_cost = 0  # The record has data, so the HTTP parser's limits apply instead.
                 if data:
                     self._protocol.data_received(data)
                 else:
