@@ -1,1 +1,1 @@
-"""All SQL of the server, each statement beside the function that runs it."""
+"""Access to PostgreSQL: connections, pools, transactions, migrations and the embedded server."""

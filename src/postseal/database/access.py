@@ -29,7 +29,7 @@ COMMITTING_PARTS = (Part.ADMIN, Part.INGEST, Part.DELIVERY)
 """The roles whose commits are acknowledged to callers, and so must be durable."""
 CHECK_EVERY_S = 1.0
 CHECK_DEADLINE_S = 5.0
-"""A frozen primary keeps its connections open. After this time the reaper connects again, and finds the new primary."""
+"""A frozen primary keeps its connections open. After this time the reaper reconnects, and so finds any new primary."""
 FROZEN_AFTER_S = 10.0
 STOP_WAIT_S = 0.2
 MAX_LOCKS_PER_LOGIN = 10_000
@@ -112,7 +112,7 @@ def open_access(
 
 
 def _require_folders_of_root(settings: Settings, home: Path) -> None:
-    """Refuse folders in which another user could redirect root with a link, or could not read root's new keys."""
+    """Refuse folders that another user can change: that user could plant links, and could not read root's new keys."""
     signing = Path(settings.signing_keys_dir or home / "signing")
     parents = [Path(path).parent for path in (signing, settings.roles_file, settings.deployment_key_file) if path]
     for folder in (Path(settings.data_dir or home), *parents, signing):
@@ -150,10 +150,10 @@ SELECT a.usename, l.virtualxid FROM pg_locks l JOIN pg_stat_activity a USING (pi
 WHERE l.locktype = 'virtualxid' AND l.granted AND a.datname = current_database() AND pid <> pg_backend_pid()
 """
 
-# Finds this role's transactions that wait for their client. `position` changes with each statement and with each row
-# of a COPY, so a long backup is safe. The service's roles run no COPY: for them the age of the last statement is
-# enough, and a process that has just started can act at once. People and other programs use the owner's login too, so
-# its sessions must have our application name.
+# Lists this role's transactions that wait for their client, and terminates the frozen ones. A session is frozen if its
+# `position` stays the same. That value changes with each statement and each row of a COPY, so a long backup is safe.
+# The service's roles run no COPY, so the age of their last statement is enough and needs no earlier check. People and
+# other programs use the owner's login too, so the owner's sessions count only if they have our application name.
 TERMINATE_FROZEN: LiteralString = """
 SELECT a.pid, position,
        CASE WHEN position = ANY (%(frozen)s::text[])
@@ -167,9 +167,11 @@ WHERE a.datname = current_database() AND a.usename = session_user
   AND (%(is_service)s OR a.application_name = current_setting('application_name'))
 """
 
-# PostgreSQL queues the lock of a statement such as CREATE RULE before it checks privileges, and all writers wait behind
-# that request. An intent needs no lock stronger than RowExclusiveLock. Each nested savepoint that writes takes an entry
-# of the shared lock table. Locks that extend a table, and the predicate locks of SERIALIZABLE, are harmless.
+# Terminates applications' sessions that abuse locks in one of two ways:
+# * A table lock stronger than RowExclusiveLock, which no intent needs. A statement such as CREATE RULE requests its
+#   lock before PostgreSQL checks privileges, and all writers wait behind that request.
+# * So many locks that the shared lock table could fill up. Each nested savepoint that writes takes one entry.
+# Locks that extend a table, and the predicate locks of SERIALIZABLE, are harmless.
 TERMINATE_APPLICATIONS: LiteralString = """
 WITH sessions AS MATERIALIZED (
     SELECT a.pid, a.usename, count(*) AS locks, sum(count(*)) OVER (PARTITION BY a.usename) AS login_locks,
@@ -233,7 +235,7 @@ class Reaper:
                 stop.wait(CHECK_EVERY_S)  # This event loop has no other work.
 
     async def check(self, connection: Connection, now_s: float) -> None:
-        """Terminate frozen sessions. Connects as another role only if one of its transactions outlasts a check."""
+        """Terminate frozen sessions. Connects as another role only if its transaction was open at the last check."""
         if self._access.disk is not None:
             parameters = {"prefix": self._access.prefix, "max_locks": MAX_LOCKS_PER_LOGIN}
             for pid, role, why, _ in await _fetch(connection, TERMINATE_APPLICATIONS, parameters):
@@ -253,7 +255,7 @@ class Reaper:
         self._terminated_s = {position: at_s for position, at_s in self._terminated_s.items() if position in waiting}
 
     async def _terminate_frozen(self, connection: Connection, now_s: float) -> list[str]:
-        """Terminate the frozen sessions of one role. Returns the positions of all that wait for their client."""
+        """Terminate the frozen sessions of one role. Returns the `position` of each session awaiting its client."""
         role = connection.info.user
         frozen = [position for position, since_s in self._waiting_since_s.items() if now_s - since_s >= FROZEN_AFTER_S]
         parameters = {"frozen": frozen, "is_service": role in self._roles, "after_s": FROZEN_AFTER_S}

@@ -1,7 +1,7 @@
 """Keeps a wrong clock from destroying data.
 
-Both the database and this machine have a clock. An expiry is written from the later clock and compared with the earlier
-one. Work that cannot be undone waits while the two disagree.
+Both the database and this machine have a clock. An expiry is computed from the clock that is ahead, and checked against
+the clock that is behind. Work that cannot be undone waits while the two disagree.
 """
 
 import time
@@ -47,7 +47,7 @@ _BOOTED_S: Final = unix_time() - boot_time()
 def require_no_jump() -> None:
     """Raise AdminError while this machine's clock has gained more than MAX_SKEW_S since the process started.
 
-    A database on the same machine would agree with the wrong clock.
+    `require_agreement` cannot detect this if the database runs on the same machine, because it has the same clock.
     """
     if (gained_s := unix_time() - boot_time() - _BOOTED_S) > MAX_SKEW_S:
         raise AdminError(

@@ -2,7 +2,7 @@
 
 Three flock(2) locks in the data directory coordinate this. The kernel releases them even after `kill -9`.
 
-    lock/holders   shared, by every process that uses the server or waits for it. Exclusive, to stop the server.
+    lock/holders   shared while a process uses the server or waits for it; exclusive while a process stops the server
     lock/start     exclusive, while a process starts the server
     lock/server    held by the server's processes. Unlike a process id, it cannot be stale or reused.
 
@@ -298,7 +298,7 @@ def start_postmaster(home: Home, binaries: Binaries, server_lock: int) -> int:
     os.chown(home.run, account.uid, account.gid)
     command = _server_command(home, binaries, account)
     # We hold the server lock, so postmaster.pid is stale. If a zombie or another program has that process id,
-    # PostgreSQL refuses to start unless it takes the process for its own ancestor.
+    # PostgreSQL refuses to start. PG_GRANDPARENT_PID tells it to ignore that process.
     stale = str(recorded_pid(home) or 0)
     with home.log_file.open("ab") as log:
         process = account.start(command, output=log, keep_fds=[server_lock], PG_GRANDPARENT_PID=stale, **MALLOC)
@@ -509,7 +509,7 @@ class EmbeddedServer:
         self._is_released = True
         home = Home(self.home)
         with self._files:
-            fcntl.flock(self._hold, fcntl.LOCK_UN)  # Of several processes that leave at once, one then gets the lock.
+            fcntl.flock(self._hold, fcntl.LOCK_UN)  # Unlock first, so that one of several exiting processes can lock.
             if not try_lock(self._hold):
                 return False
             _record_holder(self._hold)
@@ -559,7 +559,7 @@ def _is_ready(home: Home) -> bool:
 def _make_ready(home: Home, log: FilteringBoundLogger) -> bool:
     """Start the server and create our database, unless another process does. Return whether this call started it."""
     with home.lock_file("start") as lock:
-        # The holder may be suspended after it has started the server.
+        # Also stop waiting once the server is ready, because the lock's holder may be suspended after starting it.
         _wait_for_holder(home, lock, lambda: try_lock(lock) or _is_ready(home), log)
         if not try_lock(lock):
             return False
@@ -635,7 +635,7 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
             exit_if_signalled()
             time.sleep(POLL_SECONDS)
     except BaseException:
-        if ping(home) != pq.Ping.OK:  # Otherwise other processes may have joined.
+        if ping(home) != pq.Ping.OK:  # If the server answers, other processes may already be using it.
             stop_postmaster(home, pid)
         raise
 

@@ -116,7 +116,8 @@ def _execute(connection: psycopg.Connection, statement: LiteralString, *identifi
     connection.execute(sql.SQL(statement).format(*map(sql.Identifier, identifiers)))
 
 
-# Any login can take an advisory lock, but only a login that may create schemas can be migrating. NULL: no holder.
+# Whether the advisory lock's holder is a migration, or NULL if there is no holder. Any login can take an advisory lock,
+# but only a login that may create schemas can be migrating.
 IS_MIGRATING: LiteralString = """
 SELECT bool_or(has_database_privilege(a.usesysid, a.datid, 'CREATE'))
 FROM pg_locks l JOIN pg_stat_activity a USING (pid)
@@ -200,7 +201,7 @@ def _create_roles(
     passwords |= generated
     can_reserve = embedded and connection.info.server_version >= RESERVED_CONNECTIONS_VERSION
     with connection.transaction():
-        # Any member of a role can set its password and its defaults. Both matter only if the role can log in.
+        # Keep these roles NOLOGIN. Any member can set a role's password and defaults, which matter only at login.
         for name in (f"{prefix}_owner", f"{prefix}_enqueue"):
             if name not in existing:
                 _execute(connection, "CREATE ROLE {} NOLOGIN NOINHERIT", name)
@@ -255,7 +256,7 @@ def listed_grants(prefix: str) -> frozenset[str]:
     return _parse_grants("\n".join(migration.text for migration in migrations()), prefix)
 
 
-@lru_cache(maxsize=1)  # Each readiness probe asks.
+@lru_cache(maxsize=1)  # Cached, because each readiness probe calls this.
 def _parse_grants(statements: str, prefix: str) -> frozenset[str]:
     text = " ".join(re.sub(r"--.*", "", statements).split()).replace(", ", ",").replace("{prefix}", prefix)
     policies = re.findall(r"CREATE POLICY (\w+) ON (\w+) FOR (\w+) TO (\w+)", text)
@@ -300,7 +301,7 @@ WHERE n.nspname = 'postseal' AND c.relkind IN ('r', 'p', 'v', 'm', 'S') AND c.re
 
 
 # Roles that can exceed their grants, such as superusers and members of other roles.
-SPECIAL: LiteralString = """
+OVERPRIVILEGED: LiteralString = """
 SELECT r.rolname FROM pg_roles r
 WHERE r.rolname = ANY (%(groups)s::text[] || %(logins)s::text[])
   AND (r.rolsuper OR r.rolcreaterole OR r.rolcreatedb OR r.rolinherit OR r.rolreplication OR r.rolbypassrls
@@ -311,7 +312,8 @@ ORDER BY r.rolname
 """
 
 
-# Row-level security hides every row from a role that has no policy. If it is forced, that includes the owner.
+# Tables on which row-level security is forced, or enabled although the migrations create no policy. It hides every row
+# from a role that has no policy, and if it is forced, also from the owner.
 RESTRICTED: LiteralString = """
 SELECT relname, relname = ANY (%(secured)s) FROM pg_class
 WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND relrowsecurity
@@ -342,27 +344,27 @@ async def compare_grants(connection: Connection) -> list[str]:
     actual = {f"{target}: {role} {privilege}" async for target, role, privilege in granted if role != owner}
     expected = listed_grants(prefix)
     roles = {"groups": [owner, f"{prefix}_enqueue"], "logins": [f"{prefix}_{part}" for part in Part]}
-    special = await connection.execute(SPECIAL, roles)
+    overprivileged = await connection.execute(OVERPRIVILEGED, roles)
     hidden = await (await connection.execute(RESTRICTED, _listed_tables())).fetchall()
     return [
         *(f"{MISSING_GRANT}the rows of table {table}, which row-level security hides" for table, _ in hidden),
         *(f"unexpected grant: {grant}" for grant in sorted(actual - expected)),
         *(f"{MISSING_GRANT}{grant}" for grant in sorted(expected - actual)),
-        *(f"the role {role} has privileges beyond its grants" for (role,) in await special.fetchall()),
+        *(f"the role {role} has privileges beyond its grants" for (role,) in await overprivileged.fetchall()),
     ]
 
 
 def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: bool = False) -> int:
     """Restore the privileges, policies and row-level security of a current schema. Return the number of repairs.
 
-    Raises StartupError if some remain missing, or if a repair would lift a policy that no migration creates.
+    Raises StartupError if some remain missing, or if a repair would disable a policy that no migration creates.
     """
     text = re.sub(r"--.*", "", "\n".join(each.text for each in migrations())).replace("{prefix}", prefix)
 
     def find_missing() -> frozenset[str]:
         return listed_grants(prefix) - {f"{on}: {role} {what}" for on, role, what in connection.execute(GRANTED)}
 
-    # GRANT takes no lock, and fails if another transaction changes the same privileges.
+    # Take the migration lock, because GRANT locks nothing and fails if another transaction changes the same privileges.
     with nullcontext() if is_dry_run else _migration_lock(connection), connection.transaction():
         connection.execute("SET LOCAL search_path = postseal")
         missing, hidden = find_missing(), connection.execute(RESTRICTED, _listed_tables()).fetchall()
@@ -414,9 +416,9 @@ async def find_durability_problem(connection: Connection) -> str | None:
     return NOT_DURABLE.format(off) if off else None
 
 
-# Returns a row if a standby is connected. Unprivileged roles cannot see `sync_state`, so the settings decide. Logical
-# replication, which connects to a database, and backups also appear in pg_stat_replication. The service's other roles
-# may have their own `synchronous_commit`.
+# Returns a row if a standby is connected. Unprivileged roles cannot see `sync_state`, so this reads the settings,
+# including a `synchronous_commit` that is set for the service's other roles. The WHERE clause excludes backups and
+# logical replication (which connects to a database), because they also appear in pg_stat_replication.
 READ_REPLICATION: LiteralString = """
 SELECT current_setting('synchronous_standby_names') = '',
        current_setting('synchronous_commit') = 'local' OR EXISTS (

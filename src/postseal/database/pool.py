@@ -48,11 +48,11 @@ POOL_SIZE = 8
 TENANT_SHARES = 2
 """One tenant can use at most 1 / TENANT_SHARES of a pool."""
 UNKNOWN_TENANT = ""
-"""The tenant of callers that are not authenticated yet. They have one share together."""
+"""The tenant of callers that are not authenticated yet. Together, they get the share of one tenant."""
 READ_POOL_SIZE = 4
 """Consumers read through a separate pool, so that they cannot starve ingestion."""
 SLOW_LOOKUP_S = 0.5
-"""A lookup that takes this long is repeated on another connection, because its own may be frozen."""
+"""A lookup that takes this long is repeated on another connection, because the first connection may be frozen."""
 MAX_IDLE_S = 300.0
 CLOSE_WAIT_S = 0.25
 """How long closing waits for an attempt to connect. A process closes several pools in turn, so their waits add up."""
@@ -71,9 +71,9 @@ FAILURES_IN_A_ROW = 3
 FAILING_FOR_S = 30.0
 """Failures expire after this time, because a process that is not ready gets no requests that could succeed."""
 OPTIONAL = "optional"
-"""Starts the `kind` of work that no request depends on. Its failures are logged, but do not affect readiness."""
+"""The `kind` prefix of work that no request depends on. Its failures are logged, but do not affect readiness."""
 LOG_EVERY_S = 10.0
-"""Rate limit for logging one error. In an outage every request has it."""
+"""The same error is logged at most this often, because in an outage every request fails with it."""
 
 UNUSABLE = "the database cannot be used at the moment: retry, and see `database_failed` in the service's log"
 BUSY = "the request timed out because the database is busy with other work: retry it"
@@ -103,11 +103,11 @@ PERSISTENT_ERRORS = (
     psycopg.errors.UndefinedFile,
     psycopg.errors.SequenceGeneratorLimitExceeded,
 )
-"""Timeouts are not among them: one tenant's locks must not take every process offline."""
+"""Errors that count against readiness. Timeouts do not: one tenant's locks must not take every process offline."""
 
 
 def is_persistent(error: Exception) -> TypeGuard[psycopg.Error]:
-    """Whether an error counts against readiness. No input can violate the audit log's own constraints."""
+    """Whether an error counts against readiness. A violated audit log constraint does: no input can cause that."""
     is_audit_broken = isinstance(error, psycopg.IntegrityError) and error.diag.table_name == "audit_events"
     return is_audit_broken or isinstance(error, PERSISTENT_ERRORS)
 
@@ -134,7 +134,7 @@ class Failures:
 
 @dataclass(frozen=True, slots=True)
 class PoolStats:
-    """Pool gauges. `timeouts` is the total number of requests that got no connection despite room in their share."""
+    """Pool gauges. `timeouts` counts requests that got no connection although their tenant was within its share."""
 
     connections: int
     idle: int
@@ -158,7 +158,7 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
     except (psycopg.Error, UnicodeError):
         # libpq's message repeats the string, and with it the password.
         raise StartupError("the database URL cannot be read; write postgresql://user@host/name") from None
-    # Errors quote every parameter but the passwords. A missing escape or separator can move a password into another.
+    # A missing escape or separator can move a password into another parameter, which error messages would then quote.
     is_split = re.match(r"postgres(ql)?://[^@/?]*[@/?][^@]*@", base)
     moved = r"(?is)(pass|pwd)\w*\s*=|[;&?].*=|:.*@"
     is_moved = any(re.search(moved, parameters[name]) for name in parameters if "password" not in name)
@@ -219,7 +219,7 @@ class Shares:
         async with AsyncExitStack() as held:
             try:
                 async with asyncio.timeout(self._wait_s):
-                    # Queued requests must pause too. Otherwise the tenant stays busy and its new requests never start.
+                    # Pause after a wait. Otherwise queued requests keep the tenant busy, and its new ones never start.
                     if await held.enter_async_context(semaphore) and current_caller.get():
                         await pause_if_busy(tenant)
                     self._waiting[granted := asyncio.Event()] = tenant
@@ -298,7 +298,7 @@ class Database:
 
     @property
     def connect_failure(self) -> str | None:
-        """Why this login's latest attempt to connect failed or is slow. The pool's time-out omits the cause."""
+        """Why this login's latest attempt to connect failed or is slow. psycopg's PoolTimeout omits the cause."""
         return Session.last_failures.get(self._conninfo)
 
     def stats(self) -> PoolStats:
@@ -329,8 +329,8 @@ class Database:
         """Find a row for a caller that is not authenticated yet. Raises Unavailable.
 
         `query` takes an array of keys. Its first column is the key, and the others are returned. One query runs at a
-        time, for all keys that arrived meanwhile. Any number of invented keys therefore uses one connection, and delays
-        a valid key by one query. Every caller depends on that query, so a slow one is repeated.
+        time, for all keys that arrived during the previous one. A flood of made-up keys therefore uses one connection,
+        and delays a valid key by one query. Every caller depends on that query, so a slow one is repeated.
         """
         if query not in self._next_lookups:
             keys = set[str]()
@@ -352,7 +352,7 @@ class Database:
         queries: list[asyncio.Task[_Rows]] = []
         try:
             async with self._looking_up:
-                while True:  # Each query has a deadline. It is not cancelled, which would cost a healthy connection.
+                while True:  # A slow query runs until its deadline, because cancelling it closes its connection.
                     queries.append(start_shared(self.transact(find, tenant=None, kind=kind)))
                     done, _ = await asyncio.wait(queries, timeout=SLOW_LOOKUP_S, return_when=asyncio.FIRST_COMPLETED)
                     if done:
@@ -419,7 +419,7 @@ class Database:
                     raise Unavailable(SHARE_USED) from None
                 self._timeouts += 1
             self._log_failure(error, kind)
-            # With this cause, a command reports that it has not begun.
+            # If the pool was never used, this cause makes a command report "cannot reach the database".
             cause = NotConnected(self.connect_failure) if self.connect_failure and not self._was_used else None
             for_log = TIMEOUTS.get(error.sqlstate, "the database cannot be used: see `database_failed`")
             raise Unavailable(BUSY if error.sqlstate in TIMEOUTS else UNUSABLE, for_log=for_log) from cause

@@ -35,7 +35,7 @@ Endpoint: TypeAlias = tuple[str, str, str]
 
 
 class Cluster(NamedTuple):
-    """Timelines of different clusters cannot be compared."""
+    """Identifies a cluster by its configured hosts and its system identifier. Timelines compare only within one."""
 
     listed: frozenset[Endpoint] = frozenset()
     system_identifier: int = 0
@@ -48,14 +48,14 @@ NEXT_HOST_S = 0.3
 """How long one host may take before the next one is tried as well."""
 RETRY_HOST_S = 0.5
 COMPARE_HOSTS_S = 1.0
-"""How long a new process waits for a silent host after its lookup. The host may be a newer primary than the others."""
+"""How long a new process waits for a resolved host to answer. A silent host may be a newer primary than the others."""
 COMPARE_LAG_S = 3.0
-"""How long other lookups may take once one host has been probed. A request waits only 5 s for its connection."""
+"""How long the other hosts' probes may take after the first has ended. A request waits only 5 s for its connection."""
 COMPARE_EVERY_S = 2.0
 RETRY_WATCH_S = 10.0
-"""The pause after a watched server could not be reached. The server may log each refused login."""
+"""The pause after connecting to a watched server failed. It is long, because the server may log each refused login."""
 SLOW_CONNECT_S = 2.0
-"""Shorter than a readiness probe, which otherwise would blame a slow commit."""
+"""Connecting counts as slow after this time. A readiness probe must wait longer, or it would blame a slow commit."""
 PROMOTED_ADVICE = (
     "This process has left the earlier primary. Stop that server if it still runs. If the promotion was a mistake, "
     "stop the promoted server and restart postseal. Commits on the server that you stop may be lost."
@@ -77,8 +77,8 @@ Long commands, such as a restore, must outlast a pause of the server. TCP's defa
 # Lets PostgreSQL detect a vanished client and release its locks. tcp_user_timeout applies while the server sends, and
 # the keepalives while it waits. A client that freezes while the server sends is detected within 13 s, because the
 # interval between probes doubles. These settings have no effect on a Unix socket.
-# The connection check ends the statement of a caller that has left. Otherwise such statements would pile up outside the
-# pool's limit. A server on Windows refuses that setting.
+# client_connection_check_interval ends the statement of a client that has disconnected. Otherwise such statements would
+# pile up outside the pool's limit. A server on Windows refuses that setting.
 # The remaining settings change the meaning of SQL or the format of values. The server, the database, the role or a PG*
 # variable may have set them differently.
 SET_UP: LiteralString = """
@@ -106,7 +106,7 @@ TARGETS: Final = {
 }
 """The servers that each value of `target_session_attrs` accepts.
 
-libpq would decide by the parameters that it receives at login. PgBouncer caches those, even across a failover.
+We check this ourselves. libpq relies on the parameters sent at login, which PgBouncer caches even across a failover.
 """
 
 
@@ -172,7 +172,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             hosts.sort(key=lambda host: (host[:2] != last[:2], host != last))
             until_s = cls._compared_until_s.get(listed, -math.inf)
             if len(hosts) > 1 and time.monotonic() >= until_s:
-                # A command opens several connections in a row, and a silent host must not delay each of them.
+                # Reuse even an incomplete comparison briefly, or a silent host delays each connection of a command.
                 until_s = math.inf if await cls._compare(hosts, conninfo) else time.monotonic() + COMPARE_EVERY_S
             connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
         except psycopg.OperationalError as error:
@@ -220,7 +220,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
 
     @classmethod
     async def follow_promotions(cls, conninfo: str) -> None:
-        """Watch each address that no session uses, until cancelled. An old primary may keep answering.
+        """Watch each unused address for a promotion, until cancelled. Sessions miss it if the old primary still runs.
 
         Of all callers with the same hosts and event loop, only one works at a time.
         """
@@ -282,14 +282,14 @@ class Session(psycopg.AsyncConnection[TupleRow]):
                             await asyncio.sleep(COMPARE_EVERY_S)
                 except (psycopg.Error, OSError) as error:
                     previous, cause = cause, first_line(error)
-                    # Another address of the host in use is usually not a standby, and often has no listener.
+                    # Do not warn about other addresses of the host in use. They are rarely standbys, and often closed.
                     if cause != previous and (host, port) != cls._last_endpoint[:2]:
                         place = {"host": host or address, "address": address, "port": port}
                         _log.warning("database_host_unusable", **place, why=cause, advice=UNUSABLE_ADVICE)
             await asyncio.sleep(0 if task.cancelling() else RETRY_WATCH_S)
 
     async def _report_second_primary(self, conninfo: str, compared: set[tuple[Endpoint, object]]) -> None:
-        """Log if the sessions use another server with this server's timeline. Each pair is compared once."""
+        """Log an error if our sessions use a different primary on the same timeline. Each pair is compared once."""
         ours = self._cluster, self._timeline
         used = {each._endpoint for each in self._open_sessions() if (each._cluster, each._timeline) == ours}  # noqa: SLF001
         for endpoint in used:
@@ -322,7 +322,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     async def _set_up(self, conninfo: str) -> None:
         """Apply the settings, and discard the sessions of earlier primaries.
 
-        Such sessions would commit writes that the new primary lacks, or wait for a frozen server until their deadline.
+        Those sessions would commit writes that the new primary lacks, or wait for a frozen server until their deadline.
         Raises psycopg.OperationalError if this server is silent, has the wrong role or is itself an earlier primary.
         """
         host, port = self.info.host, self.info.port
@@ -475,7 +475,7 @@ def _hosts(conninfo: str) -> list[Endpoint]:
     if has_service or any(len(each) not in {1, count} for each in (hosts, ports, addresses)):
         return [("", "", "")]  # libpq reads the service file, or reports the error
     hosts, ports, addresses = (each * count if len(each) == 1 else each for each in (hosts, ports, addresses))
-    if count > 1:  # An empty port would leave the whole list in force, which is ",," for postgresql://a,b,c.
+    if count > 1:  # An empty port would not override the list of ports, which is ",," for postgresql://a,b,c.
         ports = [port or DEFAULT_PORT for port in ports]
     return list(zip(hosts, ports, addresses, strict=True))
 

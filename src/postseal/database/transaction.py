@@ -32,7 +32,7 @@ TRANSACTION_TIMEOUT: LiteralString = "12s"
 DATABASE_DEADLINE_S = 10.0
 """The client-side deadline, for a server that does not respond. The server's shorter timeouts give better errors."""
 CANCEL_GRACE_S = 0.5
-"""How long work may continue after its caller was cancelled. Interrupting it costs a connection that others need."""
+"""How long work may continue after its caller was cancelled. Interrupting it means closing its connection."""
 INTERRUPT_WAIT_S = 1.0
 """How long to wait for a task to notice that its socket was shut down."""
 INTERRUPT_STEPS = 50
@@ -40,7 +40,7 @@ INTERRUPT_STEPS = 50
 
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
 # The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
-# forces `synchronous_commit`, because a session keeps the value that it had when it connected, even after a correction.
+# turns `synchronous_commit` on, because a session that connected while it was off keeps that value after it is fixed.
 # A higher `client_min_messages` would hide the warning of an unconfirmed commit.
 SET_BOUNDS: LiteralString = f"""
 SELECT set_config('search_path', 'postseal', true), set_config('client_min_messages', 'warning', true),
@@ -61,8 +61,8 @@ SET_PLANS: LiteralString = """
 """
 """Planner options for statements that must probe an index once per row, whatever the statistics say.
 
-The planner treats costs within 1% as equal. With the default costs, one more level in the right index exceeds that
-margin, and the planner reads a whole stream through a flatter index. The costs here keep three levels within it.
+The planner treats costs within 1% as equal. With the default costs, the right index loses once it is one level taller
+than another index, through which the planner then reads a whole stream. These costs keep three levels within the 1%.
 """
 # Combined, because every extra statement adds latency to a group of one envelope.
 SET_BOUNDS_AND_PLANS: LiteralString = f"{SET_BOUNDS}, {SET_PLANS}"
@@ -83,7 +83,7 @@ class CommitWitness:
         self._connection.remove_notice_handler(self._on_notice)
 
     def _on_notice(self, diagnostic: psycopg.errors.Diagnostic) -> None:
-        # The plain `severity` is translated into the server's language.
+        # Do not use `severity`: it is translated into the server's language.
         if diagnostic.severity_nonlocalized not in ("DEBUG", "LOG", "INFO", "NOTICE"):
             self._warned = True
 
@@ -130,12 +130,13 @@ async def first_round_trip(connection: Connection) -> AsyncGenerator[None]:
 
 def _is_from_standby(error: BaseException) -> bool:
     """Whether BEGIN READ WRITE was refused. A pooler keeps a connection open while its server becomes a standby."""
-    # Other errors have the same SQLSTATE, and the message is translated.
+    # Check the source function, because other errors have the same SQLSTATE and the message may be translated.
     is_unsupported = isinstance(error, psycopg.errors.FeatureNotSupported)
     return is_unsupported and error.diag.source_function == "call_bool_check_hook"
 
 
-# A role sees the wait events of its own sessions. A session keeps waiting after its client has given up.
+# Whether a commit has waited for a synchronous standby for over a second. A role sees the wait events only of its own
+# sessions. A session keeps waiting after its client has given up.
 WAITS_FOR_STANDBY: LiteralString = """
 SELECT EXISTS (
     SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '1 second'
@@ -144,9 +145,9 @@ SELECT EXISTS (
 NO_STANDBY = "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names"
 HAS_STANDBY: LiteralString = "SELECT current_setting('synchronous_standby_names') <> ''"
 WRITE_AHEAD: LiteralString = "SELECT pg_logical_emit_message(true, 'postseal', '')"
-"""Writes to the log without changing a row. Only a transaction that has written waits for the disk and the standby."""
+"""Writes to the WAL without changing a row. Only a transaction that has written waits for the disk and the standby."""
 
-_admitted: WeakSet[Connection] = WeakSet()
+_writable: WeakSet[Connection] = WeakSet()
 _replicated: WeakSet[Connection] = WeakSet()
 
 
@@ -156,19 +157,19 @@ async def may_write(connection: Connection) -> bool:
     Otherwise each commit that times out would leave one more waiting session, until the server has no connection left.
     Ending those sessions is not safe: their commits would become visible, and be acknowledged as duplicates.
     """
-    if connection not in _admitted:
+    if connection not in _writable:
         async with first_round_trip(connection):
             if await (await connection.execute(WAITS_FOR_STANDBY, prepare=False)).fetchone() == (True,):
                 return False
-        _admitted.add(connection)
+        _writable.add(connection)
     return True
 
 
 async def require_replicated(connection: Connection) -> None:
     """On a new connection, wait until the synchronous standby has all earlier commits. Raises Unavailable.
 
-    A restart of the server makes the commits visible that were waiting for the standby. A repeated request would find
-    its first attempt and succeed without writing, so it would not wait. A failover would then undo it.
+    After a server restart, commits that were still waiting for the standby are visible. A repeated request would find
+    its first attempt and be acknowledged without writing or waiting. A failover could then lose that first attempt.
     """
     if connection in _replicated:
         return
@@ -311,7 +312,7 @@ def discard(connection: Connection) -> None:
     if connection.closed:
         return
     _discarded.add(connection)
-    borrowed = socket.socket(fileno=connection.fileno())  # A duplicate would fail when descriptors run out.
+    borrowed = socket.socket(fileno=connection.fileno())  # No dup(), which fails when descriptors run out.
     with suppress(OSError):  # The server may have closed the connection already.
         borrowed.shutdown(socket.SHUT_RDWR)
     borrowed.detach()
