@@ -54,7 +54,7 @@ A single caller never waits. Compare PostgreSQL's `commit_delay` and `commit_sib
 QUEUE_ENTRIES = 20_000
 """About one second of work, divided among the tenants that have entries queued."""
 MAX_WAIT_S = 10.0
-"""Older submissions fail without being tried: their sender has timed out and will retry."""
+"""A submission that has been queued for longer fails without being tried: its sender has timed out and will retry."""
 RECONNECT_S = 0.5
 LOCKED_WAIT_S = 2.0
 """How long envelopes of a locked stream or a stalled feed are retried before they are `unavailable`."""
@@ -112,7 +112,7 @@ class Committer:
         Submitted entries are committed even if the caller is cancelled. Envelopes of a locked stream are submitted
         again while the caller waits.
         """
-        # Refusals are audited by background tasks, which may have inherited the span of an unrelated request.
+        # Do not trace refusals alone: a background task audits them, and may have inherited another request's span.
         if not (tracing.current_traceparent() and any(isinstance(each, Arrival) for each in entries)):
             return await self._commit(entries)
         with tracing.span("commit"):
@@ -287,7 +287,8 @@ class CommitConnection:
         if not entries and (problem := self._failures.describe()):
             raise Unavailable(problem)  # The empty group of a readiness probe writes no row, so it would succeed.
         self._skips_locked = time.monotonic() < self._skip_locked_until_s
-        # A process can freeze with a feed's lock just after `StalledFeeds` has checked. A second retry checks again.
+        # After a lock timeout, retry while skipping locked streams and stalled feeds. Allow two attempts in that mode,
+        # because another process can freeze with a feed's lock just after `StalledFeeds` has checked.
         lock_retries = 1 if self._skips_locked else 2
         other_retries = 1
         while True:
@@ -335,7 +336,7 @@ class CommitConnection:
             await self._disconnect()  # This releases the locks.
             raise
         self._metrics.commits[CommitResult.CERTAIN].inc()
-        if group.retained:  # Audit events alone may still fit on a full disk.
+        if group.retained:  # Only stored events prove recovery: audit events alone may still fit on a full disk.
             self._failures.count = 0
         try:
             self._on_commit(group)

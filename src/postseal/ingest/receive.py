@@ -56,13 +56,13 @@ from postseal.wire.payload import (
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
 BYTES_PER_EXTRA_PERMIT = 8192
-CPU_S_PER_PERMIT = 0.000_5  # The cost of checking a payload is rounded down, so ordinary payloads cost no extra permit.
-RESULT_PERMITS = 4  # A command's result needs a query of its own.
+CPU_S_PER_PERMIT = 0.000_5  # CPU time of payload checks per extra permit. It is rounded down, so most cost none.
+RESULT_PERMITS = 4  # Extra cost of a command's result, which needs a query of its own.
 UNKNOWN_KEY_PERMITS = 3
 """Extra cost of an envelope with an unknown key or kind: each one needs a query."""
 SIGNER_CACHE_ENTRIES = 50_000
 SIGNER_CACHE_TTL_S = 60.0
-"""Only a restore changes the cached data. The key's state and the stream's owner are read under the stream's lock."""
+"""A stale entry is harmless, because the key's state and the stream's owner are read again under the stream's lock."""
 WINDOW_S = 60.0
 """Repeated refusals within this time share one audit event."""
 
@@ -109,7 +109,7 @@ class Inbox:
         self._max_payload_bytes = max_payload_bytes
         self._kinds = kinds
         self._tenant_kinds = TenantKinds(clock)
-        # A decoded payload can take forty times its size, and is kept while its key or its kind is looked up.
+        # Limits memory: a decoded payload can take forty times its size, and is kept during key and kind lookups.
         self._large_payloads = Shares(POOL_SIZE // TENANT_SHARES, wait_s=POOL_WAIT_S)
         self._signers: Cache[tuple[str, str, str, str], Signer] = Cache(
             entries=SIGNER_CACHE_ENTRIES, ttl_s=SIGNER_CACHE_TTL_S, clock=clock
@@ -311,7 +311,7 @@ class Inbox:
         *destination, identity = addressee
         if destination != [project, caller.device]:
             raise Refused(Reason.PAYLOAD_INVALID, "$.data.command was not sent to this device")
-        # The key makes the result unique in the feed, and shows that the device has received the command.
+        # This idempotency key allows one result per command, and proves that the device has received the command.
         if key != RESULT_KEY_PREFIX + identity.hex():
             raise Refused(Reason.PAYLOAD_INVALID, "$.idempotencyKey must be `result:` and the command's event identity")
 
@@ -425,7 +425,7 @@ class RefusalAudit:
             self._on_failure(subject, occurrences, is_fenced=refusal.is_fenced)
 
     async def _commit_for_platform(self, subject: _Subject, occurrences: int) -> None:
-        """Audit a console session for all tenants. Only the admin role writes to the platform's log."""
+        """Audit a refusal of a console session that spans all tenants. Only the admin role writes the platform log."""
         account, detail = subject.caller.account, {"reason": subject.reason, "occurrences": occurrences}
         record = partial(record_event, tenant=None, account=account, action=subject.action, detail=detail)
         try:

@@ -144,7 +144,7 @@ CROSS JOIN LATERAL (
 """
 
 GROUP_LOCK_TIMEOUT: LiteralString = "200ms"
-"""Long enough for another process's group to commit. All tenants wait meanwhile."""
+"""Long enough for another process's group to commit, but short because all tenants wait while a group does."""
 GROUP_BOUNDS: LiteralString = SET_BOUNDS_AND_PLANS.replace(
     f"'lock_timeout', '{LOCK_TIMEOUT}'", f"'lock_timeout', '{GROUP_LOCK_TIMEOUT}'"
 )
@@ -225,7 +225,7 @@ WHERE {e} OR {k}
 """.format(e=_IS_ARCHIVED.format(kind="e"), k=_IS_ARCHIVED.format(kind="k"), i=_IS_ARCHIVED.format(kind="i"))
 _LOOK_UP_ARCHIVED = Statement(LOOK_UP_ARCHIVED)
 _ANOTHER = b"archived"
-"""Stands for an archived value that differs from the envelope's."""
+"""A placeholder for an archived identity or event id. It equals no real one, so `decide` reports a conflict."""
 
 
 async def _look_up_archived(connection: Connection, group: Group, arrivals: Sequence[Arrival]) -> None:
@@ -276,7 +276,7 @@ class StalledFeeds:
             tenants=arrays.texts([feed.tenant for feed in feeds]),
             projects=arrays.texts([feed.project for feed in feeds]),
         )
-        # The rollback unlocks the free feeds. The append must lock all feeds in key order.
+        # The query locks the feeds that were free. Roll that back, because the append must lock all feeds in key order.
         _, locked, *_ = await exchange(connection, [_SAVEPOINT(), read, _ROLLBACK_TO_SAVEPOINT(), _RELEASE_SAVEPOINT()])
         heads = {FeedKey(tenant, project): head for tenant, project, head in locked.rows}
         earlier = {feed: self._locked_heads.pop(feed, None) for feed in feeds}
@@ -292,10 +292,10 @@ class StalledFeeds:
                 group.streams.pop(stream, None)
 
 
-# The expiry counts from the later of the two clocks, so that a clock that is behind does not shorten it.
+# The expiry counts from the later of the database's time and this machine's, so that a slow clock cannot shorten it.
 #
-# The last line divides by zero unless every cursor was updated. Only a bug or a foreign trigger can cause that, but it
-# must fail before COMMIT: otherwise a retry would be acknowledged as a duplicate.
+# The last line divides by zero unless every cursor was updated. Only a bug or a trigger that we did not create can
+# cause that. The failure must come before COMMIT: otherwise a retry would be acknowledged as a duplicate.
 WRITE: LiteralString = """
 WITH retained AS (
     INSERT INTO identities
