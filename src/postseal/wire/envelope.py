@@ -31,7 +31,7 @@ KEYID = re.compile("[A-Za-z0-9_-]{43}")
 
 _ENCODER = msgspec.json.Encoder(order="sorted")  # Unlike "deterministic", this also orders struct fields and tags.
 _PLAIN_EXPONENTS = range(-6, 21)  # RFC 8785 writes numbers from 1e-6 to below 1e21 without an exponent.
-_PLAIN_FROM = 1e-4  # msgspec agrees with the RFC on fractions from this size.
+_PLAIN_FROM = 1e-4  # msgspec formats a fraction as the RFC does if it is at least this large.
 _EXPONENT = re.compile(rb"e[-+]?[0-9]+[,\]}]")
 _WHOLE_OR_TINY = re.compile(rb"\.0(?:[,\]}]|000)")
 _DIGITS_AND_STARTS = bytes.maketrans(b"123456789:[-", b"000000000,,,")
@@ -177,7 +177,7 @@ def is_canonical(raw: bytes, value: object) -> bool:
 def encodes_plainly(raw: bytes, decoded: msgspec.Struct) -> bool:
     """Return True if a scan proves that `raw`, from which `decoded` was read, is canonical. False proves nothing.
 
-    The scan excludes every form in which msgspec departs from the canonical one, so no value is visited in Python.
+    The scan rules out all input that msgspec would not encode canonically. It is fast, because Python visits no value.
     """
     return (
         raw.isascii()

@@ -55,7 +55,7 @@ def proof_bytes(*, code: str, device: str, keyid: str, tenant: str) -> bytes:
 
 
 def recovery_code(credential_id: UUID, secret_hash: bytes) -> str:
-    """Return the `code` of a proof that asks for this credential. No enrolment code or key id has its form."""
+    """Return the `code` of a proof that requests this credential. It cannot equal an enrolment code or a key id."""
     return f"{credential_id}:{to_base64url(secret_hash)}"
 
 
@@ -82,7 +82,7 @@ _PARAMETER: Final = r';([a-z*][a-z0-9_.*-]{0,31})=("[ !#-\[\]-~]{0,128}"|[0-9]{1
 _INPUT: Final = re.compile(rf"{_LABEL}=({re.escape(_COMPONENTS)}((?:{_PARAMETER}){{1,8}}))")
 _SIGNATURE: Final = re.compile(rf"{_LABEL}=:([A-Za-z0-9+/]{{86}}==):")
 _ALLOWED_PARAMETERS: Final = frozenset({"keyid", "alg", "created", "nonce", "tag"})
-"""Other parameters, such as `expires`, are refused because they could restrict the signature's validity."""
+"""Other parameters, such as `expires`, are refused because they could state a restriction that we do not enforce."""
 
 
 @dataclass(frozen=True, slots=True)

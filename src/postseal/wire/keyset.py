@@ -1,7 +1,7 @@
 """Signed key sets, which let a receiver that trusts an old signing key learn the tenant's new keys.
 
-A key set is a DSSE envelope with one signature from each key that may vouch for the others. Each version always has the
-same payload. A retiring key therefore keeps its `state` after `acceptUntilMs` has passed.
+A key set is a DSSE envelope with one signature from each key that may vouch for the others. The payload of a version
+never changes. A retiring key therefore keeps its `state` after `acceptUntilMs` has passed.
 """
 
 import binascii

@@ -37,13 +37,13 @@ MAX_RESULT_TEXT: Final = 500
 MAX_VALUE_BYTES: Final = 16 * 1024
 MAX_VALUE_DEPTH: Final = 32
 LATEST_MS: Final = 4_102_444_800_000  # the year 2100
-SMALL_PAYLOAD_BYTES: Final = 1024  # The canonical form of a larger payload can take much longer than its signature.
+SMALL_PAYLOAD_BYTES: Final = 1024  # Above this, checking the canonical form can cost far more than the signature.
 
 _MANY_VALUES: Final = 50
 _OMITTED_DIGITS: Final = re.compile(rb"\.0\b|-0\.(?=0\b)|e1[6-9](?<=[0-9]{13}e1.).")
-"""Matches at least as many bytes as the canonical form saves on 1.0, -0.0 and 1.2345678901234568e16."""
+"""Matches at least as many bytes as the canonical form omits from numbers like 1.0, -0.0 and 1.2345678901234568e16."""
 
-# msgspec searches a pattern anywhere, and `$` would let a newline follow.
+# The patterns need anchors, because msgspec matches anywhere in a string. `$` would allow a trailing newline.
 Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z")]
 IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z")]
 Digest = Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
@@ -188,7 +188,7 @@ BUILT_IN_KINDS: Final[frozenset[str]] = frozenset(kind.__struct_config__.tag for
 RESERVED_KINDS: Final = (OUTBOX_RETRY, "alert", "command-result")
 """Receivers trust that these kinds come from an operator, the service or a device, so senders cannot enqueue them."""
 SERVICE_KEY_PREFIX: Final = "postseal:"
-"""A sender that could use the idempotency key of a future alert would suppress that alert."""
+"""Reserved for the service's idempotency keys. Otherwise a sender could suppress an alert by using its key first."""
 
 
 def describe_reserved(kind: object, idempotency_key: str) -> str | None:
@@ -327,7 +327,7 @@ def read_claims(payload: bytes) -> Claims:
         if len(payload) <= SMALL_PAYLOAD_BYTES:
             if _is_canonical(payload, event):
                 return Claims(payload, event)
-        # Of the canonical form, `identities` needs only the spelling of the UUID. The rest can wait for the signature.
+        # Check a large payload's canonical form after its signature. `identities` only needs a canonical event id.
         elif _EVENT_ID.decode(payload).event_id == str(event.event_id):
             return Claims(payload, event, _is_form_checked=False)
     except (ValueError, RecursionError):
@@ -370,12 +370,12 @@ def encode_payload(
 
 
 def _is_plainly_valid(event: EncodedPayload, kinds: Kinds) -> bool:
-    """Check only what EncodedPayload leaves open, in a third of the time of `_open`. False proves nothing."""
+    """Check only what EncodedPayload does not guarantee, three times as fast as `_open`. False proves nothing."""
     if event.sequence > MAX_INTEGER or not 0 <= event.issued_at_ms <= LATEST_MS:
         return False
     try:
         name = _KIND.decode(event.data).kind
-        if name in BUILT_IN_KINDS:  # Encoding again reveals a UUID in another spelling.
+        if name in BUILT_IN_KINDS:  # Encode again, because the decoder also accepts non-canonical UUIDs.
             return canonical_json(_DATA.decode(event.data)) == bytes(event.data)
         return name in kinds and kinds[name].fault(_CUSTOM_DATA.decode(event.data)) is None
     except (ValueError, RecursionError):
@@ -410,7 +410,7 @@ def _encode(event: _Event | dict[str, Any]) -> bytes:
 
 
 def _is_canonical(payload: bytes, event: Payload | CustomPayload) -> bool:
-    # The scan costs time per byte and `_encode` per value, so the scan pays only for data with many values.
+    # `encodes_plainly` takes time per byte and `_encode` per value, so the former is faster only with many values.
     has_many_values = isinstance(event, CustomPayload) and payload.count(b",") > _MANY_VALUES
     try:
         return (has_many_values and encodes_plainly(payload, event)) or _encode(event) == payload
