@@ -178,7 +178,7 @@ def decide(
     counts = failing_long and attempted.code not in (Code.SECRET_UNUSABLE, Code.SENDER_FAILED)
     if (attempted.ours or attempted.throttled) and not counts:
         delay_s = backoff.delay_s(1, random)
-        if is_ordered and attempted.throttled:  # No other delivery can go first, so a delay would extend the pause.
+        if is_ordered and attempted.throttled:  # Later deliveries wait for this one, so do not outlast the pause.
             delay_s = min(delay_s, FIRST_PAUSE_S)
         return Decision(Verdict.RELEASE, attempted.code, delay_s)
     if attempted.code in (Code.REJECTED, Code.INVALID) or attempt >= attempt_limit:
@@ -186,5 +186,6 @@ def decide(
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
     delay_s = backoff.delay_s(attempt - schedule_attempt, random)
     if is_ordered and attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and attempt - schedule_attempt == 1:
-        delay_s = min(delay_s, ORDERED_RETRY_S)  # This may be a rate limit, which `Flow` finds from close refusals.
+        # The 503 may be a rate limit. Retry soon, because `Flow` detects one only from refusals in quick succession.
+        delay_s = min(delay_s, ORDERED_RETRY_S)
     return Decision(Verdict.RETRY, attempted.code, max(requested_s, delay_s))

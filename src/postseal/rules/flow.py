@@ -13,12 +13,12 @@ from typing import NamedTuple
 from postseal.rules.delivery import FIRST_PAUSE_S, MAX_RETRY_AFTER_S, UNREACHABLE, AttemptResult, Code
 
 INITIAL_CONCURRENCY = 4  # a new worker does not know how many requests the receiver can take
-LONG_PAUSE_S = 5.0  # a longer pause costs more than a rate that is too low
-LONGEST_PAUSE_S = 30.0  # without `Retry-After`
+LONG_PAUSE_S = 5.0  # a pause above this counts as long: it loses more throughput than a rate that is too low
+LONGEST_PAUSE_S = 30.0  # unless `Retry-After` asks for more
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
-ISOLATED_REFUSAL_S = 2.0  # below the first backoff, so two refusals within this time concern different deliveries
+ISOLATED_REFUSAL_S = 2.0  # a refusal is isolated after this long without one; shorter than a delivery's first backoff
 
 
 class Pause(NamedTuple):
@@ -84,7 +84,7 @@ class Flow:
         return None
 
     def on_paused(self, pause_s: float, now_s: float) -> None:
-        """Take a long stored pause as a refusal. Otherwise each worker would need pauses of its own to slow down."""
+        """Treat a long pause that another worker stored as a refusal. Otherwise only that worker would slow down."""
         if pause_s > LONG_PAUSE_S and not self.is_paused(now_s):
             self.record(AttemptResult(Code.RATE_LIMITED, pause_s), began_s=now_s, now_s=now_s)
 
@@ -106,12 +106,12 @@ class Flow:
 
     def _pause(self, attempted: AttemptResult, began_s: float, now_s: float, *, is_refusal: bool) -> Pause | None:
         requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
-        if began_s < self._paused_s:  # The request is older than the pause and says nothing about the speed after it.
+        if began_s < self._paused_s:  # The request began before the latest pause, so it does not start another one.
             self.paused_until_s = max(self.paused_until_s, now_s + requested_s)
             return Pause(requested_s, is_first=False) if attempted.throttled else None
         pause_s = max(requested_s, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(self._pauses, 10)))
         if is_refusal and not attempted.throttled:
-            pause_s = FIRST_PAUSE_S  # A bare 503 may concern some deliveries only, and the others must not wait long.
+            pause_s = FIRST_PAUSE_S  # A 503 without `Retry-After` may concern only some deliveries, so pause briefly.
         is_first = now_s - self._paused_s > FORGET_PAUSE_S
         self._pauses += 1
         self._paused_s, self.paused_until_s = now_s, now_s + pause_s
@@ -130,10 +130,10 @@ class Flow:
 
 
 RATE_WINDOW_S = 10.0
-MIN_RATE = 1.0  # lower after a long pause
+MIN_RATE = 1.0  # `_set_rate` lowers this minimum after a long pause
 MIN_RATE_SHARE = 0.7  # one refusal keeps at least this fraction of the rate
 RELAPSE_SHARE = 0.5  # the fraction of the rate that remains after a relapse
-UNEXPLAINED_SHARE = 0.7  # load does not explain a refusal below this fraction of the best rate
+UNEXPLAINED_SHARE = 0.7  # a refusal below this fraction of the best rate is probably not caused by our load
 START_SHARE = 0.9  # the fraction of the accepted rate at which requests resume
 GROWTH_S = 30.0  # the time in which the rate about doubles
 QUICK_GROWTH_S = 1.0  # replaces GROWTH_S while no limit is confirmed
@@ -147,10 +147,10 @@ CLAIM_AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
 class Pacer:
     """Spaces the requests to a receiver that has refused some.
 
-    * Requests resume slightly below the last accepted rate, which then grows with the cube of the time.
+    * Requests resume slightly below the last accepted rate. The rate then grows with the cube of the elapsed time.
     * The rate recovers within seconds at first, and slowly once a second refusal confirms a limit.
-    * A long pause soon after another is a relapse. It halves the rate, because the receiver has accepted a burst.
-    * A long pause well below the best rate so far is probably random, so the rate recovers within seconds.
+    * A long pause soon after another is a relapse. It halves the rate, because the measured rate was only a burst.
+    * A long pause at a rate well below the best so far is probably random, so the rate recovers within seconds.
     """
 
     def __init__(self, now_s: float) -> None:
@@ -193,18 +193,19 @@ class Pacer:
     def on_success(self, now_s: float) -> None:
         """Count an accepted request."""
         passed_s = now_s - self._since_s
-        if passed_s > RATE_WINDOW_S:  # Earlier requests count as one second at their mean rate.
+        if passed_s > RATE_WINDOW_S:  # Start a new window, and carry the old one over as one second at its mean rate.
             self._accepted /= passed_s
             self._since_s = now_s - 1
         self._accepted += 1
         self._round_accepted += 1
 
     def on_refusal(self, pause_s: float, now_s: float) -> None:
-        """Decide whether a refusal confirms a limit. It does not if it is the first, or slowing down does not help."""
+        """Choose how fast the rate recovers: slowly if this refusal confirms a rate limit, otherwise quickly."""
         self._refused_s = now_s
         if not self.has_accepted:  # The previous pause was too short, which says nothing about the rate.
             return
-        # A receiver that allows bursts also refuses below the measured rate. Only short pauses are worth that risk.
+        # A first refusal confirms no limit. Nor does one below the measured rate, because slowing down did not help.
+        # A receiver that allows bursts looks the same, so assume this only if the pause is short and an error is cheap.
         is_in_doubt = self._growth_at(now_s) < 1 and pause_s <= FIRST_PAUSE_S
         if (self._rate is None or is_in_doubt) and not self._is_relapse(now_s, now_s + pause_s):
             self._growth_s = QUICK_GROWTH_S
@@ -219,7 +220,7 @@ class Pacer:
         self._best_rate = max(self._best_rate, self._round_accepted / max(1.0, paused_until_s - self._round_began_s))
         self._round_accepted, self._round_began_s = 0, paused_until_s
         self._since_s = self._next_s = now_s
-        self._resumed_s = min(now_s, paused_until_s + LONGEST_PAUSE_S)  # An idle worker gets here much later.
+        self._resumed_s = min(now_s, paused_until_s + LONGEST_PAUSE_S)  # An idle worker may call this much later.
 
     def _set_rate(self, refused_s: float, paused_until_s: float) -> None:
         measured = self._accepted / max(1.0, refused_s - self._since_s)
@@ -228,11 +229,11 @@ class Pacer:
             rate *= RELAPSE_SHARE
         if measured < UNEXPLAINED_SHARE * self._best_rate and paused_until_s - refused_s > LONG_PAUSE_S:
             self._growth_s = QUICK_GROWTH_S
-            self._best_rate /= 2  # The receiver may have lowered its limit instead.
+            self._best_rate /= 2  # If the receiver has really lowered its limit, later refusals will confirm it.
         self._rate = max(rate, MIN_RATE * min(1.0, GROWTH_PAUSES * LONG_PAUSE_S / self._growth_s))
 
     def _is_relapse(self, refused_s: float, paused_until_s: float) -> bool:
-        """Whether a long pause lasts longer than the sending since the previous pause."""
+        """Whether this pause is long, and longer than the time spent sending since the previous pause."""
         return paused_until_s - refused_s > max(LONG_PAUSE_S, refused_s - self._resumed_s)
 
     def _growth_at(self, now_s: float) -> float:
@@ -245,7 +246,7 @@ class Pacer:
         return None if self._rate is None else self._rate * growth
 
 
-MIN_GATEWAY_TIMEOUT_S = 1.0  # a quicker failure is no timeout
+MIN_GATEWAY_TIMEOUT_S = 1.0  # a quicker failure does not count as a gateway's timeout
 GATEWAY_TIMEOUTS = 8  # this many without a success show an overload; fewer may be a receiver's ordinary failures
 DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
 DURATION_AGING = 20.0  # a request is assumed to take at least the time since the first timeout, divided by this
@@ -256,14 +257,14 @@ MAX_SHARED_WORKERS = 4  # the limit ends once it allows this many workers their 
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
 LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
 REJOIN_S = 30.0  # replaces LONGEST_WAIT_S once another worker has succeeded
-TIMEOUT_GAP_S = 2 * LONGEST_WAIT_S  # a longer time between two timeouts is no continuing overload
+TIMEOUT_GAP_S = 2 * LONGEST_WAIT_S  # two timeouts that are further apart belong to separate overloads
 
 
 class SharedLimit:
     """Limits the requests that all workers together have in flight to an overloaded receiver.
 
     A receiver may still work on requests that have timed out. If nothing succeeds, `limit` is therefore set low enough
-    for the receiver's queue to drain. Successes raise the limit gradually, until it ends and is None again.
+    for the receiver's queue to drain. Successes raise the limit gradually, until it is lifted (None).
     """
 
     def __init__(self, concurrency: int) -> None:
@@ -279,16 +280,16 @@ class SharedLimit:
 
     @property
     def suspects_payloads(self) -> bool:
-        """Whether payloads that hang the receiver may be keeping the limit low. Other deliveries may then succeed."""
+        """Whether the timeouts may come from payloads that hang the receiver, so other deliveries are worth trying."""
         return self._timeouts_since_s < inf and (self.limit or inf) < self._concurrency
 
     def cap(self, count: int, now_s: float) -> int:
-        """Lower `count` to the room that a recent count of all workers' leases has left."""
+        """Lower `count` to the room under the limit, if all workers' leases were counted recently."""
         return min(count, self._room) if self.limit and now_s - self._counted_s < RECOUNT_S else count
 
     def on_counted(self, leased: int, now_s: float, *, is_failing: bool) -> None:
         """Record the number of all workers' leases. Call this before each claim while `limit` is set."""
-        # The timeouts of a worker with a broken network must not keep the others out.
+        # Allow one request after a long wait. Otherwise a worker with a broken network could use up the limit forever.
         is_overdue = now_s - self._claimed_s >= (LONGEST_WAIT_S if is_failing else REJOIN_S)
         self._room, self._counted_s = max(int(self.limit or 0) - leased, int(is_overdue)), now_s
         if self._room:
@@ -306,7 +307,7 @@ class SharedLimit:
             is_continued = began_s - self._timed_out_s < TIMEOUT_GAP_S
             self._timeouts_since_s = min(self._timeouts_since_s, now_s) if is_continued else now_s
             self._claimed_s, self._timed_out_s, self._timeout_s = now_s, now_s, now_s - began_s
-            # The receiver may have become slower, and only a success would show that.
+            # The receiver may have slowed down since the last success, so assume longer requests as timeouts continue.
             duration_s = max(self._duration_s, (now_s - self._timeouts_since_s) / DURATION_AGING)
             self.limit = max(1, self._estimate_limit(duration_s))
 
@@ -324,5 +325,5 @@ class SharedLimit:
             self.limit, self._shortest_s = None, inf
 
     def _estimate_limit(self, duration_s: float) -> float:
-        """Return how many requests per timeout keep a receiver with one thread busy for DRAIN_LOAD of its time."""
+        """Return how many requests a single-threaded receiver can finish in DRAIN_LOAD of one timeout period."""
         return DRAIN_LOAD * self._timeout_s / max(duration_s, 0.001)

@@ -1,6 +1,6 @@
 """A device's reaction to a refused event (protocol section 10).
 
-An event leaves the outbox only after a final response to exactly its bytes.
+An event leaves the outbox only after the service has given a final response to the exact bytes that are stored.
 """
 
 from enum import Enum, auto
@@ -39,7 +39,7 @@ def choose_action(reason: Reason, *, key_is_current: bool, is_overtaken: bool, i
         case Reason.BELOW_REPLAY_FLOOR:
             return RefusalAction.RENUMBER
         case Reason.EVENT_CONFLICT if not is_filler:
-            return RefusalAction.ARRIVED  # Renumbering changes neither the id nor the data of an event.
+            return RefusalAction.ARRIVED  # The service has this event id, so it has the event from before renumbering.
         case (
             Reason.BODY_TOO_LARGE
             | Reason.ENVELOPE_MALFORMED
