@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 4222
 CONNECT_TIMEOUT_S = 5
-NEXT_ADDRESS_S = 0.25  # How long one address has before the next one is tried as well.
+NEXT_ADDRESS_S = 0.25  # How long connecting to one address may take before the next one is tried as well.
 PING_EVERY_S = 10  # Two missed responses close the connection.
 CLOSE_TIMEOUT_S = 1.0
 STATUS_LINE = re.compile(rb"NATS/1\.0 (\d{3})")
@@ -86,10 +86,10 @@ async def connect(url: str, *, max_message_bytes: int | None = None, tls: ssl.SS
                 connect_timeout=CONNECT_TIMEOUT_S,
                 ping_interval=PING_EVERY_S,
                 allow_reconnect=False,
-                max_reconnect_attempts=1,  # These two also apply to the first connection.
+                max_reconnect_attempts=1,  # This option and the next one also apply to the first connection.
                 reconnect_time_wait=0,
             )
-            winner.set_result(client)  # This raises if another address was faster or the caller has left.
+            winner.set_result(client)  # This raises if another address was faster or the caller has given up.
         except (Exception, asyncio.CancelledError):  # noqa: BLE001 - `on_error` has the cause
             await asyncio.shield(close(client))
 
@@ -107,7 +107,7 @@ async def connect(url: str, *, max_message_bytes: int | None = None, tls: ssl.SS
             each.cancel()
     if not winner.cancelled():
         return winner.result()
-    # A refused password or certificate says more than an address that is down.
+    # Prefer a refused password or certificate to an unreachable address, because it is the more useful error.
     raise min(failures, key=_is_unreachable, default=TimeoutError())
 
 

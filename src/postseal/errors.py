@@ -193,7 +193,7 @@ class DeviceError(PostsealError):
 
 
 class NotEnrolled(DeviceError):
-    """The home has no device, or the service no longer accepts it."""
+    """The home directory contains no enrolled device, or the service no longer accepts the device."""
 
     code = "not_enrolled"
 

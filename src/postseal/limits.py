@@ -31,12 +31,12 @@ MAX_KEYS = 100_000
 TIME_SLICE_S = 0.005
 MAX_DEBT_S = 1.0
 CONTENDED_S = 0.02
-"""After a step of a tenant that is not busy, busy tenants pause this long: its next step probably follows a query."""
+"""Busy tenants pause this long after a step of a non-busy tenant, which will probably run again after a query."""
 PAUSE_S = 0.001
 MAX_WAIT_S = 5.0
 """A request that has waited this long for its turn is `unavailable`."""
 KEEP_SHARE_S = 60.0
-"""The minimum lifetime of a share, so that its debt outlasts a request."""
+"""The minimum lifetime of a `LoopShare`, so that a tenant's debt is remembered between its requests."""
 
 current_caller = ContextVar("current_caller", default="")
 """The rate limit key of the caller that the task serves. A task that serves several callers must clear it."""
@@ -45,22 +45,22 @@ has_connection = ContextVar("has_connection", default=False)
 
 
 class FairSemaphore:
-    """A semaphore at which callers take turns, so that one credential's flood cannot keep out the rest of its tenant.
+    """A semaphore that serves callers in turn, so that one credential's flood cannot starve the rest of its tenant.
 
-    Only the first `limit` waiters of each caller stand in the common queue.
+    Only the first `limit` waiters of each caller join the common queue. Its other waiters queue behind those.
     """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._permits = asyncio.Semaphore(limit)
-        self._places = WeakValueDictionary[str, asyncio.Semaphore]()  # kept alive by waiters
+        self._caller_queues = WeakValueDictionary[str, asyncio.Semaphore]()  # kept alive by waiters
 
     async def __aenter__(self) -> bool:
         """Take a permit, and return whether there was a wait."""
         if not self._permits.locked():
             await self._permits.acquire()
             return False
-        async with self._places.setdefault(current_caller.get(), asyncio.Semaphore(self._limit)):
+        async with self._caller_queues.setdefault(current_caller.get(), asyncio.Semaphore(self._limit)):
             await self._permits.acquire()
         return True
 
@@ -73,7 +73,7 @@ class _Steps:
     """The running step, and the latest light steps. A step is light if its tenant is not busy."""
 
     began_s: float = math.inf
-    """The start of the running step's uncharged part. Infinite while nothing is charged."""
+    """The time up to which the running step has been charged. Infinite unless a metered step is running."""
     light_tenant: str = ""
     light_s: float = -math.inf
     other_light_s: float = -math.inf
@@ -99,7 +99,7 @@ class LoopShare:
     """A tenant's share of the event loop. Only code that `metered` or `read` runs is charged.
 
     A busy tenant runs for one time slice in each pass. That alone would still delay other tenants, because a request
-    needs dozens of passes. So while they have work, a busy tenant pauses for as long as it has run.
+    needs dozens of passes. So while other tenants have work, a busy tenant pauses for as long as it has run.
     """
 
     def __init__(self, tenant: str) -> None:
@@ -110,7 +110,7 @@ class LoopShare:
         self._resuming = FairSemaphore(1)
         self._read_s = 0.0  # in this pass
         self._reads = deque[tuple[asyncio.ReadTransport, Callable[[], None]]]()
-        # The timer only holds a reference. Its empty context keeps no request's variables alive.
+        # The timer only keeps this object alive. It gets an empty context, so that it retains no request's variables.
         asyncio.get_running_loop().call_later(KEEP_SHARE_S, lambda: self, context=Context())
 
     async def begin(self) -> bool:
@@ -127,8 +127,8 @@ class LoopShare:
     async def pause_if_busy(self) -> None:
         """Await this between parts of CPU-bound work. Running requests resume before the tenant's new ones begin.
 
-        A pause can last for seconds, so do not hold anything that other tenants wait for. A transaction holds a
-        connection, so it resumes before the tenant's other work.
+        A pause can last for seconds, so do not hold anything that other tenants wait for. A task in a transaction
+        cannot release its connection, so it resumes before the tenant's other work.
         """
         if not self.charge():
             return
@@ -143,7 +143,7 @@ class LoopShare:
     def read(self, transport: asyncio.ReadTransport, read: Callable[[], None]) -> None:
         """Call `read`, which processes data from `transport`. A tenant's reads get one time slice in each pass.
 
-        A later read waits with its transport paused, so that neither more data nor the end of file overtakes it.
+        A read beyond the slice is queued and its transport is paused, so that later data or EOF cannot overtake it.
         A queued read runs even if a failed write closes the transport, so `connection_lost` must queue here too.
         """
         if self._read_s >= TIME_SLICE_S:
@@ -215,7 +215,7 @@ def metered(work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generat
 
 
 def read_in_slice(tenant: str, transport: asyncio.ReadTransport, read: Callable[[], None]) -> None:
-    """Call `LoopShare.read` if there is a tenant, unless an outer protocol of the connection has done so."""
+    """Call `read` through `LoopShare.read`, or directly if there is no tenant or the step is already metered."""
     if tenant and _steps.began_s == math.inf:
         share_of(tenant).read(transport, read)
     else:
@@ -229,7 +229,7 @@ async def pause_if_busy(tenant: str | None) -> None:
 
 
 async def pause_in_background(tenant: str | None) -> None:
-    """Like `pause_if_busy`, for a tenant's pushes. They take turns as one caller, so they delay no transaction long."""
+    """Like `pause_if_busy`, for pushes. All of a tenant's pushes count as one caller and cannot starve its requests."""
     token = current_caller.set("pushes")
     try:
         await pause_if_busy(tenant)
@@ -239,7 +239,7 @@ async def pause_in_background(tenant: str | None) -> None:
 
 @contextmanager
 def contending() -> Generator[None]:
-    """Make busy tenants pause during the block, as they do for another tenant. Work without a tenant needs this."""
+    """Make busy tenants pause during the block, as if another tenant had work. For work that belongs to no tenant."""
     _steps.contenders += 1
     try:
         yield
@@ -250,7 +250,7 @@ def contending() -> Generator[None]:
 async def wait_in_line(*names: str) -> None:
     """Wait in the named queue, which releases one caller in each pass.
 
-    With several names, only the first caller of each queue joins the next queue.
+    With several names, the caller passes through the queues in order, and blocks each one until it has passed the last.
     """
     line = _lines.setdefault((asyncio.get_running_loop(), names[0]), asyncio.Lock())
     has_waited = line.locked()
@@ -262,7 +262,7 @@ async def wait_in_line(*names: str) -> None:
 
 @contextmanager
 def paused(*timeouts: asyncio.Timeout) -> Generator[None]:
-    """Keep a wait on our side from using up a receiver's time."""
+    """Stop the clocks of `timeouts` during the block, so that a wait on our side does not count against a receiver."""
     now = asyncio.get_running_loop().time
     remaining = [(timeout, when_s - now()) for timeout in timeouts if (when_s := timeout.when()) is not None]
     for timeout in timeouts:
@@ -281,7 +281,7 @@ class Rate:
 
 
 class Quota(Struct, frozen=True):
-    """A limiter's decision. `retry_after_s` is the time until the permits are available, even if granted in advance."""
+    """A limiter's decision. `retry_after_s` is the wait for the permits, also if `within_s` granted them early."""
 
     granted: bool
     limit: int
@@ -427,7 +427,7 @@ class Cache(Generic[K, V]):
             self._free_entries += found[2]
 
     def put(self, key: K, value: V, *, weight: int = 1, age_s: float = 0.0) -> None:
-        """Store `value` and restart its lifetime, of which `age_s` has passed."""
+        """Store `value`. It expires after `ttl_s` minus `age_s` seconds."""
         self.discard(key)
         self._values[key] = (self._clock() + self._ttl_s - age_s, value, weight)
         self._free_entries -= weight

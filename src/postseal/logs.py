@@ -55,7 +55,7 @@ class _ThrottleLibraries(logging.Filter):
 
 
 def _name_library_event(_logger: object, _method: str, fields: EventDict) -> EventDict:
-    """Move a library's text out of `event`, which has a fixed set of values."""
+    """Move a library's text to the field `message`, because `event` must be one of the documented names."""
     if (logger := fields["_record"].name).startswith("postseal"):
         return fields
     event = "library_message"  # The test of the documented events looks for this variable.
@@ -76,7 +76,7 @@ class _DroppingHandler(logging.StreamHandler[TextIO]):
         if dropped := self._dropped:
             self._dropped = 0
             structlog.get_logger("postseal").error("log_lines_dropped", lines=dropped)
-            if self._dropped:  # The report did not fit.
+            if self._dropped:  # The report itself was dropped, so keep the count.
                 self._dropped = dropped
 
     def _has_room(self) -> bool:
@@ -121,7 +121,7 @@ def logging_errors(event: str, **context: object) -> Generator[None]:
 
 
 def cause_of(error: BaseException) -> dict[str, object]:
-    """Describe an error as log fields. Only our own errors give their message: others may quote a row or a request."""
+    """Describe an error as log fields. Only our own messages are included: others may quote a row or a request."""
     if isinstance(error, PostsealError):
         for_log = error.for_log if isinstance(error, Unavailable) else None
         return {"error": type(error).__name__, "why": for_log or str(error)}

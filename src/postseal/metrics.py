@@ -183,7 +183,7 @@ def _series(metric: M, label_values: Iterable[K]) -> dict[K, M]:
 def share_as(number: int) -> None:
     """Store metrics created from now on in the shared directory, under the process's `number`.
 
-    By default the files are named by process id and would accumulate. A replacement process reuses the number instead.
+    Files named by process id, the default, would accumulate. A replacement process reuses its predecessor's `number`.
     """
     values.ValueClass = values.MultiProcessValue(lambda: number)  # pyright: ignore[reportUnknownMemberType] - untyped there
 

@@ -1,7 +1,7 @@
 """DNS lookups of the names that the operator configures: the database, the egress proxy and the broker.
 
-Do not pass a name to the event loop or to a library. They queue all lookups for a few shared threads, and a lookup
-stays in that queue after its caller has left. `delivery/push/addresses.py` resolves the names that tenants choose.
+Do not let the event loop or a library resolve a name. They queue all lookups for a few shared threads, and a lookup
+stays queued after its caller has given up. `delivery/push/addresses.py` resolves the names that tenants choose.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 
 FRESH_S = 1.0
-"""How long a result is reused. A failover by DNS is followed this much later."""
+"""How long a result is reused. A failover that changes the DNS is noticed up to this much later."""
 USE_STALE_AFTER_S = 0.25
 TIMEOUT_S = 15.0
 """The system resolver has up to three name servers, and waits 5 s for each before it asks the next."""
@@ -33,7 +33,7 @@ class _Name:
         """Start a lookup unless one is running. Its thread does not delay the exit, and does not survive a fork."""
         if not self._running or self._running[0].done() or not self._running[1].is_alive():
             lookup = Future[list[str]]()
-            lookup.set_running_or_notify_cancel()  # A caller that leaves must not cancel it for the others.
+            lookup.set_running_or_notify_cancel()  # A cancelled caller must not cancel the lookup for the others.
             thread = threading.Thread(target=self._run, args=[lookup], name="postseal-name", daemon=True)
             try:
                 thread.start()
@@ -46,7 +46,7 @@ class _Name:
         try:
             found = socket.getaddrinfo(self._host, None, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:
-            if getattr(error, "errno", None) == socket.EAI_NONAME:  # Its addresses may now belong to someone else.
+            if getattr(error, "errno", None) == socket.EAI_NONAME:  # The old addresses may have a new owner.
                 self.known = [], -math.inf
             lookup.set_exception(error if isinstance(error, OSError) else socket.gaierror("The name is not valid"))
         else:

@@ -1,4 +1,4 @@
-"""A process id is valid only in its PID namespace. Store both together, because containers can share files."""
+"""PID namespaces. Store the namespace with a process id, because another container may read the same file."""
 
 from contextlib import suppress
 from pathlib import Path

@@ -24,8 +24,8 @@ class NotPrivate(ValueError):
 def read_private(file: Path, max_bytes: int) -> bytes:
     """Read up to `max_bytes` of a regular file owned by this user or root. Raises NotPrivate.
 
-    Kubernetes mounts a Secret as a link to a group-readable file owned by root. Root may also read files that belong to
-    the directory's owner.
+    Links and group access are accepted, because Kubernetes mounts a Secret as a link to root's group-readable file.
+    If this process runs as root, the file may also belong to the directory's owner.
     """
     descriptor = os.open(file, os.O_RDONLY | _READ_FLAGS)
     with os.fdopen(descriptor, "rb") as opened:
@@ -39,7 +39,7 @@ def read_private(file: Path, max_bytes: int) -> bytes:
             raise NotPrivate(f"it belongs to user id {status.st_uid}: change its owner to {os.geteuid()}")
         if status.st_mode & 0o007:
             raise NotPrivate("others may read it: chmod 600 it, and replace the secret")
-        if status.st_uid != 0 or status.st_gid == 0:  # The service may read root's file through its group.
+        if status.st_uid != 0 or status.st_gid == 0:  # Otherwise the group may be the service's only access.
             close_to_group(file)
         return opened.read(max_bytes)
 
@@ -112,7 +112,7 @@ def replace_private(file: Path, content: bytes) -> None:
 def rewrite_in_place(file: Path | int) -> None:
     """Write a file's content again and sync it. A descriptor stays open.
 
-    After a failed fsync, a mere second fsync would write nothing.
+    After a failed fsync, the kernel marks the pages as clean, so a second fsync alone would write nothing.
     """
     with open(file, "r+b", closefd=isinstance(file, Path)) as opened:
         opened.seek(0)
@@ -124,7 +124,7 @@ def rewrite_in_place(file: Path | int) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Flush a directory's entries to disk. Windows cannot open a directory as a file, and NTFS journals them."""
+    """Flush a directory's entries to disk. Does nothing on Windows, which cannot open one and journals entries."""
     if sys.platform == "win32":
         return
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -27,11 +27,11 @@ FORCED_EXIT_CODE = 128 + signal.SIGTERM
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
-SPARE_DESCRIPTORS = 128  # For the database, logs and accepting.
+SPARE_DESCRIPTORS = 128  # Reserved for the database, logs and accepting connections.
 OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 
 COLLECT_EVERY_S = 1.0
-FULL_COLLECTION_SHARE = 0.001  # Of the process's time. A full collection takes longer with every open connection.
+FULL_COLLECTION_SHARE = 0.001  # The fraction of time spent on full collections, which more connections make slower.
 
 
 @dataclass(slots=True)
@@ -73,7 +73,7 @@ def defer_signals() -> Generator[None]:
 
 @contextmanager
 def explaining_interruption(explain: Callable[[], None]) -> Generator[None]:
-    """Call `explain` if a signal ends the block, even a second signal. A commit under way may still take effect."""
+    """Call `explain` if a signal, even a second one, ends the block. It can warn that a commit may have succeeded."""
     _signals.explain = explain
     try:
         yield
@@ -182,7 +182,7 @@ def collect_rarely() -> None:
 
 
 def _collect_regularly(full_due_s: float) -> None:
-    """Limit the age of garbage. The threshold counts objects, so a few cycles with large bodies never reach it."""
+    """Collect on a timer too. The threshold counts objects, so a few cycles that hold large bodies never reach it."""
     now_s, cpu_s = time.monotonic(), time.thread_time()
     if now_s < full_due_s:
         gc.collect(1)

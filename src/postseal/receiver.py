@@ -29,7 +29,7 @@ MAX_KEY_SET_BYTES = 65_536
 RELOAD_INTERVAL_S = 5.0
 FETCH_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 15.0
-MAX_TRACKED = 100_000  # A duplicate of an older delivery counts as new.
+MAX_TRACKED = 100_000  # Deliveries to remember. A duplicate of a forgotten delivery counts as new.
 
 
 class KeysUnreadable(PostsealError):

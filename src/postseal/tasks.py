@@ -19,7 +19,7 @@ _log = structlog.get_logger("postseal")
 
 
 def start_shared(work: Coroutine[object, object, T]) -> asyncio.Task[T]:
-    """Start a task that may outlive its callers. asyncio logs no traceback if it fails after they have left."""
+    """Start a task that may outlive its callers. If it fails and nobody awaits it, asyncio logs no traceback."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
@@ -28,7 +28,7 @@ def start_shared(work: Coroutine[object, object, T]) -> asyncio.Task[T]:
 class SharedTask(Generic[T]):
     """Runs `work` once for all concurrent callers. A caller that is cancelled does not cancel it.
 
-    Under a lock, each cancelled caller would make the next one start again, and the work might never finish.
+    With a plain lock instead, each cancelled caller would make the next one start again, so the work might never end.
     """
 
     def __init__(self, work: Callable[[], Coroutine[object, object, T]]) -> None:
@@ -163,8 +163,8 @@ class Waiter:
 class Waiters:
     """Long polls by topic: at most `limit` in total, and `per_topic` for each topic.
 
-    A tenant gets half of the capacity that the other tenants leave, so a few tenants cannot take all of it.
-    A caller gets four fifths of the share that the tenant's other callers leave.
+    A tenant may use half of the capacity that other tenants are not using, so a few tenants cannot take all of it.
+    Likewise, a caller may use four fifths of the tenant's share that its other callers are not using.
     """
 
     def __init__(self, limit: int, *, per_topic: float = math.inf) -> None:

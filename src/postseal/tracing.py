@@ -80,7 +80,7 @@ def _otlp_variable(name: str) -> str:
 
 
 def _flush(provider: "TracerProvider") -> None:
-    """The SDK would wait up to 30 seconds for a collector that does not respond."""
+    """Shut the provider down in a thread, because the SDK waits up to 30 seconds for an unresponsive collector."""
     thread = threading.Thread(target=provider.shutdown, name="postseal", daemon=True)
     thread.start()
     thread.join(FLUSH_S)
@@ -97,7 +97,7 @@ def span(
     """Run the block in a span, by default as a child of the current span.
 
     `parents` are traceparents, of which only valid and sampled ones count. The first is the parent, and the others
-    become links. If none of them counts, the span starts a trace. The parent of a SERVER span is not trusted.
+    become links. If none of them counts, the span starts a trace. A SERVER span makes its own sampling decision.
     """
     return _recording(_providers[-1], name, kind, parents, started_ns) if _providers else _NO_SPAN
 
@@ -111,7 +111,7 @@ def _recording(
 
     tracer, context = provider.get_tracer("postseal"), Context() if parents else None
     if valid := [parent for text in dict.fromkeys(parents) if (parent := _parse(text))]:
-        # A caller chooses its flags and its trace id, and samplers decide by these. The sampler gets a random id.
+        # A client could force sampling through its flags and its trace id, so ask the sampler about a random id.
         if (
             kind != "SERVER"
             or provider.sampler.should_sample(context, secrets.randbits(128), name).decision.is_sampled()
