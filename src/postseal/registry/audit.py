@@ -124,7 +124,7 @@ ORDER BY {order} LIMIT %(limit)s
 
 
 def page_statement(query: EventQuery) -> LiteralString:
-    """Build the statement for a page. Refusals and changes have their own indexes, which skip all acknowledgements."""
+    """Build the statement for a page. `refused` and `done` have partial indexes, which omit accepted envelopes."""
     bound, order = ("id < %(before)s", "id DESC") if query.after is None else ("id > %(after)s", "id")
     if query.outcome == "refused":
         bound += " AND outcome = 'refused'"

@@ -9,9 +9,9 @@ only if too many of its requests wait. A credential takes one of the peer's perm
 
 Envelopes and claims have their own limits per caller. All other calls share CALLS, weighted by cost.
 
-These limits apply before a signature is verified. So that a stolen credential cannot use up a device's limits, a device
-has LIMIT_SETS of them. One set is for the peers from which it has signed. Any other peer reserves a free set, or
-shares the last one.
+These limits apply before a signature is verified, so a stolen credential could use up a device's limits. A device
+therefore has LIMIT_SETS separate sets of limits. One set is for its proven peers: those that have sent its valid
+signature. Any other peer reserves a free set, or shares the last set.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from postseal.wire.identity import parse_credential, parse_signature
 
 CACHE_SIZE = 20_000
 CACHE_TTL_S = 5.0
-"""How long a verification serves new requests, counted from its start. Operators' credentials are never cached."""
+"""How long a verification's result is reused, counted from its start. Operators' credentials are never cached."""
 MIN_CACHED_S = 1.0
 """Even a slow verification is cached this long, or a request would repeat it and add to the overload."""
 ONCE_VALID_SIZE = 100_000
@@ -157,14 +157,14 @@ class Authenticator:
         """The tenants of the credentials that are exempt from the peer limit."""
         self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
         self._proven = Cache[str, tuple[int, tuple[str, ...]]](entries=ONCE_VALID_SIZE, ttl_s=math.inf, clock=clock)
-        """By device: the set of limits with which it first signed, and the peers that use this set."""
+        """By device: the number of the limit set that its first valid signature used, and its proven peers."""
         self._reserved = Cache[tuple[str, int], str](entries=ONCE_VALID_SIZE, ttl_s=RESERVED_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[tuple[VerifiedIdentity | None, float]]] = {}
 
     async def charge(self, peer: str, *, was_refused: bool = False, proven: str = "") -> str:
         """Take one of the peer's permits and return the key for `refund`. Raises RateLimited.
 
-        `proven` names a code or key with a valid proof. It gets separate permits, which other clients cannot use up.
+        `proven` names a code or key whose proof is valid. Its permits are separate from the rest of the peer's.
         """
         key = f"{peer_key(peer)} {proven}" if proven else peer_key(peer)
         quota = self.limiter.take(key, within_s=REFUSED_WAIT_S if was_refused else PEER_WAIT_S)
@@ -201,7 +201,7 @@ class Authenticator:
         return self.calls.remaining(caller_key(caller)) < self.calls.rate.burst / 2
 
     def charge_time(self, caller: VerifiedIdentity, duration_s: float) -> None:
-        """Charge for a call's duration at the refill rate, so that only concurrent calls use up permits."""
+        """Charge for a call's duration. Permits refill at the same rate, so only concurrent calls use them up."""
         self.charge_caller(caller, max(0, int(duration_s * CALLS.per_s) - CALL_PERMITS))
 
     def refund_caller(self, caller: VerifiedIdentity, permits: int) -> None:
@@ -280,7 +280,7 @@ class Authenticator:
         self.refund(charged)
         self._once_valid.put(digest, identity.tenant)
         self._on_verified(identity)
-        # Within the cache's lifetime, a revoked operator could create credentials and keys that outlast it.
+        # Operators are not cached: for CACHE_TTL_S, a revoked operator could still create credentials and keys.
         if identity.role is not Role.OPERATOR:
             age_s = min(self._clock() - began_s, max(CACHE_TTL_S - MIN_CACHED_S, 0.0))
             self._verified.put(digest, identity, weight=1 + len(identity.projects) // 8, age_s=age_s)
@@ -314,9 +314,9 @@ def _digest(credential: str | None) -> bytes:
 
 
 def caller_key(caller: VerifiedIdentity) -> str:
-    """Return the caller's rate-limit key. A device keeps its key when it renews its credential.
+    """Return the caller's rate-limit key. It stays the same when a device renews its credential.
 
-    The key includes the role, because a device can be named like another caller's credential.
+    The key includes the role, because a device's name can equal the id of another caller's credential.
     """
     key = "/".join((caller.tenant, caller.account, caller.role, caller.device or caller.credential_id))
     return f"{key}/{caller.limit_set}" if caller.limit_set else key

@@ -48,7 +48,7 @@ VALUES (%(credential_id)s, %(secret_hash)s, %(tenant)s, %(account)s, %(device)s,
 ON CONFLICT DO NOTHING
 RETURNING expires_at
 """
-# A revoked credential stays, so that its id is never valid again. Only an operator can add such rows.
+# A revoked credential stays, so that its id is never valid again. A device cannot revoke, so it cannot pile them up.
 DELETE_OLDEST: LiteralString = """
 DELETE FROM credentials
 WHERE tenant = %(tenant)s AND device = %(device)s AND revoked_at IS NULL AND expires_at < (
@@ -134,7 +134,7 @@ async def create_credential(operator: Operator, request: NewCredential) -> Creat
     # Otherwise a stolen operator credential could create a successor that survives its revocation.
     if role is Role.OPERATOR and not operator.is_local:
         raise AdminError(Reason.REQUEST_INVALID, "role: this role can only be given with direct access to the database")
-    # The rule does not depend on the accounts that exist, so a refusal reveals none of them.
+    # This check ignores which accounts exist, so that a refusal reveals none of them.
     is_own = account == role or f"{account}.".startswith(f"{operator.account}.")
     if not (is_own or await operator.covers_tenant()):
         raise Refused(
@@ -243,9 +243,9 @@ LOCK_IN_ORDER: LiteralString = """
 SELECT FROM credentials WHERE tenant = %(tenant)s AND credential_id IN (%(credential)s, %(own)s)
 ORDER BY credential_id FOR NO KEY UPDATE
 """
-# After a renewal, a device has two valid credentials for a while and could carry on with the other one. So revoking a
-# valid credential revokes all valid credentials of its chain, whose number `enrolment.MAX_VALID` limits. The expired
-# ones need no change, because any revocation also prevents their recovery.
+# A chain is a credential with all its renewals. After a renewal, a device has two valid credentials for a while, so
+# revoking a valid credential revokes all valid credentials of its chain. `enrolment.MAX_VALID` limits their number.
+# Expired credentials need no change, because `revoked_at_generation` prevents their recovery.
 REVOKE: LiteralString = """
 UPDATE credentials r
 SET revoked_at = clock_timestamp(),
@@ -288,7 +288,8 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
             f"tenant {operator.tenant!r} has no such credential, or it is revoked already: "
             "see `postseal credential list`",
         )
-    if request.credential == operator.credential_id:  # REVOKE has locked it, and no other revocation came first.
+    # An operator may revoke its own credential, so skip the check at commit. REVOKE has locked the row already.
+    if request.credential == operator.credential_id:
         operator.credential_id = ""
     await operator.audit("credential.revoke", credentialId=request.credential)
 
@@ -315,7 +316,8 @@ class _Candidate(Struct):
     is_valid: bool
 
 
-# An expired credential matches if a device could recover it. The other rows are returned too, to bound each scan.
+# A device's expired credential matches too, because it may be recoverable. Rows that do not match are also returned,
+# so that LIMIT bounds the scan.
 SCAN: LiteralString = """
 SELECT credential_id, chain, generation, revoked_at IS NULL AND clock_timestamp() < expires_at AS is_valid,
        revoked_at IS NULL AND (device IS NOT NULL OR clock_timestamp() < expires_at)

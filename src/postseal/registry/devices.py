@@ -36,7 +36,7 @@ RESERVED_DEVICE = "controlplane"
 
 
 def refuse_reserved(*names: str | None) -> None:
-    """Raise `request_invalid` for the service's name. Its other accounts contain a colon, which no id can have."""
+    """Raise `request_invalid` for the service's name. Its other accounts contain a colon, so no id equals them."""
     if RESERVED_DEVICE in names:
         raise AdminError(Reason.REQUEST_INVALID, f"{RESERVED_DEVICE!r} is the service's own name: choose another")
 
@@ -315,7 +315,7 @@ class _Step(Struct):
     codes: int = 0
 
 
-# A page includes the codes that have ended already, to bound each scan.
+# A page includes codes that are already used, expired or withdrawn, so that LIMIT bounds the scan.
 WITHDRAW_FLEET_CODES: LiteralString = """
 WITH page AS (
     SELECT fleet, code_hash FROM fleet_codes WHERE tenant = %(tenant)s AND fleet > %(name)s

@@ -22,7 +22,7 @@ from postseal.wire.identity import FLEET_CODE_PREFIX, generate_credential, verif
 MAX_REPEATS: Final = 100
 """Per invitation. Each repeated enrolment stores another credential."""
 MAX_VALID: Final = 2 * MAX_REPEATS
-"""Valid credentials in one chain. This bounds a revocation, and replayed enrolments leave room for renewals."""
+"""Valid credentials in one chain, which bounds the work of a revocation. Repeated enrolments can use only half."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Invitation:
     projects: list[str]
     adds_key: bool
     reach: list[str]
-    """The projects for which the inviting operator was authorised: the device's at the time, and the invitation's."""
+    """The projects for which the inviting operator was authorised: `projects`, and those that the device had then."""
     keyid: str | None
     proof_hash: bytes | None
     credential_id: UUID | None
@@ -95,7 +95,8 @@ UPDATE credentials SET expires_at = statement_timestamp() + make_interval(secs =
 WHERE tenant = %(tenant)s AND device = %(device)s
   AND expires_at > statement_timestamp() + make_interval(secs => %(overlap_s)s)
 """
-# Finds a credential from a later enrolment with other projects. It outlives every credential that its enrolment ended.
+# Finds a credential from a later enrolment with other projects. Expired ones can be ignored, because that enrolment
+# made all earlier credentials expire before its own.
 FIND_SUCCESSOR: LiteralString = """
 SELECT FROM credentials own JOIN credentials later USING (tenant, device)
 WHERE tenant = %s AND own.credential_id = %s AND later.generation > own.generation AND later.projects <> own.projects
@@ -319,9 +320,9 @@ async def renew_credential(
     return await database.transact(work, tenant=tenant)
 
 
-# Only the newest credential can be recovered, so each expiry allows one recovery. Only the newest key can ask: an
-# earlier key may be on a machine that an operator has replaced. A rollback of the database counts as an expiry, because
-# it may have lost the renewals that replaced the credential.
+# Only the newest credential can be recovered, so each expiry allows one recovery. The request must use the newest key,
+# because an earlier key may be on a machine that an operator has replaced. A restore or failover counts as an expiry,
+# because the database may have lost the renewals that replaced the credential.
 FIND_RECOVERABLE: LiteralString = """
 WITH own AS (
     SELECT credential_id, account, projects, generation, expires_at, revoked_at, revoked_at_generation, timeline
@@ -366,8 +367,8 @@ async def recover_credential(
 ) -> datetime:
     """Replace a device's expired or lost credential, and return the new expiry. `keyid` is from `find_proven_key`.
 
-    A replay reveals no secret, and changes nothing until `credentials.insert` has deleted `new_id` as one of the
-    device's oldest. Raises Refused `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
+    A replayed request reveals no secret. It changes nothing as long as the row of `new_id` exists (see
+    `credentials.MAX_EXPIRED`). Raises Refused `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
     """
     # This check comes first, so that an attacker can neither lock the device nor use the tenant's connections.
     keyid = keyid or _refuse()

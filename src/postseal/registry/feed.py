@@ -17,7 +17,7 @@ from postseal.database.pool import Connection
 from postseal.database.transaction import SET_PLANS
 
 MIN_AGE = timedelta(days=7)
-"""Ranges are kept at least this long. A closed range has no payload that would keep it."""
+"""Ranges are kept at least this long. A closed range has no payloads, so it would otherwise be trimmed at once."""
 FEEDS_PER_TRIM = 500
 
 

@@ -173,7 +173,8 @@ SELECT tenant, projects FROM fleet_codes
 WHERE code_hash = %(code_hash)s AND revoked_at IS NULL AND clock_timestamp() < expires_at
 FOR NO KEY UPDATE
 """
-# A code can be valid for years. A recorded request must not yield credentials for all that time.
+# A code can be valid for years, and a replayed enrolment must not yield credentials for all that time. So a device can
+# repeat its enrolment only until its first report or event.
 IS_ENROLMENT_OVER: LiteralString = """
 SELECT
 WHERE EXISTS (SELECT FROM presence WHERE tenant = %(tenant)s AND device = %(device)s AND reported_at IS NOT NULL)
@@ -184,8 +185,8 @@ WHERE EXISTS (SELECT FROM presence WHERE tenant = %(tenant)s AND device = %(devi
                 AND producer BETWEEN %(device)s AND %(device)s ORDER BY producer LIMIT 1)
    )
 """
-# A name is taken if an invitation or a destination has it: the new device would get commands meant for another. This
-# also keeps a repeated request from counting twice, because it finds its own invitation.
+# A name is taken if an invitation or a destination has it, because the new device would get another's commands.
+# A repeated request finds its own invitation, so this check also keeps it from counting twice.
 INVITE: LiteralString = """
 WITH counted AS (
     UPDATE fleet_codes f SET enrolled = enrolled + 1

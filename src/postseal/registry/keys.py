@@ -117,9 +117,9 @@ SELECT %(tenant)s, %(device)s, %(keyid)s, %(public_key)s, count(*) + 1
 FROM keys WHERE tenant = %(tenant)s AND device = %(device)s HAVING count(*) < %(max_keys)s
 ON CONFLICT DO NOTHING
 """
-# Revoked keys do not count. A thief can use up the limit, and removing those keys takes months.
+# Revoked keys do not count. An attacker with a stolen key can add keys up to the limit, and removal takes months.
 COUNT: LiteralString = "SELECT 1 FROM keys WHERE tenant = %s AND device = %s AND state NOT IN ('revoked', 'removed')"
-# Without an overlap the key becomes verify-only, because a clock that goes back would revive a key with a deadline.
+# Without an overlap the key becomes verify-only. A deadline of now would revive the key if the clock went back.
 _START_RETIRING: LiteralString = """
 UPDATE {table}
 SET state = CASE %(overlap_s)s WHEN 0 THEN 'verify-only' ELSE 'retiring' END, changed_at = clock_timestamp(),
@@ -526,7 +526,7 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
 
 
 def find_blockers(operator: Operator, key: StoredKey, uses: Sequence[Use] = (), *, on_hold: bool) -> list[Blocker]:
-    """Return the blockers of a removal. `find_retained` adds retained deliveries."""
+    """Return the blockers of a removal, except those that `find_retained` returns."""
     last_used_at = max((use.last_at for use in uses), default=None) if key.device else key.ended_at
     on_hold = on_hold and (key.device is None or bool(uses))  # An unused device key verifies no retained payload.
     window, now = timedelta(seconds=operator.settings.key_window_s), key.read_at

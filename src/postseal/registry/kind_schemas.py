@@ -38,7 +38,7 @@ MAX_CLASSES: Final = 80
 """For all patterns together. The validator translates `\\S` and its relatives in quadratic time."""
 MAX_PATTERN_CHARS: Final = 256
 MAX_PATTERN_SIZE: Final = 300
-"""With repetitions written out. Small patterns limit the harm if the count of steps is too low."""
+"""With repetitions written out. Small patterns limit the harm if `_check_cost` underestimates the steps."""
 MAX_TOTAL_PATTERN_SIZE: Final = 2_000
 UTF8_BYTES: Final = 4
 """The longest character. The regex engine works on bytes."""
@@ -55,7 +55,7 @@ _VIOLATIONS = {
 }
 _SCALARS = {"string": str, "integer": int, "boolean": bool}
 # The syntax that means the same in ECMAScript, which JSON Schema specifies, and in other dialects.
-# Python's engine backtracks, so no text may match in two ways.
+# Python's engine backtracks, so this expression takes exponential time if any text can match it in two ways.
 _PORTABLE_PATTERN = re.compile(
     r"""(?:
         (?![\\^$.|?*+()\[\]{}])[ -~]                           # a literal character
@@ -318,7 +318,7 @@ def _measure_pattern(schema: dict[str, Any]) -> tuple[int, int]:
         else:
             groups[-1].append((UTF8_BYTES if _UNICODE_CLASS.match(token) else 1) + len(token) // 32)
     size = sum(map(sum, groups))
-    is_ascii = is_anchored and not any(map(_UNICODE_CLASS.match, tokens))  # The search ends at any other character.
+    is_ascii = is_anchored and not any(map(_UNICODE_CLASS.match, tokens))  # A non-ASCII byte ends the search.
     is_bounded = is_anchored and not any(token in ("*", "+") or token.endswith(",}") for token in tokens)
     length_bytes = schema.get("maxLength", MAX_PAYLOAD_BYTES) * (1 if is_ascii else UTF8_BYTES)
     return size, min(length_bytes, size) if is_bounded else length_bytes
@@ -361,8 +361,8 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
         try:
             validator.validate(data)
         except ValidationError as error:
-            # The validator wraps even a KeyboardInterrupt in one of our keywords. Inside anyOf and oneOf it discards
-            # the exception, so a thread that applies a schema must not have signal handlers that raise.
+            # The validator wraps any exception from our own keywords, even KeyboardInterrupt. Inside anyOf and oneOf it
+            # discards the exception, so a thread that applies a schema must not have signal handlers that raise.
             if error.__cause__ and not isinstance(error.__cause__, Exception):
                 raise error.__cause__ from None
             # The path is safe to show: an unknown member is reported at its parent, so all names come from the schema.
@@ -391,7 +391,7 @@ def _describe_violation(error: ValidationError) -> str:
 
 
 def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
-    """Return an equivalent schema that runs its cheap checks first, and collects no captures or errors of branches."""
+    """Return an equivalent schema that is faster: cheap checks first, no capturing groups, no errors per branch."""
     schema = schema.copy()
     if "pattern" in schema:  # Capturing groups multiply the time and the memory of a search.
         tokens = _PATTERN_TOKEN.findall(schema["pattern"])
@@ -474,5 +474,5 @@ def _infer(values: list[Any], budget: Iterator[int]) -> dict[str, Any]:
     if "bool" in by_type:
         branches.append({"type": "boolean"})
     if "NoneType" in by_type:
-        branches.append({"type": "null"})  # The check refuses this, and names the location.
+        branches.append({"type": "null"})  # `check_tenant_schema` refuses this, and names the location.
     return branches[0] if len(branches) == 1 else {"anyOf": branches}

@@ -41,7 +41,7 @@ DEFAULT_KIND: Final = "app.event"
 _compiled = Cache[str, tuple[dict[bytes, Kind], int]](
     entries=2 * MAX_TENANT_BYTES, ttl_s=math.inf, clock=time.monotonic
 )
-"""By tenant: its kinds by the digest of their schema, and their size in bytes. No other cache refers to a Kind."""
+"""By tenant: its kinds by the digest of their schema, and their size in bytes. Evicting an entry frees its kinds."""
 
 
 class TenantKinds:

@@ -218,7 +218,7 @@ INSERT_PLATFORM_EVENT: LiteralString = """
 INSERT INTO platform_audit_events (account, action, detail, correlation_id) VALUES (%s, %s, %s::jsonb, %s)
 """
 
-# A transaction that has written locks its credential last, so it commits either before a revocation or not at all.
+# A transaction that has written anything ends by locking its credential, so it cannot commit after a revocation.
 # The lock is exclusive, because new share locks overtake a waiting UPDATE and could delay a revocation forever.
 # The credentials of a custom verifier have no row.
 LOCK_CREDENTIAL: LiteralString = """
@@ -285,13 +285,13 @@ class Operator:
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None
         """Receives the duration of each transaction's work, even if it failed."""
         self.charge: Callable[[float], None] = lambda _permits: None
-        """Takes permits from the caller. Call it before the commit, because the caller may disconnect at any time."""
+        """Charges the caller's rate limit. Call it before the commit, because the caller may disconnect at any time."""
         self.require_no_debt: Callable[[], None] = lambda: None
         """Raises RateLimited if the caller's other calls have overdrawn its permits while this call waited."""
         self.credential_id = ""
         """The credential that must still be valid when a change commits."""
         self.operation_name = ""
-        """The running operation. Readiness counts failures by this name, because operations share steps."""
+        """The running operation. Readiness counts failures by this name, because a step's name is not unique."""
         self.audited: list[str] = []
         """The actions that the current transaction has written to the audit log."""
         self.warnings: set[str] = set()
@@ -372,7 +372,7 @@ class Operator:
 
     async def require_credential(self) -> None:
         """Raise like `transact` if the credential has ended. Call this before a step that does not use `transact`."""
-        if self.credential_uuid:  # With a transaction id, the transaction counts as a change.
+        if self.credential_uuid:  # LOCK_CREDENTIAL checks only transactions that have a transaction id.
             await self.transact(lambda step: step.execute("SELECT pg_current_xact_id()"))
 
     async def _lock_credential(self) -> None:
@@ -429,7 +429,7 @@ class Operator:
             raise out_of_scope()
 
     def require_all(self, projects: Collection[str]) -> None:
-        """Authorise changing such an object. Also raises `role_forbidden` if the operator has only some."""
+        """Authorise changing an object of `projects`. Like `require_any`, but lacking some raises `role_forbidden`."""
         self.require_any(projects)
         if self.projects is not None and not self.projects.issuperset(projects):
             raise _forbidden()
@@ -486,7 +486,7 @@ class Operation(Generic[In, Out]):
     atomic: bool = True
     """If False, the function opens its own transactions with `Operator.transact`."""
     may_do_nothing: bool = False
-    """Otherwise an atomic POST that wrote no audit event is rolled back as a bug."""
+    """If False, an atomic POST that wrote no audit event counts as a bug and is rolled back."""
     sends: bool = False
     """The function needs `Operator.delivery_database`."""
 
@@ -505,9 +505,9 @@ class Operation(Generic[In, Out]):
     confirm: str | Callable[[Document], str] | None = None
     """The question that the command asks unless it gets `--yes`."""
     preview: "Operation[Any, Any] | None" = None
-    """A read whose result the question can use. If that has a `count` of 0, the command changes nothing."""
+    """A GET whose result `confirm` can use. If the result has a `count` of 0, the command changes nothing."""
     progress: "Operation[Any, Any] | None" = None
-    """A read that `--wait` repeats until its result is `done`. That result is then added to the output."""
+    """A GET that `--wait` repeats until its result is `done`. That result is then added to the output."""
     failure: Callable[[Document], str | None] | None = None
     """Returns an error message if the result should make the command fail."""
 
@@ -568,7 +568,8 @@ class Operation(Generic[In, Out]):
         operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
         if not self.atomic:
             await operator.transact(self._authorise, request)
-            if operator.tenant_filter:  # The share of connections no longer limits this request.
+            # The request now holds no connection, so the tenant's limit on connections does not slow it down.
+            if operator.tenant_filter:
                 await share_of(operator.tenant_filter).begin()
             return await self.function(operator, request)
 
@@ -639,7 +640,7 @@ def path_parameters(path: str) -> list[str]:
 
 
 async def decode_rows(cursor: AsyncCursor, row_type: type[Row], tenant: str | None = None) -> list[Row]:
-    """Fetch all rows and decode them like `Operator.fetch`. A bulk change can read many, so `tenant` takes turns."""
+    """Fetch all rows and decode them like `Operator.fetch`. Pauses between parts while `tenant` is busy."""
     columns = [column.name for column in cursor.description or ()]
     names = [name if name in row_type.__struct_fields__ else f"{name}_ms" for name in columns]
     rows: list[Row] = []

@@ -42,8 +42,8 @@ class Activity(Struct):
     has_conflict: bool = False
 
 
-# The rows are sorted, so concurrent writers lock them in the same order. A conflict suggests a clone only if the
-# device sends no reports: a device that reports also causes conflicts while it recovers, and says when it is blocked.
+# The rows are sorted, so concurrent writers lock them in the same order. A sequence conflict marks a device as cloned
+# only if it sends no reports. A device can recover from a conflict, and its report says if that has failed.
 WRITE_ACTIVITY: LiteralString = """
 UPDATE presence p
 SET last_seen_at = greatest(p.last_seen_at, a.seen_at),
@@ -60,8 +60,8 @@ FROM (
 WHERE p.tenant = a.tenant AND p.device = a.device AND (SELECT true FROM fences WHERE fences.tenant = a.tenant) IS NULL
 """
 
-# `instances` has the newest first. A reboot adds an instance, but only a second copy brings an earlier one back.
-# Changing a key is the remedy for a clone, so it discards the history. A change dated in the future does not count.
+# `instances` has the newest first. A reboot adds an instance. If an earlier instance reports again, it is a clone.
+# Changing a key is the remedy for a clone, so a key change clears `instances`, unless it is dated in the future.
 # The figures of a project that is no longer reported are erased, because they would keep its alerts firing.
 WRITE_REPORT: LiteralString = """
 WITH allowed (projects) AS (
@@ -131,7 +131,7 @@ class Presence:
         activity = self._unwritten.pop((caller.tenant, caller.device or ""))
         activity.has_conflict = False  # The report says whether the device could resolve it.
         outboxes: list[dict[str, Any]] = []
-        # Each repeat of a project would copy its rejected events.
+        # Use one entry per project. A report that repeats a project would otherwise multiply its rejected events.
         for outbox in {each.project: each for each in report.outboxes}.values():
             if outbox.project in caller.projects:
                 events = [event for event in report.rejected_events if event.project == outbox.project]

@@ -74,8 +74,8 @@ async def sign(
 ) -> bytes:
     """Sign within SIGN_TIMEOUT_S and verify the signature. Raises only SigningFailed.
 
-    `is_proven` says that the key has just made a valid signature. A key in this process's memory is then trusted,
-    because verifying takes twice as long as signing.
+    `is_proven` says that the key has just made a valid signature. Verification is then skipped for a key in this
+    process's memory, because it takes twice as long as signing.
     """
     if is_proven and type(store) is PemFolder and (key := store.peek(tenant, keyid)):
         return ed25519.sign_with(key, message)

@@ -100,7 +100,7 @@ class Stream:
 COLUMNS: LiteralString = """
 SELECT tenant, stream, project, producer, retired, floor, contiguous, highest, above FROM streams
 """
-# The range and the order select the index by name. Without statistics, the primary key looks as cheap.
+# BETWEEN and ORDER BY force the index on the producer's name. Without statistics, the primary key looks as cheap.
 FIND: LiteralString = f"""{COLUMNS}
 WHERE tenant = %s AND project = %s AND producer BETWEEN %s AND %s ORDER BY producer LIMIT 1
 """
@@ -203,7 +203,7 @@ async def show_stream(operator: Operator, request: StreamName) -> StreamStatus:
 
 
 MAX_FLOOR: Final = 2**52
-"""Half of all sequences stay above any floor, so that no floor ends a stream."""
+"""Half of the highest possible sequence, so that a stream always has sequences left above its floor."""
 
 
 class NewFloor(StreamName):
