@@ -184,7 +184,7 @@ class FeedReader:
         self.permits = 0.0
         """The cost of applying the selection, in permits of the rate limit."""
         self.traceparents: dict[int, str] = {}
-        """The commit spans of the traced events that were read, by position."""
+        """By position: the trace context of the commit of each traced event that was read."""
 
     async def read(self, after: int, check: str = "", limit: int = DEFAULT_LIMIT) -> FeedPage:
         """Return up to `limit` items that follow `after`. With a selection, a page before the head can be empty."""
@@ -209,7 +209,7 @@ class FeedReader:
         )
         wanted = list(islice(selected, candidates))
         examined = await self._load_events(wanted)
-        # Expired events and closed ranges have no kind. They are returned, because they may have had the wanted one.
+        # Expired events and closed ranges have no kind. They are returned, because they might have matched the filter.
         items = [item for item in examined if not selection.kind or item.kind in (UNSET, selection.kind)]
         if len(items) >= limit:
             last = items[limit - 1]

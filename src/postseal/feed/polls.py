@@ -173,7 +173,7 @@ def channel_of(password: str) -> str:
     return f"postseal_{hmac.new(password.encode(), b'hints', 'sha256').hexdigest()[:32]}"
 
 
-# Transactions with a NOTIFY commit one at a time, so a hint has its own transaction, which does not wait for the disk.
+# PostgreSQL serialises commits that have a NOTIFY, so a hint gets its own transaction, which skips the wait for fsync.
 # Only listeners of our own role count, because any login can choose our application name.
 NOTIFY: LiteralString = """
 SELECT set_config('synchronous_commit', 'off', true),

@@ -38,12 +38,12 @@ from postseal.tasks import wait_until_set, watching
 
 MAX_PUSHES: Final = 64
 MAX_TENANT_PUSHES: Final = 4
-"""Concurrent pushes of healthy webhooks. These limits protect the database, so they ignore waiting pushes."""
+"""Concurrent pushes of healthy webhooks. Both limits protect the database, so they omit requests in flight."""
 MAX_IN_FLIGHT: Final = 1024
-"""Includes pushes that wait for a response. A tenant gets at most as many as it leaves free."""
+"""Includes pushes that wait for a response. A tenant can start a push only while it uses fewer than remain free."""
 MAX_BATCHES: Final = 128
-"""Full batches in memory. A large batch therefore counts as several pushes in flight."""
-MAX_YIELDED: Final = 1_000
+"""Maximum full batches in memory. To enforce this, a large batch counts as several pushes in flight."""
+MAX_SKIPPED: Final = 1_000
 """The most webhooks that a process leaves to other processes after a local fault."""
 RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
@@ -106,8 +106,8 @@ class Pusher:
         self._lease_s = max(settings.lease_s, 2 * settings.send_timeout_s)
         self._running: dict[asyncio.Task[None], DueWebhook] = {}
         self._waiting: dict[int, int] = {}  # The body size of each request in flight, by stream.
-        # When this process may take a webhook that failed on this side, by stream. Infinity while it is not due.
-        self._yields_until_s: dict[int, float] = {}
+        # By stream: when this process may retry a webhook after a local fault. Infinity while the webhook is not due.
+        self._skip_until_s: dict[int, float] = {}
         self._wake = asyncio.Event()
         self._has_unstarted = False  # Whether a due webhook waits for room.
         self._reports = Reports()
@@ -132,8 +132,8 @@ class Pusher:
         while not stop.is_set():
             self._wake.clear()
             with logging_errors("webhooks_not_read"):
-                find = partial(find_due, extra=len(self._yields_until_s))  # Yielded webhooks must not hide others.
-                due = self._give_way(await self._database.transact(find, tenant=None))
+                find = partial(find_due, extra=len(self._skip_until_s))  # Skipped webhooks must not hide others.
+                due = self._skip_after_fault(await self._database.transact(find, tenant=None))
                 for webhook in choose(due, self._running.values(), self._waiting, self._limit):
                     task = asyncio.create_task(self._drain(webhook, stop))
                     self._running[task] = webhook
@@ -143,27 +143,27 @@ class Pusher:
                 self._has_unstarted = any(each.stream not in started for each in due)
             await wait_until_set(self._wake, self._settings.poll_s)
 
-    def _give_way(self, due: list[DueWebhook]) -> list[DueWebhook]:
-        """Leave a webhook that failed on this side to the other processes, until it has stayed due for two polls."""
+    def _skip_after_fault(self, due: list[DueWebhook]) -> list[DueWebhook]:
+        """Leave a webhook to the other processes after a local fault, until it has stayed due for two polls."""
         now_s, streams = time.monotonic(), {each.stream for each in due}
-        for stream, until_s in self._yields_until_s.items():
+        for stream, until_s in self._skip_until_s.items():
             is_due = stream in streams
-            self._yields_until_s[stream] = min(until_s, now_s + 2 * self._settings.poll_s) if is_due else math.inf
-        return [each for each in due if self._yields_until_s.get(each.stream, now_s) <= now_s]
+            self._skip_until_s[stream] = min(until_s, now_s + 2 * self._settings.poll_s) if is_due else math.inf
+        return [each for each in due if self._skip_until_s.get(each.stream, now_s) <= now_s]
 
     def _note_fault(self, stream: int, *, is_local: bool) -> None:
-        if len(self._yields_until_s) >= MAX_YIELDED:  # Some of these webhooks may have been deleted.
-            self._yields_until_s.clear()
+        if len(self._skip_until_s) >= MAX_SKIPPED:  # Some of these webhooks may have been deleted.
+            self._skip_until_s.clear()
         if is_local:
-            self._yields_until_s[stream] = math.inf
+            self._skip_until_s[stream] = math.inf
         else:
-            self._yields_until_s.pop(stream, None)
+            self._skip_until_s.pop(stream, None)
 
     async def _drain(self, webhook: DueWebhook, stop: asyncio.Event) -> None:
         until_s = time.monotonic() + DRAIN_S
         try:
             while not stop.is_set() and await self._push(webhook) and time.monotonic() < until_s:
-                if len(self._running) > MAX_BATCHES // 2:  # The next batch may be larger, so `choose` must admit it.
+                if len(self._running) > MAX_BATCHES // 2:  # Let `choose` check the memory for the next batch.
                     break
         except Exception as error:  # noqa: BLE001 - a lease expires, and the batch is sent again
             _log.warning("webhook_not_pushed", tenant=webhook.tenant, **cause_of(error))
@@ -200,7 +200,7 @@ class Pusher:
         try:
             async with asyncio.timeout_at(send_by_s):
                 page = await reader.read(lease.position, limit=lease.batch_items)
-                # A `trimmed` item stands for the positions before its own, so it can end after the batch.
+                # A `trimmed` item also covers all earlier positions, so it is kept even beyond `batch_end`.
                 items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
                 positions = [item.position for item in items]
                 request = await self._sign(lease, items) if items else None
@@ -208,14 +208,14 @@ class Pusher:
             del page, items  # `choose` counts only the memory of the request's body.
             result = AttemptResult(Code.SECRET_UNUSABLE if positions else None)
             if request:
-                if asyncio.get_running_loop().time() > send_by_s:  # The timeout cannot interrupt the last signature.
+                if asyncio.get_running_loop().time() > send_by_s:  # Signing can overrun the timeout above.
                     raise TimeoutError
                 began_s = time.monotonic()
                 async with asyncio.timeout_at(lease_ends_s):
                     result = await self._send(lease, request, [reader.traceparents.get(each) for each in positions])
                 is_slow = time.monotonic() - began_s >= QUICK_S
                 lease = structs.replace(lease, slowness=QUICK_IN_A_ROW if is_slow else max(0, lease.slowness - 1))
-        except asyncio.CancelledError:  # The process stops. Another one should not have to wait for the lease.
+        except asyncio.CancelledError:  # The process stops. Release the lease, so that another can take over.
             with logging_errors("webhook_not_pushed", tenant=tenant):
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):
                     await self._database.transact(release_lease, tenant=tenant)
@@ -246,7 +246,7 @@ class Pusher:
             await asyncio.sleep(SETTLE_EVERY_S)
 
     async def _sign(self, lease: WebhookLease, items: list[FeedItem]) -> PushRequest | None:
-        """Encode and sign a batch in the tenant's turns. Returns None if the webhook has no usable secret."""
+        """Encode and sign a batch, pausing while the tenant is busy. Returns None if no secret is usable."""
         feed, name = FeedKey(lease.tenant, lease.project), lease.subscription
         target = (await self._targets.get(feed.tenant, {lease.stream: lease.secret_ids})).get(lease.stream)
         if target is None or target.fault:
@@ -415,8 +415,9 @@ UPDATE webhooks SET leased_until = NULL, batch_items = least(batch_items, %(item
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
-# A new URL during the request cancels the delay. So does `send-now` during a retry, because it resets `failures`.
-# `too_large_at` stays set only if halving a full batch once helps. A second halving suggests another cause than size.
+# No delay is set if the URL changed during the request, or if `send-now` reset `failures` during a retry.
+# The first halving of a full batch sets `too_large_at`, which keeps the batch small for ten minutes. A further halving
+# clears it, because the size was then probably not the cause.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,

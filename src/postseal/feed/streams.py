@@ -130,7 +130,7 @@ async def read_page(
 
 
 def _in_order(rows: list[EnvelopeRow], *, after: int, through: int, limit: int) -> Iterator[EnvelopeRow | ClosedRange]:
-    """Yield the rows that fit and a ClosedRange for each gap, which only the replay floor can have closed."""
+    """Yield the rows that fit, and a ClosedRange for each gap. Below the cursor, every gap is a closed one."""
     expected = after + 1
     for row in rows:
         if not row.fits:
@@ -166,7 +166,7 @@ ORDER BY k.registered_at, k.keyid
 
 
 async def read_keys(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> list[ProducerKey]:
-    """Return the public keys that verify a producer's envelopes, including tombstones, oldest first."""
+    """Return the public keys that verify a producer's envelopes, including removed keys, oldest first."""
 
     async def work(connection: Connection) -> list[ProducerKey]:
         await _find(connection, caller, project, producer)

@@ -121,7 +121,7 @@ WITH created AS (
 INSERT INTO subscription_cursors (tenant, project, subscription, partition)
 SELECT tenant, project, subscription, generate_series(1, partitions) FROM created
 """
-# Concurrent creations count one after another under this lock. A feed without events has no row to lock yet.
+# This lock makes the count of subscriptions exact. It is an upsert, because a feed without events may have no row.
 LOCK_FEED: LiteralString = """
 INSERT INTO feeds (tenant, project, head) VALUES (%s, %s, 0)
 ON CONFLICT (tenant, project) DO UPDATE SET head = feeds.head

@@ -124,7 +124,7 @@ class WebhookList(Result):
     next: str | None
 
 
-# After a seek to the head, no request is left whose success would clear the failure.
+# A webhook without lag shows no failure. After a seek to the head, no request would be sent that could clear it.
 LIST: LiteralString = """
 SELECT project, subscription, url, format, envelopes, max_items, batch_items, positions[1] AS position, lag,
        behind_since, last_success_at, CASE WHEN lag > 0 THEN failures ELSE 0 END AS failures, failure.*
