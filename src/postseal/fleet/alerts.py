@@ -4,7 +4,7 @@ A rule is a query for the subjects that have a problem now. An incident fires on
 delay, and is resolved once the problem has been absent for RESOLVE_AFTER_S. Both steps append to the feed in the same
 transaction, under a lock on the feed's row. So any number of processes announce each step exactly once.
 
-A stored time in the future means that the database's clock was set back. It does not count as recent.
+A stored time in the future means that the database's clock was set back. Such a time does not count as recent.
 
 The webhook is an ordinary push destination. Feed entries are enqueued with idempotency keys before the cursor moves.
 """
@@ -53,10 +53,11 @@ RESOLVE_AFTER_S: Final = 300
 MAX_CHANGES: Final = 5_000
 """Per rule and evaluation. A larger incident takes several evaluations."""
 REST_FACTOR: Final = 4
-"""After a long turn, a tenant's evaluation rests this many times as long as it worked."""
+"""After a long turn, a tenant's evaluation sleeps this many times as long as the turn took."""
 SHORT_TURN_S: Final = 0.5
-"""No rest follows a shorter turn. The next tenant would wait for it, and the pause between rounds is rest enough."""
+"""No sleep follows a shorter turn. It would delay the next tenant, and the pause between rounds limits the load."""
 CONCURRENT_TURNS: Final = 2
+"""Per process. A turn is one step of a tenant's evaluation, such as applying one rule."""
 LOG_LINES_PER_STEP: Final = 50
 HEAD_START_S: Final = 1.0
 """How long a process waits for a tenant's evaluation before it also starts the next tenant's."""
@@ -82,7 +83,7 @@ class AlertKind(StrEnum):
 
 # These queries return a device and a project, like the queries in `health.py`.
 
-# After a normal rotation the device signs with its new key, and the end of the old key is harmless.
+# A retiring key is a problem only if the device has no active key, or still signs with the retiring key.
 DEVICE_KEY_ENDS: LiteralString = """
 SELECT device, NULL FROM keys k
 WHERE tenant = %(tenant)s AND accept_until BETWEEN now() AND now() + interval '3 days'
@@ -277,7 +278,7 @@ INSERT INTO alert_feeds (tenant)
 (SELECT tenant FROM tenants EXCEPT SELECT tenant FROM alert_feeds EXCEPT SELECT tenant FROM fences) ORDER BY tenant
 ON CONFLICT DO NOTHING
 """
-# A claim only spreads the work. The second comparison applies after the clock was set back.
+# A claim only spreads tenants over processes, and is not a lock. The second comparison handles a clock set back.
 CLAIM_TENANT: LiteralString = """
 UPDATE alert_feeds SET evaluated_at = now()
 WHERE tenant = (
@@ -335,7 +336,7 @@ WITH fired AS (
 )
 SELECT project, subject, detail, resolved_at IS NULL AS is_firing FROM appended ORDER BY position
 """
-# A device that was seen in the future may be healthy, so its silence counts from now.
+# After the clock was set back, `last_seen_at` can be in the future. Reset it, so that the silence counts from now.
 RESET_FUTURE_PRESENCE: LiteralString = """
 UPDATE presence
 SET last_seen_at = now(), last_event_at = CASE WHEN last_event_at > now() THEN now() ELSE last_event_at END,
@@ -427,7 +428,7 @@ class Evaluator:
 
     @asynccontextmanager
     async def _turn(self, **fields: str) -> AsyncGenerator[Callable[[], Awaitable[None]]]:
-        """Wait for a turn, log the block's errors with `fields`, and rest if the turn was long.
+        """Wait for a turn, log the block's errors with `fields`, and sleep if the turn was long.
 
         Yields a function that ends the turn early. Call it before work that pauses while the tenant is busy.
         """
@@ -467,7 +468,7 @@ class Evaluator:
                             _log.warning("alerts_not_pushed", tenant=operator.tenant, code=result.code.value)
                         if result.reason is Reason.SIGNING_UNAVAILABLE:  # Another process may have the key's file.
                             await operator.transact(Operator.execute, RELEASE_TENANT, every_s=EVALUATE_EVERY_S)
-                        # A conflict would last for ever, and block all later alerts.
+                        # Skip an entry with a conflict, which is permanent and would block all later alerts.
                         if result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
                             return
             await operator.transact(Operator.execute, ADVANCE, position=entries[-1].position)

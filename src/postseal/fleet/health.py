@@ -86,7 +86,7 @@ SELECT device, project FROM presence
 WHERE tenant = %(tenant)s
   AND (rejected > 0 OR (reported_at IS NULL AND refused > 0 AND day = (now() AT TIME ZONE 'UTC')::date))
 """
-# The condition on the project selects `settlements_dead_by_stream_and_code`.
+# `length(s.project) > 0` is the predicate of the partial index `settlements_dead_by_stream_and_code`.
 REJECTS_COMMANDS: LiteralString = """
 SELECT d.destination, scope.project FROM unnest(%(scope)s::text[]) AS scope (project)
 CROSS JOIN LATERAL (
@@ -100,12 +100,13 @@ WHERE mode = 'pull' AND highest > 0
            ORDER BY s.settled_at LIMIT 1
        ) AS dead LIMIT 1)
 """
-# A device renews its credential when a third of the lifetime is left, so a healthy device never gets this far.
+# A device renews its credential when a third of the lifetime is left, so a healthy device never reaches a quarter.
 EXPIRES_SOON: LiteralString = """
     c.revoked_at IS NULL AND c.expires_at < (SELECT now() + interval '14 days')
 AND c.expires_at < now() + (c.expires_at - c.created_at) / 4
 """
-# Revoking a chain does not change its expired credentials. They must not count as the device's last.
+# Whether credential `c` is unexpired, or the last of its chain. Revoking a chain leaves its expired credentials
+# unrevoked, and they must not count as the device's latest credential.
 IS_CURRENT: LiteralString = """
 c.expires_at > now() OR (
     SELECT true FROM credentials n
@@ -169,7 +170,7 @@ CROSS JOIN LATERAL (
 
 
 def find_among(query: LiteralString) -> LiteralString:
-    """Restrict a query to `devices`. Its scope shrinks to each device's own projects, so that it probes no others."""
+    """Restrict a query to `devices`. Each device's own projects replace `scope`, so no other project is probed."""
     own_streams = OWN_STREAMS.replace("found.", "wanted.")
     own_projects = "ARRAY(SELECT project FROM ({own_streams}) AS own)".replace("{own_streams}", own_streams)
     return FIND_AMONG.replace("{query}", query.replace("%(scope)s", own_projects))
@@ -276,7 +277,7 @@ async def open_scope(operator: Operator, project: str | None = None) -> list[str
     await operator.execute(f"SELECT {SET_PLANS}")
     if project:
         return [project]
-    # The caller is authorised. Calling the operation itself would pause while an evaluation of alerts has its turn.
+    # The caller is authorised already. The full operation can pause, which would block other tenants' alerts.
     return [each.project for each in (await list_projects.function(operator, Request())).items]
 
 
