@@ -4,9 +4,9 @@
 
 The storage is a local folder or an S3 bucket.
 
-One transaction deletes a part's rows, and commits only once the files are durable. An identity leaves together with the
-audit event of its acceptance, so the database's invariants hold without the files. Its fingerprints stay, and
-`ingest/store.py` looks them up.
+One transaction deletes a part's rows, and commits only once the files are durable. An identity is archived together
+with the audit event of its acceptance, so the database's invariants hold without the files. Its fingerprints (its ids
+and hashes, 16 bytes each) stay in the database, so that `ingest/store.py` still recognises the event.
 """
 
 import asyncio
@@ -115,7 +115,7 @@ class Bucket:
             yield Path(folder)
             for file in sorted(Path(folder).iterdir(), key=lambda file: file.name == backup.MANIFEST):
                 key, content = f"{tenant}/{part}/{file.name}", file.read_bytes()
-                # A retry finds its own object if the first response was lost. The comparison decides.
+                # If a response was lost, the retry finds its own object. The comparison below tells if it is ours.
                 with self._hiding_secrets("write to"), suppress(AlreadyExistsError):
                     self._store.put(key, content, mode="create", use_multipart=False)
                 if self._download(key) != content:
@@ -123,7 +123,7 @@ class Bucket:
 
     @contextmanager
     def open(self, tenant: str, part: str, files: Iterable[str]) -> Generator[Path]:
-        """Yield a temporary copy of the part's `files` that exist. An ArchiveError from the block gets the URL."""
+        """Yield a temporary copy of the part's `files` that exist. An ArchiveError names the URL, not the copy."""
         with TemporaryDirectory(prefix="postseal-") as folder:
             for name in files:
                 if (content := self._download(f"{tenant}/{part}/{name}")) is not None:
@@ -238,8 +238,9 @@ async def archive(
 
 # Arrays pass between these statements as text, because only PostgreSQL reads them.
 
-# The last sequence of each stream that nothing reads any more. It never decreases, so it needs no lock. The floor must
-# not close a gap, and must stay below `highest`: otherwise a cloned device would take it for an operator's decision.
+# The last sequence of each stream that may be archived. This limit never decreases, so it needs no lock. Archiving
+# can raise the replay floor to it, so it must lie below any gap. It must also be below `highest`: a cloned device would
+# take a floor at `highest` for an operator's decision, and would not notice that it is a clone.
 LIMITS: LiteralString = """
 SELECT array_agg(stream)::text, array_agg(least(s.contiguous, s.highest - 1, r.first - 1, (
            SELECT min(p.sequence) - 1 FROM payloads p WHERE p.tenant = s.tenant AND p.stream = s.stream
@@ -298,8 +299,8 @@ _CHOSEN_IDENTITIES: LiteralString = """ctid = ANY (ARRAY(
     FROM unnest(%(streams)s::bigint[], %(sequences)s::bigint[]) AS c (stream, sequence)
 ))"""
 
-# Each page that gets new members is replaced, and split evenly if it overflows. Members below a stream's first page
-# start pages of their own.
+# A page is a row of `fingerprints`. Each page that gets new members is replaced, and split evenly if it overflows.
+# Members below a stream's first page start pages of their own.
 ADD_FINGERPRINTS: LiteralString = """
 WITH added AS MATERIALIZED (
     SELECT i.stream, n.kind, n.member, (
@@ -331,7 +332,8 @@ REMOVE: dict[str, LiteralString] = {
     "audit_events": "DELETE FROM audit_events WHERE tenant = %(tenant)s AND id = ANY (%(ids)s::bigint[])",
 }
 
-# Streams are locked in the order of a group commit. A group that has the lock sees all identities or all fingerprints.
+# Streams are locked in the same order as in a group commit. Under that lock, a group commit sees either the identities
+# or their fingerprints.
 RAISE_FLOORS: LiteralString = """
 WITH locked AS MATERIALIZED (
     SELECT stream, c.last

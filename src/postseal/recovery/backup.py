@@ -3,7 +3,7 @@
     <archive>/manifest.json    versions, row counts, and the size and SHA-256 of each file
     <archive>/<table>.copy.gz  one table in COPY's text format, with a header line
 
-The manifest includes its own SHA-256, which detects damage. It detects forgery only if a copy is kept elsewhere.
+The manifest includes its own SHA-256, which detects damage. It detects forgery only if the hash is kept elsewhere.
 
 A restore takes the schema from this release's migrations, so nothing in an archive is executed. One transaction loads
 and verifies all rows, so a restore that ends before its commit leaves the database unused.
@@ -236,7 +236,7 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
 def _lock_tables(connection: psycopg.Connection, tables: list[str]) -> None:
     """Keep migrations from changing the tables. Uses only SET and LOCK, which take no snapshot.
 
-    COPY sees a table's current columns in every snapshot, and a table rewritten after the snapshot looks empty.
+    A snapshot is not enough: COPY sees a table's current columns, and a table rewritten since the snapshot looks empty.
     """
     connection.execute(sql.SQL("SET LOCAL lock_timeout = {}; SET LOCAL statement_timeout = 0").format(LOCK_WAIT_MS))
     connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")

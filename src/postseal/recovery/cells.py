@@ -56,7 +56,8 @@ class Cell:
 
     async def query(self, statement: LiteralString | sql.Composed, **parameters: Any) -> list[TupleRow]:
         """Run a statement and return its rows, if it has any."""
-        # This cursor sends one message. An ordinary statement sends several, and no timeout applies between them.
+        # This cursor sends one protocol message. An ordinary one sends several, and if the client freezes between
+        # them, no server timeout ends the session.
         cursor = psycopg.AsyncClientCursor(self.connection)
         await cursor.execute(statement, {"tenant": self.tenant, **parameters})
         return await cursor.fetchall() if cursor.description else []
@@ -103,10 +104,10 @@ async def _send_heartbeats(connection: Connection) -> None:
                 await connection.execute("")
 
 
-# Any login can take any advisory lock. So each session takes a lock of its own in the tenant's group, and then looks
-# for other sessions in that group that may act as the owner. Of two sessions, the later one sees the earlier one.
+# Any login could take a fixed advisory lock and so block the command. Instead each session locks (tenant, a random
+# number), then looks for other members of the owner role with a lock on that tenant. The later session sees the other.
 ANNOUNCE: LiteralString = "SELECT pg_try_advisory_lock(hashtext(%(tenant)s), %(own)s::integer)"
-FIND_RIVALS: LiteralString = """
+FIND_OTHER_SESSIONS: LiteralString = """
 SELECT FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext(%(tenant)s)::oid
   AND a.datname = current_database() AND pid <> pg_backend_pid() AND pg_has_role(a.usesysid, %(owner)s, 'MEMBER')
@@ -118,17 +119,17 @@ async def _lock_tenant(connection: Connection, tenant: str, owner: str) -> None:
     while True:
         values = {"tenant": tenant, "owner": owner, "own": secrets.randbits(31)}
         is_announced = await (await connection.execute(ANNOUNCE, values)).fetchone() == (True,)
-        if is_announced and not (await connection.execute(FIND_RIVALS, values)).rowcount:
+        if is_announced and not (await connection.execute(FIND_OTHER_SESSIONS, values)).rowcount:
             return
         await connection.execute("SELECT pg_advisory_unlock_all()")
         if time.monotonic() > deadline_s:
             problem = f"Another command is moving, archiving or deleting tenant {tenant}. Wait until it ends."
             raise TenantLocked(Reason.CONFLICT, problem)
-        await asyncio.sleep(secrets.randbelow(200) / 1000)  # Two sessions that saw each other must not meet again.
+        await asyncio.sleep(secrets.randbelow(200) / 1000)  # Jitter, so that two sessions do not collide again.
 
 
-# The standbys that lack a position, or whose progress is hidden (NULL). Only members of pg_read_all_stats see `state`
-# and the positions, but every role sees a replication slot. A backup tool replays nothing.
+# The standbys that have not flushed `position`, or whose progress is hidden (NULL). Only members of pg_read_all_stats
+# see `state` and the positions, but every role sees a replication slot. Backup tools replay nothing and are ignored.
 STANDBYS_BEHIND: LiteralString = """
 SELECT r.application_name, coalesce(r.flush_lsn, s.restart_lsn) < %(position)s::pg_lsn
 FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid) LEFT JOIN pg_replication_slots s ON s.active_pid = r.pid
@@ -189,7 +190,7 @@ async def number_cell(access: Access, number: int) -> None:
         await cell.query("SELECT nextval('stream_ids')")
 
 
-# The new position follows the clock, at 64 ids per second since 2026. Two restores of one backup thus differ too.
+# The sequence jumps to 64 ids for each second since 2026, so two restores of one backup also give out different ids.
 SKIP_STREAM_IDS: LiteralString = """
 SELECT setval('stream_ids', greatest(last_value, (last_value >> %(bits)s << %(bits)s) + least(
     64 * extract(epoch FROM now() - '2026-01-01Z')::bigint, 1::bigint << (%(bits)s - 1)

@@ -51,10 +51,9 @@ class Invariant(StrEnum):
 CHECKS: dict[str, LiteralString] = {}
 
 # Returns a name and a query for the checks that apply to every table, so that a new table needs no entry here.
-# * No sequence is behind a column that it fills. Sequences ignore snapshots, so being ahead is normal. Stream ids
-#   from the range of another cell came with a tenant, and do not count.
-# * Each row's tenant exists.
-#   An intent is exempt, because the owner may insert one for any name.
+# * No PostgreSQL sequence is behind a column that it fills. Sequences ignore snapshots, so being ahead is normal.
+#   Stream ids from the range of another cell arrived with a moved tenant, and do not count.
+# * Each row's tenant exists. Intents are exempt, because the database's owner may insert them for any tenant name.
 # A table is left out if row security applies to the login, which then cannot scan it.
 _COLUMNS: LiteralString = """
 WITH columns AS (

@@ -46,7 +46,7 @@ IF_LOST = "If no cell has it, restore the cell that lost it from a backup."
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
 """These rows stay in the old cell, so that it tells the tenant's callers to retry instead of refusing them."""
 TIMELINE_TABLES = ("credentials", "destinations")
-"""The tables with a column `timeline`. A row of an earlier timeline may have lost its latest changes."""
+"""The tables with a column `timeline`. A restore or failover starts a new one, so older rows may have lost changes."""
 
 
 class Fence(NamedTuple):
@@ -209,7 +209,7 @@ class Move:
         return False
 
     async def _undo_switch(self) -> None:
-        """Return a forced move to the pause if it had switched, because the source's rows may be the last copy."""
+        """With --force, set a switched source back to `leaving`, because its rows may be the last copy."""
         source = self.source
         fence = await read_fence(source)
         if not (self.is_forced and fence):
@@ -251,8 +251,8 @@ class Move:
         tables = await _list_tables(source)
         old_timeline, new_timeline = await _read_timeline(source), await _read_timeline(target)
         async with target.transaction():
-            # A custom credential verifier can leave audited refusals for a tenant that is not here yet. If a tenant was
-            # created since the checks, its row in `tenants` makes the copy fail, which undoes the deletion.
+            # A custom credential verifier can leave audit events for a tenant that is not here yet, so delete first. If
+            # a tenant of this name was created since the checks, its row in `tenants` makes the whole transaction fail.
             await _delete_rows(target, keep=() if await read_fence(target) else ("tenants",))
             await _set_fence(target, self.account, Fence("arriving", move, source.number))
             async with source.transaction("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"):
@@ -345,7 +345,7 @@ SELECT relname, attname, pg_get_serial_sequence(relname::text, attname)
 FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
 WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND attidentity <> ''
 """
-# Other tenants draw numbers between nextval and setval. The margin keeps the sequence from going back.
+# Other tenants can call nextval between our nextval and setval. The margin keeps setval from moving the sequence back.
 ADVANCE_SEQUENCE: LiteralString = """
 SELECT setval(%(sequence)s::regclass, used + 1000000)
 FROM (SELECT max({}) AS used FROM {} WHERE tenant = %(tenant)s) AS t WHERE nextval(%(sequence)s::regclass) < used
@@ -364,7 +364,7 @@ async def _has_recorded(cell: Cell, fence: Fence, state: str) -> bool:
 
 
 async def resume(source: Cell, account: str) -> None:
-    """Abort an interrupted deletion, or a move without its target, where a copy may remain but stays fenced.
+    """Abort an interrupted deletion or move, using only the source. A copy in the target remains, but stays fenced.
 
     Raises AdminError after the deletion or the switch.
     """
@@ -437,7 +437,7 @@ async def _check_cells(source: Cell, target: Cell) -> None:
 
 
 async def _check_logins(source: Cell, target: Cell) -> None:
-    """Rights follow a login's name, so another tenant's login of the same name would gain this tenant's projects."""
+    """Refuse a login name that serves another tenant in the target, because it would gain this tenant's projects."""
     query = "SELECT login, tenant FROM enqueue_logins"
     ours, theirs = set(await source.query(query)), set(await target.query(query))
     for login, tenant in sorted(theirs - ours):
@@ -451,7 +451,7 @@ SELECT credential_id, tenant FROM credentials WHERE tenant <> %(tenant)s AND cre
 
 
 async def _check_credentials(source: Cell, target: Cell) -> None:
-    """A credential's id is unique in a cell, and is the only such key that a client can choose."""
+    """Refuse a credential id that the target has already. Devices choose these ids, so they can clash across cells."""
     ours = await source.query("SELECT credential_id FROM credentials WHERE tenant = %(tenant)s")
     for credential, tenant in await target.query(CLASHING_CREDENTIALS, ids=[each for (each,) in ours]):
         raise conflict(
@@ -474,7 +474,7 @@ WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = cur
   AND a.usename NOT IN (SELECT login FROM enqueue_logins GROUP BY login HAVING bool_and(tenant <> %(tenant)s))
 """
 # A prepared transaction can write nothing more, so it counts only if it has written to our schema. Its owner is the
-# role that was current, so another tenant's login still counts if one of this tenant's logins can assume it.
+# role that was current at PREPARE. So another tenant's login counts too, if a login of this tenant can SET ROLE to it.
 PREPARED_TRANSACTIONS: LiteralString = """
 WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted)
 SELECT p.transaction::text, format('the prepared transaction %%L of %%s', p.gid, p.owner)
@@ -527,7 +527,7 @@ async def _copy_table(source: Cell, target: Cell, table: str) -> None:
         async with target.connection.cursor().copy(write) as copy:
             await copy.write(header + chunk)
 
-    # Each chunk has its own COPY, because a client that waits for the source in a COPY looks frozen.
+    # Each chunk has its own COPY. The watchdog would end a COPY in the target that waits long for the source.
     async with source.connection.cursor().copy(read) as rows:
         header, chunk = bytes(await rows.read()), bytearray()
         async for row in rows:

@@ -131,7 +131,7 @@ async def run_checks(
         report.add(Violation(Invariant.GRANTS, detail=detail))
     for name, query in (*CHECKS.items(), *await (await connection.execute(CATALOGUE_CHECKS)).fetchall()):
         progress(name, 0, 1)
-        # A server-side cursor limits memory, and each fetch shows the reaper that this client is not frozen.
+        # A server-side cursor limits memory, and each fetch shows the session reaper that we are not frozen.
         async with connection.cursor("violations") as cursor:
             async for invariant, *columns in await cursor.execute(query):
                 report.add(Violation(Invariant(invariant), *columns))

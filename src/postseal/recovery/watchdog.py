@@ -1,7 +1,7 @@
 """Keep a long command from waiting in silence for a frozen server or a standby, and from holding locks when it freezes.
 
 The command's statements have no deadline, and the kernel of a frozen server still answers TCP keepalives. A thread
-therefore logs in to the same server at intervals. A refusal counts as an answer, so a full server ends no command.
+therefore logs in to the same server at intervals. A refused login counts as an answer, because the server may be full.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ SLOW_COMMIT_ADVICE = (
 
 # Terminates the command's session if a statement waits too long for its client. No timeout of PostgreSQL covers COPY,
 # and the service may not terminate the owner's sessions. The loop runs in the server, so it continues while the command
-# is frozen, and it ends with the command's session. Each COMMIT releases the snapshot and refreshes the statistics.
+# is frozen, and it ends with the command's session. Each COMMIT releases the snapshot and refreshes pg_stat_activity.
 GUARD: LiteralString = """
 DO $$
 DECLARE
@@ -85,7 +85,7 @@ def watching(connection: psycopg.BaseConnection[Any], conninfo: str) -> Generato
     async def watch() -> None:
         probing = asyncio.create_task(_wait_for_silence(server))
         with duplicate, suppress(OSError):
-            with suppress(SystemExit):  # The command's own thread exits.
+            with suppress(SystemExit):  # After a signal, the command's own thread does the exit.
                 while not probing.done():
                     await asyncio.wait([probing], timeout=CHECK_EVERY_S)
                     if stop.is_set():
