@@ -36,7 +36,7 @@ class CommandOptions(TypedDict, total=False):
 
 
 class CommandStatus(Struct, frozen=True, rename="camel"):
-    """The state of a command, and the device's result. `done` is false while either is on its way.
+    """The state of a command, and the device's result. `done` is false while either is still pending.
 
     `may_have_run` is true once the device has claimed the command, even if the command then expires or is cancelled.
     """
@@ -271,7 +271,8 @@ class Commands:
         )
 
     def _request(self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
-        """Use an idle connection, so that a long poll does not delay other threads. A lock would not survive a fork."""
+        """Use an idle connection, so that a long poll does not delay other threads."""
+        # There is no lock, because a forked child could inherit it in the locked state.
         try:
             transport = self._idle.pop()
         except IndexError:

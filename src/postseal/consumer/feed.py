@@ -136,7 +136,7 @@ class _Reader:
         if path:
             settings = {"from": self._after, "partitions": self._partitions, **self._filters}
             is_unused = call("PUT", path, _Subscription, document=settings).acknowledged_at_ms is None
-            # All attempts have one token, so an attempt that arrives late does not fence this reader.
+            # Retries of the claim send the same token, so a delayed attempt does not fence this reader.
             claim = call("POST", f"{path}/claim", _Claim, document={"partition": self._partition, "reader": uuid4()})
             if is_unused and self._after == "now" and claim.position:
                 log.warning(
@@ -162,7 +162,7 @@ class _Reader:
         return self._has_unsaved_ack() and time.monotonic() >= self._next_ack_s
 
     def _take(self, limit: int) -> list[Event]:
-        """Take buffered events up to the next missing item. An empty list means that an exchange comes first."""
+        """Take buffered events up to the next missing item. An empty list means: call `_exchange` first."""
         if limit < 1:
             raise ValueError("A batch cannot be empty. Pass a limit of at least 1.")
         if self._reader_pid and self._reader_pid != os.getpid():  # Both processes would handle each event.
@@ -225,7 +225,7 @@ class _Reader:
             self._next_read_s = started_s + (BUSY_INTERVAL_S if page.items else IDLE_INTERVAL_S)
 
     def _try_to_save_cursor(self) -> None:
-        """A failure must not stop the reading. It only makes more events repeat after a crash."""
+        """Save the cursor, and only log an outage. An unsaved cursor just makes more events repeat after a crash."""
         started_s = time.monotonic()
         try:
             self._save_cursor(self._transport, retries=False)

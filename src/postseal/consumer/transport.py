@@ -1,4 +1,4 @@
-"""JSON calls of consumers and remote commands, with retries, on the device's HTTP client.
+"""JSON calls with retries, for consumers and the remote command line. They use the device package's HTTP client.
 
 A success or a refusal counts only if it echoes the nonce of its request.
 """
@@ -28,7 +28,7 @@ from postseal.wire.payload import ID
 T = TypeVar("T")
 MIN_SCALE: Final = 0.001
 QUICK_LOSS_S: Final = 2.0  # A request that is lost sooner than this did not run into a timeout.
-QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses are blamed on the size.
+QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losses shrink the page and the long poll.
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
 BODY_DAMAGED: Final = "request damaged in transit"  # Replaces `request_invalid`, because a retry can succeed.
 BODY_FAULTS: Final = (BODY_DAMAGED, Reason.REQUEST_TIMEOUT)
@@ -46,11 +46,14 @@ class _Client(HttpClient):
 
     @staticmethod
     def blames_address(reason: str) -> bool:
-        """The caller builds these requests, so most refusals are its own mistake."""
+        """Whether another address may avoid this refusal. Most refusals are mistakes in the caller's request."""
         return reason in (*ADDRESS_REFUSALS, Reason.UNAVAILABLE, Reason.SIGNING_UNAVAILABLE)
 
     def request(self, method: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
-        """Try the next address after a refusal that has no effect, and that another cell or a gateway may cause."""
+        """Try the next address after a refusal in ADDRESS_REFUSALS, which a wrong cell or a gateway can cause.
+
+        A refused request has had no effect, so it is safe to repeat.
+        """
         for _ in range(MAX_ADDRESSES - 1):
             response = super().request(method, path, body, headers, wait_s)
             if not (response.reason in ADDRESS_REFUSALS and self.failover.should_repeat):
@@ -62,11 +65,13 @@ class _Client(HttpClient):
             response = Response(None, b"null", None, None, lambda: None)
         else:
             response = super()._parse(status, headers, raw)
-        # A full service sends `unavailable` before it reads the request. That reason claims nothing about the outcome.
+        # An overloaded service sends `unavailable` before it reads the nonce. Trusting that reason is harmless, because
+        # it leaves the outcome unknown.
         if "postseal-nonce" not in headers and response.reason != Reason.UNAVAILABLE:
             advice = f"{RETRIES} look for a gateway or proxy that responds itself or removes the Postseal-Nonce header."
             raise RequestLost(f"the response is not from the service (status {status})", advice=advice)
-        if (problem := response.problem) and problem.detail == f"the body {INVALID_JSON}":  # The client encodes it.
+        # This client encoded the body itself, so invalid JSON means that it was damaged in transit.
+        if (problem := response.problem) and problem.detail == f"the body {INVALID_JSON}":
             return replace(response, problem=msgspec.structs.replace(problem, reason=BODY_DAMAGED, retryable=True))
         return response
 
@@ -101,7 +106,7 @@ class Transport:
         self._prefix = "" if project is None else f"/v1/projects/{project}"
         self._retry_for_s = retry_for_s
         self._scale = 1.0  # Shortens pages for slow links, and long polls for proxies that end them.
-        self._losses = 0  # Scaled requests that were lost in a row.
+        self._losses = 0  # Requests with `limit` or `wait_s` that were lost in a row.
 
     def close(self) -> None:
         """Close the connection permanently. A call in another thread raises Unavailable."""
@@ -154,7 +159,7 @@ class Transport:
                     if scaled:
                         self._scale, self._losses = min(self._scale * 9 / 8, 1.0), 0
                     return result
-                # The address that has accepted the credential decides whether it is still valid.
+                # Another address may belong to another cell, so only a 401 from the last working one is final.
                 is_temporary = problem.reason == Reason.UNAUTHENTICATED and self._client.failover.has_moved
                 # A full queue empties only when its device returns. Waiting would delay the calls for other devices.
                 if not (problem.retryable or is_temporary) or problem.reason == Reason.DESTINATION_FULL:
