@@ -98,6 +98,15 @@ def test_a_subscription_that_starts_now_warns_of_the_skipped_events(project: Pro
     assert caplog.text.count("skips the events up to position") == 1
 
 
+def test_a_feed_that_was_not_entered_does_not_acknowledge_its_start_position(project: Project):
+    """`after` applies only to a new subscription. Acknowledging it skipped events that nobody had read."""
+    project.send(project.a, 1, 2, 3)
+    read(project, subscription="billing")
+    with closing(feed_of(project, subscription="billing", after=2)) as feed:
+        assert next(feed).position == 1
+    assert cursors(project) == [0]
+
+
 @pytest.mark.parametrize("subscribes", [False, True])
 def test_filters_partitions_and_now_select_events(project: Project, subscribes: bool):
     def name() -> str | None:

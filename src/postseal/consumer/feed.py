@@ -180,7 +180,7 @@ class _Reader:
             else:
                 self._on_missing(item)  # If this raises, the item stays in the buffer.
             self._buffer.popleft()
-        if not self._buffer and self._handled.position >= self._yielded_position:
+        if self._is_open and not self._buffer and self._handled.position >= self._yielded_position:
             self._handled = self._fetched  # Positions that the filters left out must not count as lag.
         return events
 
