@@ -70,7 +70,10 @@ class Intent:
 
 def _json(data: Mapping[str, Any]) -> str:
     # Escaping would triple the size of non-ASCII text, and the column is limited to 512 KiB.
-    text = json.dumps(data, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+    try:
+        text = json.dumps(dict(data), allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+    except TypeError as error:
+        raise ValueError(f"the data cannot be encoded as JSON: {error}") from None
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import astuple, replace
 from datetime import UTC, datetime
+from types import MappingProxyType
 from typing import Any
 
 import asyncpg
@@ -225,10 +226,14 @@ def test_non_ascii_text_is_not_inflated(application: Application) -> None:
     assert stored(application) == [row_of(one, application.login)]
 
 
-@pytest.mark.parametrize("value", [float("nan"), "half \ud800"], ids=["NaN", "half a surrogate pair"])
+@pytest.mark.parametrize("value", [float("nan"), "half \ud800", b"x"], ids=["NaN", "half a surrogate pair", "bytes"])
 def test_non_json_data_fails_before_the_insert(value: object) -> None:
     with pytest.raises(ValueError, match="JSON"):
         new_intent(data={"kind": "x", "revision": value}).psycopg()
+
+
+def test_data_may_be_any_mapping() -> None:
+    assert '{"kind":"x"}' in new_intent(data=MappingProxyType({"kind": "x"})).psycopg()[1]
 
 
 def test_repr_hides_the_data() -> None:
