@@ -267,9 +267,11 @@ def paused(*timeouts: asyncio.Timeout) -> Generator[None]:
     remaining = [(timeout, when_s - now()) for timeout in timeouts if (when_s := timeout.when()) is not None]
     for timeout in timeouts:
         timeout.reschedule(None)
-    yield
-    for timeout, remaining_s in remaining:
-        timeout.reschedule(now() + remaining_s)
+    try:
+        yield
+    finally:
+        for timeout, remaining_s in remaining:
+            timeout.reschedule(now() + remaining_s)
 
 
 @dataclass(frozen=True, slots=True)
