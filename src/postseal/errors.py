@@ -18,7 +18,7 @@ REPEATED_PAGE: Final = "the service returned an earlier page: check whether a pr
 
 
 class Outcome(StrEnum):
-    """The position of an acknowledged envelope in its stream."""
+    """How an acknowledged envelope relates to the earlier envelopes of its stream."""
 
     DUPLICATE = "duplicate"
     REORDERED = "reordered"

@@ -25,7 +25,7 @@ OTHER_VARIABLES = {
 """Variables that share the prefix but are not settings. `POSTSEAL_TEST_*` is ignored too."""
 
 MAX_PORT = 65_535
-SECONDS_AN_HOUR, SECONDS_A_DAY = 3_600, 86_400
+SECONDS_PER_HOUR, SECONDS_PER_DAY = 3_600, 86_400
 MAX_RETENTION_DAYS = 36_500
 MAX_ATTEMPTS = 100
 PATHS = {"data_dir", "roles_file", "kinds_dir", "signing_keys_dir", "deployment_key_file", "ca_file"}
@@ -157,22 +157,22 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     @property
     def payload_retention_s(self) -> int:
         """The default payload retention."""
-        return self.payload_retention_days * SECONDS_A_DAY
+        return self.payload_retention_days * SECONDS_PER_DAY
 
     @property
     def key_window_s(self) -> int:
         """The minimum time between a key's last use and its removal."""
-        return (self.key_removal_days or self.payload_retention_days) * SECONDS_A_DAY
+        return (self.key_removal_days or self.payload_retention_days) * SECONDS_PER_DAY
 
     @property
     def rotation_overlap_s(self) -> int:
         """The default time that a replaced key stays valid."""
-        return self.rotation_overlap_hours * SECONDS_AN_HOUR
+        return self.rotation_overlap_hours * SECONDS_PER_HOUR
 
     @property
     def credential_lifetime_s(self) -> int:
         """The lifetime of a new credential."""
-        return self.credential_days * SECONDS_A_DAY
+        return self.credential_days * SECONDS_PER_DAY
 
     def __repr__(self) -> str:
         """Hide the values, because a database URL may contain a password."""

@@ -43,7 +43,7 @@ RUNNING_PAGES: Final = 8
 """Per tenant. A page keeps its decoded form and its rows in memory while it waits for its next query."""
 PAGE_PERMITS: Final = 25
 """The permits that a page takes from the caller's rate limit."""
-BYTES_A_PERMIT: Final = 512
+BYTES_PER_PERMIT: Final = 512
 """Bytes of a form or a page that cost one more permit. Both take more work than the same amount of JSON."""
 BROKEN_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 LOOPBACK_HOST: Final = re.compile(r"(127(\.\d+){3}|\[::1\]|([\w-]+\.)*localhost)(:\d+)?")
@@ -162,7 +162,7 @@ class Console:
 
     def _charge(self, request: Request, body: bytes) -> None:
         if request.caller:
-            self._service.authenticator.charge_caller(request.caller, len(body) // BYTES_A_PERMIT)
+            self._service.authenticator.charge_caller(request.caller, len(body) // BYTES_PER_PERMIT)
 
     async def _find_session(self, request: Request, cookie: str) -> Grant:
         if not cookie:
@@ -179,7 +179,7 @@ class Console:
         cookie = _cookie(request)
         grant = await self._find_session(request, cookie)
         expected_bytes = min(request.declared_bytes, LARGE_BODY_BYTES)
-        self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS + expected_bytes // BYTES_A_PERMIT)
+        self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS + expected_bytes // BYTES_PER_PERMIT)
         tenant, project = request.path.get("tenant", NONE), request.path.get("project", NONE)
         if len(request.scope["query_string"]) > MAX_QUERY_BYTES and "operation" not in request.path:
             raise Refused(Reason.REQUEST_INVALID, "the query is too long: use fewer or shorter filters")

@@ -23,7 +23,7 @@ from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
 from postseal.errors import Reason, Refused, Unavailable
-from postseal.registry.authentication import BYTES_A_PERMIT
+from postseal.registry.authentication import BYTES_PER_PERMIT
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     ROWS_PER_PERMIT,
@@ -159,7 +159,7 @@ async def accept(
         [(count,)] = await (await connection.execute(INSERT_TARGETS, values | {"number": number})).fetchall()
         if count > MAX_DEVICES:
             raise Refused(Reason.REQUEST_INVALID, f"the project has more than {MAX_DEVICES} devices: send to lists")
-        charge(count / ROWS_PER_PERMIT + count * len(data) / BYTES_A_PERMIT)  # Each device gets a signed copy.
+        charge(count / ROWS_PER_PERMIT + count * len(data) / BYTES_PER_PERMIT)  # Each device gets a signed copy.
         detail = {"broadcast": broadcast, "devices": count}
         await record_event(
             connection, tenant=tenant, project=project, account=account, action="broadcast.send", detail=detail

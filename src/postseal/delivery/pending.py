@@ -359,7 +359,7 @@ async def send_now(connection: Connection, tenant: str, spans: Sequence[Span], *
 
 
 class DueNow(Result):
-    """The number of deliveries whose backoff ended. If a pause ended, up to 1,000 further deliveries count too."""
+    """The number of deliveries that became due. Of those that only waited for a pause, at most 1,000 are counted."""
 
     due_now: int
 

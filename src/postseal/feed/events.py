@@ -18,7 +18,7 @@ from postseal.database.exchange import Call, Statement
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import first_round_trip, in_one_exchange
 from postseal.errors import Reason, Refused
-from postseal.registry.authentication import BYTES_A_PERMIT
+from postseal.registry.authentication import BYTES_PER_PERMIT
 from postseal.registry.feed import FeedKey
 from postseal.registry.operation import DEFAULT_LIMIT, EPOCH, Result, doc
 from postseal.wire.envelope import MAX_INTEGER, wrap
@@ -277,7 +277,7 @@ class FeedReader:
             if self._with_envelopes:
                 item.envelope = Raw(wrap(payload, keyid, signature))
             if self._selection.kind:
-                self.permits += len(payload) / BYTES_A_PERMIT
+                self.permits += len(payload) / BYTES_PER_PERMIT
         return items
 
     async def _fetch(self, call: Call) -> list[tuple[Any, ...]]:

@@ -23,7 +23,7 @@ from postseal.http.request import Request
 from postseal.http.responses import NO_STORE, Response, from_content
 from postseal.limits import share_of
 from postseal.registry.authentication import (
-    BYTES_A_PERMIT,
+    BYTES_PER_PERMIT,
     CALL_PERMITS,
     Authenticator,
     Role,
@@ -189,7 +189,7 @@ class Router:
             valid = await self._validate(request, roles, query, bodies, path if is_signed else None)
             result = await handler(valid)
             response = result if isinstance(result, Response) else json_response(result, status)
-            self.authenticator.charge_caller(valid.caller, len(response.body) // BYTES_A_PERMIT)
+            self.authenticator.charge_caller(valid.caller, len(response.body) // BYTES_PER_PERMIT)
             return response
 
         if is_signed:
@@ -212,7 +212,7 @@ class Router:
         matching = [body for body in bodies if body.content.media_type == request.media_type]
         body = next(iter(matching or bodies), None)  # Without a match, read_body refuses the media type.
         expected_bytes = min(request.declared_bytes, body.max_bytes if body else 0)
-        self.authenticator.take_permits(caller, CALL_PERMITS + expected_bytes // BYTES_A_PERMIT)
+        self.authenticator.take_permits(caller, CALL_PERMITS + expected_bytes // BYTES_PER_PERMIT)
         require_role(caller, *roles)
         share = share_of(caller.tenant)
         has_waited = await share.begin()
@@ -235,7 +235,7 @@ class Router:
             return ApiRequest(caller, request.peer, path, query, headers, Nothing(), "", authenticate)
         raw = await request.read_body(body.content.media_type, body.max_bytes)
         if not request.declared_bytes:
-            self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
+            self.authenticator.charge_caller(caller, len(raw) // BYTES_PER_PERMIT)
         if request.deadline is not None:  # Many awaited bodies can arrive at once, so queue for the event loop again.
             await share.begin()
         if request.deadline is not None or not request.declared_bytes:

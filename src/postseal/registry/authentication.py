@@ -54,7 +54,7 @@ CALLS = Rate(per_s=2000, burst=20_000)
 """Per caller, about a quarter of one process's capacity. One permit is the work for one envelope of a batch."""
 CALL_PERMITS = 5
 """The fixed cost of a call."""
-BYTES_A_PERMIT = 4096
+BYTES_PER_PERMIT = 4096
 """Bytes of request or response body that cost one more permit."""
 
 

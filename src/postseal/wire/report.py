@@ -44,7 +44,7 @@ class OutboxReport(Struct, frozen=True, rename="camel"):
 
 
 class DeviceReport(Struct, frozen=True, rename="camel"):
-    """A device's state. `instance` differs between copies of a device, and never returns to an earlier value."""
+    """A device's state. Each copy of a device has its own `instance`. A device never reuses an earlier value."""
 
     client_version: Word
     instance: Word
@@ -54,7 +54,7 @@ class DeviceReport(Struct, frozen=True, rename="camel"):
 
 
 class ReportReceipt(Struct, frozen=True, rename="camel"):
-    """`shouldClaim` is true if a command for the client itself is due, which needs no handler.
+    """`shouldClaim` is true if a built-in command is due. The client runs such a command without a handler.
 
     `skip` then lists the projects that have no such command.
     `hasOverdueCommands` is true if another command has been due for a minute, and the device has not claimed it.
