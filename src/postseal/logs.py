@@ -109,6 +109,8 @@ def configure(level: str) -> None:
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(threshold)
+    for library in ("urllib3", "botocore"):  # Below this level, they log URLs and headers that can contain tokens.
+        logging.getLogger(library).setLevel(logging.ERROR)
 
 
 @contextmanager

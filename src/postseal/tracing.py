@@ -53,6 +53,8 @@ def _provider_from_environment(service_name: str) -> "TracerProvider | None":
     if _otlp_variable("PROTOCOL") not in ("", "http/protobuf"):
         _warn("the protocol is not supported. Set OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf.")
         return None
+    for name in ("opentelemetry.util.re", "opentelemetry.exporter.otlp.proto.http.trace_exporter"):
+        logging.getLogger(name).addFilter(_mask_arguments)
     try:
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
         from opentelemetry.sdk.resources import OTELResourceDetector, Resource
@@ -69,6 +71,18 @@ def _provider_from_environment(service_name: str) -> "TracerProvider | None":
         _warn(f"OpenTelemetry failed to start ({type(error).__name__}). Check the OTEL_ variables.")
         return None
     return provider
+
+
+def _mask_arguments(record: logging.LogRecord) -> bool:
+    """Keep only the numbers and error types in a library's message. Its texts can quote the collector's token."""
+
+    def mask(value: object) -> object:
+        if isinstance(value, BaseException):
+            return type(value).__name__
+        return value if isinstance(value, int | float | None) else "***"
+
+    record.args = tuple(map(mask, record.args or ()))
+    return True
 
 
 def _warn(problem: str) -> None:

@@ -199,6 +199,16 @@ def test_nothing_is_imported_while_tracing_is_off():
     assert subprocess.check_output([sys.executable, "-c", "import postseal.cli.own_device" + BUSY]) == b"False\n"
 
 
+def test_the_collectors_secrets_are_not_logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "user:hidden@127.0.0.1:1")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Bearer hidden")
+    with tracing.enabled(), tracing.span("sync"):
+        pass
+    until(lambda: "Failed to export" in caplog.text)
+    assert "Header format invalid" in caplog.text
+    assert "hidden" not in caplog.text
+
+
 def test_a_silent_collector_blocks_neither_spans_nor_the_exit():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         environment = os.environ | {

@@ -524,12 +524,13 @@ async def test_an_aborted_connection_logs_no_warning(
 
     monkeypatch.setattr(logging.root, "handlers", [])
     level = logging.root.level
-    logs.configure("warning")
+    logs.configure("info")
     try:
         async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database:
             cancelled = asyncio.create_task(database.exchange(ask, tenant=None))
             await asking.wait()
             await cancel(cancelled)
+        logging.getLogger("urllib3").info("a URL with a token")
         logging.getLogger("psycopg.pool").warning("something else")
         [line] = capsys.readouterr().err.splitlines()
         assert json.loads(line).items() >= {"event": "library_message", "message": "something else"}.items()
