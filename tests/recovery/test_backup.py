@@ -140,7 +140,7 @@ def reader(access: Access, *rights: str) -> Iterator[Access]:
                 owner.execute(sql.SQL(right).format(role))
             yield replace(access, owner=make_conninfo(access.owner, user=name, password=password))
         finally:
-            owner.execute(sql.SQL("DROP ROLE {}").format(role))
+            owner.execute(sql.SQL("DROP OWNED BY {0}; DROP ROLE {0}").format(role))
 
 
 def test_read_only_login_is_sufficient(access: Access, archive: Path):
@@ -157,6 +157,17 @@ def test_login_that_cannot_read_every_row_is_refused(access: Access, archive: Pa
     with reader(access, right) as login, pytest.raises((ArchiveError, psycopg.errors.InsufficientPrivilege)):
         back_up(login, archive)
     assert list(archive.parent.iterdir()) == []
+
+
+def test_login_that_cannot_read_the_sequences_is_refused(access: Access, archive: Path):
+    """PostgreSQL shows such sequences as unused, and `restore` would refuse the archive."""
+    rights = (
+        "ALTER ROLE {} BYPASSRLS",
+        "GRANT USAGE ON SCHEMA postseal TO {}",
+        "GRANT SELECT ON ALL TABLES IN SCHEMA postseal TO {}",
+    )
+    with reader(access, *rights) as login, pytest.raises(ArchiveError, match="Grant pg_read_all_data"):
+        back_up(login, archive)
 
 
 def test_concurrent_backup_to_the_same_folder_is_refused(access: Access, archive: Path):

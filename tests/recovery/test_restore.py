@@ -150,7 +150,7 @@ def test_changing_the_archive_during_restore_cannot_alter_loaded_data(
 
     monkeypatch.setattr(module, "require_unused", change)
     with pytest.raises(ArchiveError, match="was changed during the restore"):
-        restore(access, archive, "os:tester", sha256=read_manifest(taken).sha256)
+        restore(access, archive, "os:tester", sha256=read_manifest(taken).sha256.upper())
     assert is_unused(access)
 
 

@@ -148,6 +148,11 @@ WHERE nspname = 'postseal' AND relkind IN ('r', 'p') AND relname <> 'schema_migr
 SEQUENCES: LiteralString = """
 SELECT sequencename, last_value FROM pg_sequences WHERE schemaname = 'postseal' AND last_value IS NOT NULL ORDER BY 1
 """
+# `pg_sequences` shows a sequence as unused if the login may not read it.
+HIDDEN_SEQUENCES: LiteralString = """
+SELECT true FROM pg_sequence JOIN pg_class ON oid = seqrelid
+WHERE relnamespace = 'postseal'::regnamespace AND NOT has_sequence_privilege(seqrelid, 'SELECT, USAGE')
+"""
 
 
 def back_up(access: Access, archive: Path) -> Manifest:
@@ -160,6 +165,8 @@ def back_up(access: Access, archive: Path) -> Manifest:
     with unfinished_folder(archive) as folder:
         with ExitStack() as files, _open_snapshot(access) as connection:
             version = schema_version(connection)
+            if connection.execute(HIDDEN_SEQUENCES).fetchone():
+                raise ArchiveError("The login may not read the database's sequences. Grant pg_read_all_data to it.")
             [[taken_at, server]] = connection.execute("SELECT clock_timestamp(), current_setting('server_version')")
             rows = {table: _dump_table(connection, table, folder, files) for (table,) in connection.execute(TABLES)}
             # Sequences ignore the snapshot. Read last, they cannot be behind the rows.
@@ -314,7 +321,7 @@ def restore(
     invariant without `allow_violations`. Raises Unavailable if the outcome of the commit is unknown.
     """
     manifest = read_manifest(archive)
-    if sha256 is not None and sha256 != manifest.sha256:
+    if sha256 is not None and sha256.lower() != manifest.sha256:
         raise ArchiveError(f"{archive} has the SHA-256 {manifest.sha256}, not the given one. It is another archive.")
     ours, theirs = migrations()[-1].version, manifest.schema_version
     if theirs < ours:
