@@ -116,6 +116,21 @@ def test_a_backend_that_survives_its_termination_is_reported_once(access: Access
     assert [event["event"] for event in logs] == ["database_session_terminated", "database_session_stuck"]
 
 
+def test_a_role_that_cannot_be_checked_is_reported_once(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """The server may have no free connection, so a frozen session of that role would keep its locks."""
+
+    async def refuse(*_: object, **__: object) -> None:
+        raise psycopg.OperationalError
+
+    reaper = Reaper(access, LOG)
+    monkeypatch.setattr(module, "connect", refuse)
+    with psycopg.connect(access.of(Part.DELIVERY)) as client, capture_logs() as logs:
+        client.execute("SELECT 1")
+        for minute in range(3):
+            check(reaper, access, 60 * minute)
+    assert [(event["event"], event["role"]) for event in logs] == [("database_sessions_unchecked", "postseal_delivery")]
+
+
 def test_the_server_ends_idle_snapshots_by_itself(access: Access):
     """A frozen backup, restore, verify or recover has the same idle timeout as the service."""
     for bounds, parameters in ((backup.COPY_SETTINGS, ["0"]), (verify.SCAN_SETTINGS, None)):

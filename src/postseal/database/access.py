@@ -203,6 +203,7 @@ class Reaper:
         self._roles = {f"{access.prefix}_{part}": part for part in Part}
         self._log = log
         self._transactions: set[tuple[str, str]] | None = None
+        self._unchecked_roles: set[str] = set()
         self._waiting_since_s: dict[str, float] = {}
         self._terminated_s: dict[str, float] = {}  # Infinite once the session is reported as stuck.
 
@@ -248,11 +249,23 @@ class Reaper:
             if role == connection.info.user:
                 waiting += await self._terminate_frozen(connection, now_s)
             elif role in self._roles:
-                with suppress(psycopg.OperationalError):
-                    async with await connect(self._access.of(self._roles[role]), prepare=False) as other:
-                        waiting += await self._terminate_frozen(other, now_s)
+                waiting += await self._check_as(role, now_s)
         self._waiting_since_s = {position: self._waiting_since_s.get(position, now_s) for position in waiting}
         self._terminated_s = {position: at_s for position, at_s in self._terminated_s.items() if position in waiting}
+
+    async def _check_as(self, role: str, now_s: float) -> list[str]:
+        """Run `_terminate_frozen` on a new connection. A failure is logged once, until the next success."""
+        try:
+            async with await connect(self._access.of(self._roles[role]), prepare=False) as connection:
+                waiting = await self._terminate_frozen(connection, now_s)
+        except psycopg.OperationalError:
+            if role not in self._unchecked_roles:
+                self._unchecked_roles.add(role)
+                advice = "A frozen process may keep its locks. Check that the database has a free connection."
+                self._log.warning("database_sessions_unchecked", role=role, advice=advice)
+            return []
+        self._unchecked_roles.discard(role)
+        return waiting
 
     async def _terminate_frozen(self, connection: Connection, now_s: float) -> list[str]:
         """Terminate the frozen sessions of one role. Returns the `position` of each session awaiting its client."""
