@@ -1,6 +1,7 @@
 """A failed command exits with 1 and prints one actionable line without secrets."""
 
 import asyncio
+import errno
 import io
 import os
 import re
@@ -311,3 +312,9 @@ def test_a_database_error_has_its_cause_and_a_remedy(
         owner.execute(f"CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN {action}; END'")
         owner.execute("CREATE TRIGGER fail BEFORE INSERT ON tenants EXECUTE FUNCTION fail()")
     assert re.search(message, on_database("tenant", "create", "acme").why)
+
+
+def test_a_full_disk_is_reported_with_a_remedy(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit), one_line_errors():
+        raise OSError(errno.ENOSPC, "No space left on device")
+    assert "Free some space" in capsys.readouterr().err

@@ -125,7 +125,8 @@ def one_line_errors() -> Generator[None]:
     except OSError as error:
         if error.errno == errno.EPIPE:
             raise
-        fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}")
+        advice = ". Free some space, or write to another disk." if error.errno == errno.ENOSPC else ""
+        fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}{advice}")
     except Exception as error:
         if explanation := _explain_database_error(error):
             fail(explanation)

@@ -219,9 +219,9 @@ async def list_credentials(operator: Operator, request: CredentialQuery) -> Cred
 
 
 def _normalise_id(text: str) -> str:
-    """Also accept an id without hyphens, as it appears inside the credential."""
+    """Also accept a whole credential, or its id without hyphens. After a leak, that is all an operator may have."""
     with suppress(ValueError):
-        return str(UUID(text))
+        return str(UUID(text.removeprefix("ps_").partition("_")[0]))
     return text
 
 
