@@ -287,6 +287,21 @@ def test_a_short_fault_rejects_nothing_although_the_window_is_full(
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
 
 
+@pytest.mark.parametrize("later", [2, 1_030], ids=["few events", "full window"])
+def test_two_short_faults_far_apart_reject_nothing(plane: Plane, home: Path, opened: Opened, later: int):
+    """Regression: the time without a sync counted as time in which the event did not get through."""
+    opened(home).send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * later])
+    for _ in range(2):
+        device = opened(home)
+        with through(device, plane, lambda body: answer("500 X", PAGE) if b"eHh4eHh4eHh4" in body else None):
+            for _ in range(sender.MIN_LOSSES):
+                with suppress(Unreachable):
+                    device.sync(retry_for_s=0)
+        device._store.write("UPDATE events SET ended_ms = ended_ms - 86400000")
+    opened(home).sync()
+    assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
+
+
 def test_an_event_that_keeps_the_window_full_is_uploaded_once_per_attempt(plane: Plane, device: Device):
     """Regression: four uploads in each attempt were costly on a metered link."""
     device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * 1_030])
@@ -306,12 +321,13 @@ def test_an_event_that_keeps_the_window_full_is_uploaded_once_per_attempt(plane:
     assert len(uploads) == 1
 
 
-def test_the_start_of_a_full_window_is_written_once(device: Device, monkeypatch: pytest.MonkeyPatch):
-    """Regression: each retry of the event made a durable commit, for an hour."""
+def test_the_start_of_an_interval_is_written_once(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each retry of the event made a durable commit. The clock goes back after the first call."""
     send(device, 1)
-    assert [device.outbox.record_blocking(1, now_ms) for now_ms in (2_000, 1_000)] == [2_000, 1_000]
+    tests = [device.outbox.start_link_test(1, now_ms, 500) for now_ms in (9_000, 1_000, 1_499, 1_500)]
+    assert tests == [False, False, False, True]
     monkeypatch.setattr(device._store, "transaction", None)
-    assert device.outbox.record_blocking(1, 3_000) == 1_000
+    assert not device.outbox.start_link_test(1, 1_999, 500)
 
 
 def test_a_backlog_passes_refused_events_in_batches(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
@@ -368,7 +384,7 @@ def test_event_that_is_always_damaged_is_rejected_only_while_others_arrive(
 
     with damaging(device, plane, damage_first), pytest.raises(Unreachable, match="event 1 of apollo"):
         device.sync(retry_for_s=0)
-    monkeypatch.setattr(sender, "MAX_GAP_S", -60.0)
+    monkeypatch.setattr(sender, "LOSS_INTERVAL_S", 0.0)
     with damaging(device, plane, lambda line: line[:-1] + b" "), pytest.raises(Unreachable):
         device.sync(retry_for_s=0)
     with damaging(device, plane, damage_first):
@@ -382,7 +398,7 @@ def test_faults_that_do_not_depend_on_the_event_reject_nothing(
 ):
     """A proxy drops the first event until the window is full. A gateway then drops uploads of any content."""
     monkeypatch.setattr(http, "SHORT_PAUSE_S", 0.002)
-    monkeypatch.setattr(sender, "MAX_GAP_S", -60.0)
+    monkeypatch.setattr(sender, "LOSS_INTERVAL_S", 0.0)
     send(device, 1, idempotency_key=LONG_KEY)
     device._store.write("UPDATE streams SET next = 2000")  # The next event is beyond the window.
     send(device, 2)

@@ -91,8 +91,10 @@ def test_the_losses_of_several_processes_reject_an_event_after_an_hour(
     assert reasons(device) == []
     if not has_room:
         device.outbox.drop_acknowledged()
-    device._store.write("UPDATE events SET ended_ms = ended_ms - 3700000")
-    cron.run(120, sender.MIN_LOSSES)
+    for _ in range(sender.MIN_LOSSES):
+        assert reasons(device) == []
+        device._store.write("UPDATE events SET ended_ms = ended_ms - ?", int(sender.LOSS_INTERVAL_S * 1_000))
+        cron.run(120)
     assert (reasons(device), plane.cursor("sensor")) == (["body_too_large"], (later + 1, later + 1))
     device.outbox.retry(1)
     device.send_all(beats(1))
@@ -117,38 +119,36 @@ def test_the_next_process_gives_a_large_event_more_time_at_once(device: Device, 
     assert reasons(device) == ["kind_unknown"]
 
 
-@pytest.mark.parametrize("fault", ["kills", "outage", "outage after each loss", "offline after each loss"])
-def test_kills_and_outages_reject_nothing(
-    plane: Plane, device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, fault: str
-):
-    monkeypatch.setattr(sender, "MAX_GAP_S", -60.0)
+@pytest.mark.parametrize("fault", ["kills", "outage", "outage from the event on"])
+def test_kills_and_outages_reject_nothing(device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, fault: str):
+    def start_outage(events: Sequence[PendingEvent]) -> float:
+        if duration_s := large_takes(math.inf)(events):
+            cron.duration_s = lambda _events: math.inf
+        return duration_s
+
+    monkeypatch.setattr(sender, "LOSS_INTERVAL_S", 0.0)
     monkeypatch.setattr(sender, "MIN_LOSSES", 2)
     device.send_all([LARGE, *beats(2)])
     for _ in range(2 * sender.MIN_LOSSES):
         cron.duration_s = large_takes(70)
         cron.run(60)
-        if fault.endswith("after each loss"):
-            cron.duration_s = large_takes(math.inf)
-            cron.run(80)
         if fault != "kills":
-            cron.duration_s = lambda _events: math.inf
-            set_url(device, "http://127.0.0.1:1" if fault.startswith("offline") else plane.url)
+            cron.duration_s = (lambda _events: math.inf) if fault == "outage" else start_outage
             cron.run(120)
-            set_url(device, plane.url)
     assert reasons(device) == []
     cron.duration_s = large_takes(70)
     cron.run(120)
     assert reasons(device) == ["kind_unknown"]
 
 
-def test_the_retries_of_one_outage_take_back_only_one_loss(device: Device):
-    device.send_all(beats(1))
-    device.outbox.store_losses({1: 3})
-    set_url(device, "http://127.0.0.1:1")
-    for _ in range(3):
-        with pytest.raises(Unreachable):
-            device.sync(retry_for_s=0)
-    assert [losses for *_, losses in device.outbox.find_stuck("apollo")] == [2]
+def test_offline_runs_do_not_keep_a_stuck_event_forever(plane: Plane, device: Device, cron: Cron):
+    device.send_all([LARGE, *beats(2)])
+    cron.duration_s = large_takes(math.inf)
+    for url in [plane.url, "http://127.0.0.1:1"] * (sender.MIN_LOSSES + 2):
+        set_url(device, url)
+        cron.run(120)
+        device._store.write("UPDATE events SET ended_ms = ended_ms - 3600000")
+    assert reasons(device) == ["body_too_large"]
 
 
 def test_an_outage_does_not_change_the_order_of_events(device: Device, cron: Cron):

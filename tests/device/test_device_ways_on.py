@@ -42,7 +42,13 @@ def body(request: bytes) -> bytes:
 @pytest.mark.parametrize("shift_s", [0, -86_400], ids=["right clock", "slow clock"])
 @pytest.mark.parametrize(
     ("hours", "is_down", "numbers"),
-    [([2], False, [0, 2]), ([0], False, [2]), ([2], True, [2]), ([-9_000], False, [2]), ([-9_000, 2], False, [0, 2])],
+    [
+        ([1, 1], False, [0, 2]),
+        ([0], False, [2]),
+        ([1, 1], True, [2]),
+        ([-9_000, 1], False, [2]),
+        ([-9_000, 1, 1], False, [0, 2]),
+    ],
     ids=["old", "new", "outage", "new after a fast clock", "old after a fast clock"],
 )
 def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
@@ -73,7 +79,7 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
         with pytest.raises(Unreachable):
             device.sync(retry_for_s=0)
         has_failed = is_down
-        for passed in hours + [0] * sender.MIN_LOSSES:
+        for passed in [0, *hours, *[0] * sender.MIN_LOSSES]:
             device._store.write("UPDATE events SET ended_ms = ended_ms - ?", passed * 3_600_000)
             for pause in device._workers.syncer._senders[PROJECT].batcher.paused.values():
                 pause.until_s = 0

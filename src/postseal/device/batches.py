@@ -4,7 +4,6 @@ import math
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,7 +14,7 @@ from postseal.device.events import PendingEvent
 from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import TooLarge, Unsigned, printable
-from postseal.errors import RETRIES, DeviceError, Reason, Refused, RequestLost, Unreachable
+from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 
 TRIED_PROBE: Final = -1  # Marks a lost probe in the outbox, in place of a number of losses.
@@ -123,7 +122,7 @@ class Batcher:
         self._outbox = outbox
         self._tried_probes = set[int]()  # The first lost probe of each process, by event number.
         self._stored: dict[int, int] = {}  # The outbox's copy of `stuck` and `_tried_probes`.
-        self._lost_probes, self._is_in_outage = 0, False
+        self._lost_probes = 0
         self._has_delivered = False  # Whether a batch has arrived since an event was last paused.
         self._repeats = 0  # Since the last batch that arrived.
         self._max_bytes = FIRST_BATCH_BYTES
@@ -144,7 +143,6 @@ class Batcher:
 
     def load_stuck(self) -> None:
         """Continue with the stuck events of the last attempt, which another process may have made."""
-        self._is_in_outage = False
         rows = self._outbox.find_stuck(self.project)
         self._stored = {number: losses for number, _, _, losses in rows}
         self.stuck = {number: losses for number, losses in self._stored.items() if losses != TRIED_PROBE}
@@ -159,15 +157,6 @@ class Batcher:
         current = dict.fromkeys(self._tried_probes, TRIED_PROBE) | self.stuck
         self._outbox.store_losses({number: current.get(number) for number, _ in current.items() ^ self._stored.items()})
         self._stored = current
-
-    def on_outage(self) -> None:
-        """Take back one stored loss of each event, because the outage may have caused it."""
-        if self._is_in_outage:  # The retries of one outage count once.
-            return
-        self._is_in_outage = True
-        with suppress(DeviceError):  # The caller reports the outage, which must not hide behind a disk error.
-            rows = self._outbox.find_stuck(self.project)
-            self._outbox.store_losses({number: losses - 1 for number, _, _, losses in rows if losses > 0})
 
     def next(self, after: int = 0) -> list[PendingEvent]:
         """Return the next batch of events above sequence `after`."""

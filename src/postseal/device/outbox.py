@@ -453,7 +453,7 @@ class Outbox:
             WHERE ended_ms < :cutoff
                 OR abs(sequence) < (SELECT next - pending FROM streams WHERE project = :project) - :kept"""
         has_repeats = "SELECT 1 FROM events WHERE project = ? AND state = 'acknowledged' AND sequence < 0 LIMIT 1"
-        self._correct_future_times(project, -MAX_INTEGER)
+        self._correct_future_times(project)
         cutoff_ms = now_ms - RETENTION_S * 1_000
         limits = {"rows": CHUNK_ROWS, "cutoff": cutoff_ms, "kept": RETAINED_EVENTS}
         self._change_all(_DELETE, select, 0, project=project, above=0, **limits)
@@ -494,41 +494,44 @@ class Outbox:
         select = "SELECT count(*) FROM events WHERE state = 'pending' AND +id <= ?"  # `+` selects the smaller index.
         return self._store.query(select, newest)[0][0]
 
-    def find_delayed(self, event: PendingEvent, number: int, before_ms: float) -> list[PendingEvent]:
-        """Return the smallest later event that was acknowledged before `before_ms` or has this `number`, if any.
+    def find_delayed(self, event: PendingEvent, number: int) -> list[PendingEvent]:
+        """Return the smallest later event that is acknowledged or has this `number`, if any.
 
         The result is empty for a filler, because nothing can replace it.
         """
         select = """
             SELECT id FROM events WHERE id IN (
-                SELECT id FROM events WHERE project = ?1 AND state = 'acknowledged' AND sequence > ?2 AND ended_ms < ?3
-                UNION ALL SELECT id FROM events WHERE id = ?4 AND sequence > ?2
-            ) AND NOT (SELECT is_filler FROM events WHERE id = ?5) ORDER BY length(payload) LIMIT 1"""
-        self._correct_future_times(event.project, event.sequence)
-        rows = self._store.query(select, event.project, event.sequence, before_ms, number, event.number)
+                SELECT id FROM events WHERE project = ?1 AND state = 'acknowledged' AND sequence > ?2
+                UNION ALL SELECT id FROM events WHERE id = ?3 AND sequence > ?2
+            ) AND NOT (SELECT is_filler FROM events WHERE id = ?4) ORDER BY length(payload) LIMIT 1"""
+        rows = self._store.query(select, event.project, event.sequence, number, event.number)
         return self.load([row[0] for row in rows], or_state="acknowledged")
 
-    def record_blocking(self, number: int, now_ms: int) -> int:
-        """Return when a pending event first kept the window full. The first call stores it in `ended_ms`."""
-        select = "SELECT ended_ms FROM events WHERE id = ? AND ended_ms <= ?"  # A clock may go back.
-        if rows := self._store.query(select, number, now_ms):
-            return rows[0][0]
-        self._make_room(0)
-        self._store.write("UPDATE events SET ended_ms = ? WHERE id = ?", now_ms, number)
-        return now_ms
+    def start_link_test(self, number: int, now_ms: int, interval_ms: float) -> bool:
+        """Return whether a pending event has waited for the interval, and if so start the next interval.
 
-    def _correct_future_times(self, project: str, after: int) -> None:
-        """Reset acknowledgement times that lie in the future. Only the first events above `after` are checked."""
+        The first call starts the first interval. The event's `ended_ms` stores the start.
+        """
+        select = "SELECT ended_ms FROM events WHERE id = ? AND ended_ms <= ?"  # A clock may go back.
+        rows = self._store.query(select, number, now_ms)
+        is_due = now_ms - (rows[0][0] if rows else now_ms) >= interval_ms
+        if is_due or not rows:
+            self._make_room(0)
+            self._store.write("UPDATE events SET ended_ms = ? WHERE id = ?", now_ms, number)
+        return is_due
+
+    def _correct_future_times(self, project: str) -> None:
+        """Reset acknowledgement times that lie in the future. Only the first events are checked."""
         select = """
             SELECT now FROM (SELECT max(?2, ifnull(contact_ms, 0)) AS now, credential_expires_ms AS expires FROM device)
             WHERE now > expires - ?3  -- Otherwise the clock is certainly slow, and events would be pruned early.
                 AND now + ?4 < (SELECT max(ended_ms) FROM (
                     SELECT ended_ms FROM events
-                    WHERE project = ?1 AND state = 'acknowledged' AND sequence > ?5 ORDER BY sequence LIMIT ?6))"""
+                    WHERE project = ?1 AND state = 'acknowledged' ORDER BY sequence LIMIT ?5))"""
         future = f"""
             {_SIZED} WHERE project = :project AND state = 'acknowledged' AND sequence > :after AND ended_ms > :now
             ORDER BY sequence"""
-        values = (project, time.time_ns() // 1_000_000, MAX_CREDENTIAL_MS, CLOCK_SLACK_MS, after, CHUNK_ROWS)
+        values = (project, time.time_ns() // 1_000_000, MAX_CREDENTIAL_MS, CLOCK_SLACK_MS, CHUNK_ROWS)
         for [now_ms] in self._store.query(select, *values):
             update = "UPDATE events SET ended_ms = :now WHERE id = :id"
             self._change_all(update, future, -MAX_INTEGER, project=project, now=now_ms)

@@ -47,8 +47,8 @@ from postseal.rules.sending import RefusalAction
 
 TURN_POLL_S: Final = 0.2
 LATER_EVENTS_S: Final = 2.0  # How long a job also sends the events that came after the start of its sync.
-MAX_GAP_S: Final = 3_600.0  # How long an event that never gets through may hold back later events.
 MIN_LOSSES: Final = 5  # Losses that must depend on the event itself before it is rejected.
+LOSS_INTERVAL_S: Final = 720.0  # The shortest time before each of these losses, so that a short fault causes only one.
 MAX_CONTROLS: Final = 16  # The most control requests before each of these losses.
 TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
 REJECTED_LOG_INTERVAL_S: Final = 60.0  # The shortest time between two log lines about a project's rejected events.
@@ -144,7 +144,7 @@ class RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
 class _Step(Enum):
     PROGRESS = auto()
     LOST = auto()  # The request was lost: send a smaller batch, or a probe.
-    STUCK = auto()  # A single event was lost, although the requests before it arrived: try it again.
+    STUCK = auto()  # A single event was lost, although the requests around it arrived: try it again.
     RETRY = auto()  # Nothing was settled, but the cause of the refusal was fixed.
     DEFER = auto()
     DONE = auto()
@@ -424,11 +424,7 @@ class Sender:
         self._is_refused = False
         try:
             remote = fetch_stream(job.http, self._store, project)
-        except Unreachable as error:
-            if not job.stop.is_set():
-                self.batcher.on_outage()
-            if not isinstance(error, RequestLost):
-                raise
+        except RequestLost as error:
             problem = f"events wait until the stream check succeeds, because it detects restores: {error.problem}"
             path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
             raise RequestLost(
@@ -466,12 +462,16 @@ class Sender:
         project, batcher = self.project, self.batcher
         if not (events := batcher.next()):
             return _Step.DONE
-        is_tested = len(events) == 1 and self._send_controls(job, events[0])
+        control = self._find_control(events[0]) if len(events) == 1 else []
+        # With a random count, a fault unrelated to the content rarely passes all controls and then drops the event.
+        if is_tested := self._send_controls(job, control, random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
+            batcher.on_delivered([], 0.0)
         if batcher.upload_s(events):  # The process may end first. The next one must not wait for this event again.
             batcher.stuck.setdefault(events[0].number, 0)
         batcher.store_stuck()
         if not (result := self._deliver(job, events)):
-            is_stuck = is_tested and self._is_missing(job, events[0])
+            # An outage may have begun with this request, so a control must also arrive after it.
+            is_stuck = is_tested and self._send_controls(job, control, 1) and self._is_missing(job, events[0])
             return self._on_stuck(events[0], job.report) if is_stuck else _Step.LOST
         verdicts, now_ms = result
         beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
@@ -525,31 +525,29 @@ class Sender:
         job.has_delivered = True
         return result
 
-    def _send_controls(self, job: Job, event: PendingEvent) -> bool:
-        """Test the link by repeatedly sending an event that `event` has delayed too long. Return whether all arrived.
+    def _find_control(self, event: PendingEvent) -> list[PendingEvent]:
+        """Return a later event that tests the link, if a loss of `event` may count towards its rejection now."""
+        pause = self.batcher.paused.get(event.number)
+        beyond = self.batcher.beyond_window if pause else 0  # This event can be the control, even if none is retained.
+        if not (control := self._outbox.find_delayed(event, beyond)):
+            return []
+        # Only a 413 is definite. `TooLarge` also covers the service's 408, which a briefly slow link can cause.
+        if beyond and pause and pause.error.code == "request_too_large":
+            return control
+        now_ms = time.time_ns() // 1_000_000 - min(read_identity(self._store).skew_ms or 0, 0)  # The later clock.
+        return control if self._outbox.start_link_test(event.number, now_ms, LOSS_INTERVAL_S * 1_000) else []
 
-        The number of these control requests is random. So the chance is at most 1 / MAX_CONTROLS that a fault unrelated
-        to the content passes all of them and then drops `event`.
-        """
-        # An acknowledgement's timestamp comes from the later of the two clocks.
-        now_ms = time.time_ns() // 1_000_000 - min(read_identity(self._store).skew_ms or 0, 0)
-        before_ms, beyond = now_ms - MAX_GAP_S * 1_000, 0
-        if self.batcher.beyond_window and (pause := self.batcher.paused.get(event.number)):
-            is_definite = pause.error.code == "request_too_large"  # Any failure but a 413 may be a short fault.
-            if is_definite or self._outbox.record_blocking(event.number, now_ms) < before_ms:
-                beyond = self.batcher.beyond_window  # This event can be the control, even if none is acknowledged.
-        if not (control := self._outbox.find_delayed(event, beyond, before_ms)):
+    def _send_controls(self, job: Job, control: list[PendingEvent], count: int) -> bool:
+        """Send the control `count` times. Return whether there is a control, and all requests arrived."""
+        if not control:
             return False
         try:
-            for _ in range(random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
+            for _ in range(count):
                 self._post(job, control)
         except RequestLost:
             if job.stop.is_set():
                 raise
-            if self.batcher.stuck.get(event.number):
-                self.batcher.stuck[event.number] -= 1
             return False
-        self.batcher.on_delivered([], 0.0)
         return True
 
     def _is_missing(self, job: Job, event: PendingEvent) -> bool:
