@@ -122,6 +122,18 @@ def test_a_damaged_log_loses_only_what_was_damaged(
     assert plane.cursor("sensor") == (61, 61)
 
 
+@pytest.mark.parametrize("is_wal_damaged", [True, False])
+def test_a_damaged_log_is_noticed_without_the_snapshot(home: Path, opened: Opened, *, is_wal_damaged: bool):
+    """Regression: SQLite dropped the events after the damage, and nothing reported that."""
+    send_and_die(home)
+    scribble(home / "device.db-copy", 0)
+    if is_wal_damaged:
+        scribble(wal := home / "device.db-wal", wal.stat().st_size // 8192)
+    status = opened(home).status()
+    assert ["an unknown number may be lost" in each.text for each in status.conditions] == [True] * is_wal_damaged
+    assert status.streams[0].pending > 45
+
+
 @pytest.mark.parametrize(
     ("wal", "text_bytes"), [("intact", 3_000), ("intact", 6_000), ("damaged", 3_000), ("cut", 3_000)]
 )

@@ -131,8 +131,10 @@ class Store:
             _stores.add(self)
         system.turn_off_copy_on_write(self._folder)  # The home may have moved to another disk.
         try:
-            with suppress(Repaired), self.reading():
-                pass
+            with suppress(Repaired):
+                with self.reading():
+                    pass
+                self._check_wal()
         except BaseException:
             self.disconnect_if_idle()
             raise
@@ -595,6 +597,18 @@ class Store:
     def _has_lost_wal_index(self) -> bool:
         """After the WAL index is deleted, this connection misses the commits of other processes."""
         return self._connection is not None and _inode(self._wal_index) != self._wal_index_inode
+
+    def _check_wal(self) -> None:
+        """Repair a damaged WAL if there is no snapshot, which would show that SQLite has ignored commits."""
+
+        def is_damaged() -> bool:
+            return repair.read_snapshot(self._file) is None and repair.has_gap(self._wal)
+
+        with self._repair_on_damage(), suppress(OSError, HomeUnusable, OutboxFull):
+            if is_damaged():
+                with self._write_lock():  # Another process may have been writing both files.
+                    if is_damaged():
+                        raise Damaged(self.inode)
 
     def _rescue_wal(self) -> None:
         """Repair the database if it has lost its WAL index, because closing the connection deletes the WAL."""
