@@ -91,7 +91,7 @@ def main() -> None:
     builtins.__import__ = altered_import
     if "init" in sys.argv:  # Once is enough.
         import_module("postseal.consumer")
-    import_module("postseal.device.report").BOOT_ID = Path("/missing")
+    import_module("postseal.device.system").BOOT_ID = Path("/missing")
     import_module("postseal.device.home").LOCK_TIMEOUT_S = 0
     import_module("postseal.cli").main()
 

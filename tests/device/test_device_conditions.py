@@ -24,7 +24,7 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, program, run_program, send, set_url
 
-from postseal.device import Command, Device, OutboxFull, Unreachable, store
+from postseal.device import Command, Device, OutboxFull, Unreachable, store, system
 from postseal.device import home as home_module
 from postseal.device.home import Conditions, FileLock
 from postseal.device.receive import Receiver
@@ -833,6 +833,21 @@ def test_a_pause_that_the_service_asks_for_is_no_missing_receiver(
         pass_time(home, monkeypatch, running_s=elapsed_s, wall_s=elapsed_s)
         device.sync()
         assert problems(device).keys() == subjects
+
+
+@pytest.mark.parametrize("ahead_s", [0, 1_800], ids=["same uptime", "pause"])
+def test_a_receiver_from_before_a_reboot_does_not_count(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, ahead_s: int
+):
+    """Regression: its stamp counted whenever the new boot's monotonic clock was near it."""
+    monkeypatch.setattr("postseal.wire.report.OVERDUE_S", 600)
+    device._workers.receiver.show_progress(ahead_s)
+    device._home.conditions.report("receiving", "refused", "too many requests")  # Process ids repeat after a reboot.
+    monkeypatch.setattr(system, "read_boot_id", lambda: "another boot")
+    make_overdue(plane)
+    os.utime(home / "receiving", (0, 0))
+    device.sync()
+    assert problems(device).get("receiver") == "not_receiving"
 
 
 def test_a_suspension_between_two_claims_is_no_missing_receiver(

@@ -15,7 +15,7 @@ from plane import PROJECT, Opened, Plane, running_plane, send, set_url
 from postseal.database.pool import Database, Part
 from postseal.delivery.commands import OneCommand, show_command
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
-from postseal.device import Device, Reject, client, report
+from postseal.device import Device, Reject, client, report, system
 from postseal.errors import AdminError, DeviceError
 from postseal.fleet import health
 from postseal.fleet.health import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
@@ -221,7 +221,7 @@ def test_a_volume_that_returns_to_an_earlier_machine_is_no_clone(
     plane: Plane, home: Path, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     """A scheduler moves a container and its volume between nodes, which keep running."""
-    monkeypatch.setattr(report, "BOOT_ID", boot_id := tmp_path / "boot_id")
+    monkeypatch.setattr(system, "BOOT_ID", boot_id := tmp_path / "boot_id")
     for node in "ababa":
         boot_id.write_text(node)
         opened(home).sync()

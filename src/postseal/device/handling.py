@@ -84,7 +84,7 @@ class Watcher:
                 _report_crash(self._home, attempt, f"the application's handler raised {type(error).__name__}")
             raise
         finally:
-            stamp(self._home.polled)
+            self._home.show_receiving()
             _remove_marker(marker)
             self._home.show_activity("receiving")
             self.running.discard(attempt.project)

@@ -9,6 +9,7 @@ import tempfile
 import threading
 import time
 import weakref
+import zlib
 from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial, wraps
@@ -187,6 +188,10 @@ def read_stamp_age_s(file: Path) -> float:
     return STAMP_EPOCH_S + time.monotonic() - file.stat().st_mtime
 
 
+def _hash_boot() -> int:
+    return zlib.crc32(system.read_boot_id().encode()) % BLOCK
+
+
 def _is_idle(file: Path) -> bool:
     with suppress(OSError):
         return abs(read_stamp_age_s(file)) > STUCK_S
@@ -263,6 +268,21 @@ class Home:
         with suppress(OSError):
             return time.time() - (self.root / activity).stat().st_mtime
         return 0.0
+
+    def show_receiving(self, ahead_s: float = 0) -> None:
+        """Show other processes that a receiver works, or that it resumes after a pause of `ahead_s`."""
+        # The monotonic clock starts again in each boot, so the file's size identifies the boot. That needs no block.
+        with suppress(OSError), os.fdopen(open_private(self.polled), "wb") as opened:
+            if os.fstat(opened.fileno()).st_size != (size := _hash_boot()):
+                opened.truncate(size)
+        stamp(self.polled, ahead_s)
+
+    def read_polled_age_s(self) -> float:
+        """Return the age of a receiver's stamp. It is negative during a pause, and infinite if this boot has none."""
+        with suppress(OSError):
+            if self.polled.stat().st_size == _hash_boot():
+                return read_stamp_age_s(self.polled)
+        return math.inf
 
     def lock(
         self,

@@ -33,7 +33,7 @@ from postseal.device.commands import Command, Handlers, fingerprint, result_even
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt, Watcher, end_overdue_orphan
-from postseal.device.home import FileLock, Home, IdentityChanged, stamp
+from postseal.device.home import FileLock, Home, IdentityChanged
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
@@ -146,8 +146,7 @@ class Receiver:
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self._settlements = Settlements(self._claims, http)
         self._call, self._watcher = _Call(), Watcher(home)
-        # Shows other processes that this receiver works, or that it resumes after a pause of so many seconds.
-        self.show_progress = partial(stamp, home.polled)
+        self.show_progress = home.show_receiving
 
     @property
     def is_handling(self) -> bool:

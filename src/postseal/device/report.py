@@ -7,13 +7,12 @@ import threading
 import time
 from contextlib import suppress
 from functools import cache, partial
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from postseal.device import system
-from postseal.device.home import ABANDONED_S, KEY_CODES, FileLock, Home, read_stamp_age_s
+from postseal.device.home import ABANDONED_S, KEY_CODES, FileLock, Home
 from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import Renewer
 from postseal.device.outbox import Outbox, Stream
@@ -27,7 +26,6 @@ from postseal.wire.report import DeviceReport, OutboxReport, RejectedEvent, Repo
 
 REPORT_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an idle device.
 SMALL_REPORT_BYTES: Final = 16_384  # Some proxies refuse a larger body.
-BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Reporter:
@@ -88,12 +86,13 @@ class Reporter:
 
     def _has_receiver(self) -> bool:
         """Whether a process has just received, pauses as the service has asked, or still holds the lock."""
-        is_recent = 0 < self._home.idle_s("receiving") < report.OVERDUE_S
-        failure = self._home.conditions.get("receiving")
-        pause_s = MAX_RETRY_AFTER_S if failure and (not failure.pid or system.is_running(failure.pid)) else 0
-        with suppress(OSError):  # The stamp ignores a suspension and a step of the clock.
-            is_recent |= -pause_s <= read_stamp_age_s(self._home.polled) < report.OVERDUE_S
-        return is_recent or FileLock(self._home.root / "receiving").is_held()
+        home = self._home
+        age_s = home.read_polled_age_s()  # Unlike `idle_s`, this ignores a suspension and a step of the clock.
+        has_just_received = 0 <= age_s < report.OVERDUE_S or 0 < home.idle_s("receiving") < report.OVERDUE_S
+        failure = home.conditions.get("receiving")
+        may_resume = failure is not None and (not failure.pid or system.is_running(failure.pid))
+        is_pausing = may_resume and -MAX_RETRY_AFTER_S <= age_s < 0
+        return has_just_received or is_pausing or FileLock(home.root / "receiving").is_held()
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
         """Describe the outboxes that need attention most, if not all fit."""
@@ -124,15 +123,13 @@ class Reporter:
 
         Each value depends on the previous one, so a volume that returns to an earlier machine does not look cloned.
         """
-        boot_id, stored, file = "", "", self._home.root / "instance"
-        with suppress(OSError):
-            boot_id = BOOT_ID.read_text("ascii")
+        stored, file = "", self._home.root / "instance"
         try:
             stored = file.read_text("ascii", "replace")
         except OSError:
             with suppress(OSError):  # If the stored value returns later, the device looks cloned.
                 file.unlink()
-        place = _digest(f"{boot_id} {self._home.root.stat().st_ino}")
+        place = _digest(f"{system.read_boot_id()} {self._home.root.stat().st_ino}")
         if not stored.startswith(place):
             stored = f"{place} {_digest(stored)}"
             with suppress(OSError):  # The next report then computes the same value.

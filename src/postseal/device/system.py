@@ -57,6 +57,7 @@ PROGRAM_LOCK_BYTES = 1 << 40  # A program locks this many bytes plus its start t
 POSIX_LOCK = re.compile(r"\d: POSIX +ADVISORY +(\w+) +(\d+) (\w+:\w+:\d+) (\d+)")  # A line of /proc/locks.
 WAL_READ_LOCKS = range(123, 128)
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 MIN_PROBE_BYTES = 1 << 16
 NEARLY_FULL_BYTES = 1 << 20
 FS_IOC_SETFLAGS = 0x4000_6602 | struct.calcsize("l") << 16
@@ -85,6 +86,13 @@ def uptime_s() -> float:
     if sys.platform == "win32":
         return time.monotonic()
     return time.clock_gettime(time.CLOCK_BOOTTIME if sys.platform == "linux" else time.CLOCK_MONOTONIC)
+
+
+def read_boot_id() -> str:
+    """Return a value that is new in each boot, or nothing. This needs Linux."""
+    with suppress(OSError):
+        return BOOT_ID.read_text("ascii")
+    return ""
 
 
 def register_at_fork(**hooks: Callable[[], object]) -> None:
