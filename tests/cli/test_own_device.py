@@ -31,6 +31,7 @@ from postseal.cli import ON_DEVICE, own_device
 from postseal.database.access import Access
 from postseal.device import Status, Unreachable, client
 from postseal.device.home import condition_log
+from postseal.device.http import HttpClient
 from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
 from postseal.device.repair import NO_CHECKSUM
@@ -615,7 +616,7 @@ def test_a_failed_report_does_not_hide_a_revoked_key(
 ):
     lock_out(device, operator, tenant, "revoked key")
     device("sync")
-    monkeypatch.setattr(client.HttpClient, "post", Mock(side_effect=Unreachable("lost")))
+    monkeypatch.setattr(HttpClient, "post", Mock(side_effect=Unreachable("lost")))
     assert "key was revoked" in device("sync").err
 
 

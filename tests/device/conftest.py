@@ -14,7 +14,7 @@ from plane import Opened, Plane, open_pools, running_plane
 from certificates import make_authority
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Device, batches, claims, client, http, sender, sync, system
+from postseal.device import Device, background, batches, claims, client, http, sender, sync, system
 from postseal.http import device as web_device
 from postseal.limits import Rate
 from postseal.registry import enrolment
@@ -49,7 +49,7 @@ def plane(service: Plane, projects: tuple[str, ...]) -> Plane:
 def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make devices retry immediately after a failure, and keep a slow machine from changing their behaviour."""
     monkeypatch.setattr(client, "MAX_SKEW_S", 600)
-    monkeypatch.setattr(client, "FIRST_CLAIM_WAIT_S", 0.0)
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", 0.0)
     monkeypatch.setattr(client, "UPLOAD_POLL_S", 600.0)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 600.0)
     monkeypatch.setattr(batches, "MAX_QUEUE_S", 600.0)

@@ -31,7 +31,7 @@ from until import WAIT_LIMIT_S, until
 def test_a_short_job_does_not_wait_for_a_silent_address(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: each run ended before the first address had timed out."""
     monkeypatch.setattr("postseal.device.connection.CONNECT_TIMEOUT_S", 2 * WAIT_LIMIT_S)
-    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.background.SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
     port = port_of(plane)
     set_url(device, f"http://two.example:{port}")
     with (

@@ -15,7 +15,18 @@ import pytest
 from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, beat, send, set_url
 
-from postseal.device import Command, Device, Event, Unreachable, batches, client, connection, http, sender, sync
+from postseal.device import (
+    Command,
+    Device,
+    Event,
+    Unreachable,
+    background,
+    batches,
+    connection,
+    http,
+    sender,
+    sync,
+)
 from postseal.device.responses import LONGEST_PAUSE_S, Response
 from postseal.wire.envelope import unwrap
 from until import until
@@ -431,7 +442,7 @@ def test_stuck_project_blocks_no_others(plane: Plane, tmp_path: Path, opened: Op
 
 
 def test_long_poll_adapts_to_a_proxy_timeout(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(client, "MAX_WAIT_S", 8)
+    monkeypatch.setattr(background, "MAX_WAIT_S", 8)
     waits, kept = list[int](), list[Command]()
 
     def intercept(body: bytes) -> bytes | None:

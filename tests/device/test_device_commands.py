@@ -259,7 +259,7 @@ def test_result_of_a_command_that_stops_the_agent_is_sent(device: Device, comman
 
     background = device.connected(shut_down)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 40)
+        patched.setattr("postseal.device.background.SHUTDOWN_GRACE_S", 40)
         with background:
             assert stop.wait(40)
     assert commands.status(command).state == "succeeded"

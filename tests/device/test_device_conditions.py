@@ -613,7 +613,7 @@ def test_leaving_the_block_makes_a_last_attempt_to_send(plane: Plane, device: De
     """The network came back during a long pause."""
     paused = threading.Event()
     monkeypatch.setattr("postseal.device.http.Backoff.pause_s", lambda *_: paused.set() or 600.0)
-    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 60.0)
+    monkeypatch.setattr("postseal.device.background.SHUTDOWN_GRACE_S", 60.0)
     set_url(device, "http://127.0.0.1:1")
     send(device, 1)
     with device.connected():

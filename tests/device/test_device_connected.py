@@ -17,7 +17,7 @@ import pytest
 from hostile import answer, between, listening, problem, recording
 from plane import Opened, Plane, beat, program, run_program, send, set_url
 
-from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, batches, client, http
+from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, background, batches, http
 from postseal.device.http import Backoff
 from postseal.device.receive import Receiver
 from postseal.errors import HomeUnusable, NotEnrolled
@@ -85,7 +85,7 @@ def test_permanent_refusal_is_reported_to_the_application(
 
 
 def test_last_event_is_sent_before_exit(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 600.0)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 600.0)
     for number in range(1, 6):
         with Device(home) as device, device.connected():
             send(device, number)
@@ -95,7 +95,7 @@ def test_last_event_is_sent_before_exit(plane: Plane, home: Path, monkeypatch: p
 def test_long_poll_delivers_promptly_and_does_not_delay_shutdown(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 600.0)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 600.0)
     kept: list[Command] = []
     with device.connected(kept.append):
         for count in range(1, 3):
@@ -103,7 +103,7 @@ def test_long_poll_delivers_promptly_and_does_not_delay_shutdown(
             until(lambda: len(kept) == count)  # noqa: B023 - it is called at once
         until(lambda: plane.states("sensor") == ["delivered"] * 2 and device._workers.down._is_long_poll)
         started_s = time.monotonic()
-    assert time.monotonic() - started_s < client.MAX_WAIT_S - 5
+    assert time.monotonic() - started_s < background.MAX_WAIT_S - 5
 
 
 @pytest.mark.parametrize("response", [b"", answer("503 X", problem("unavailable"), "Retry-After: 3600")])
@@ -111,7 +111,7 @@ def test_shutdown_waits_for_neither_a_response_nor_retry_after(
     device: Device, monkeypatch: pytest.MonkeyPatch, response: bytes
 ):
     """Either wait would take an hour."""
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3600.0)
     requests: list[bytes] = []
     send(device, 1)
@@ -129,7 +129,7 @@ def test_shutdown_deadline_leaves_the_backlog_in_the_outbox(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     """The deadline also applies when there is no request in flight to abort."""
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.0)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.0)
     monkeypatch.setattr(batches, "BATCH_EVENTS", 1)
     settles, is_over = threading.Event(), threading.Event()
     [http] = device._workers.syncer._idle
@@ -156,7 +156,7 @@ def test_shutdown_deadline_leaves_the_backlog_in_the_outbox(
 
 def test_shutdown_does_not_wait_for_a_dns_lookup(device: Device, monkeypatch: pytest.MonkeyPatch):
     """The lookup cannot be aborted. It finishes later without touching the closed device."""
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     looks, may_end = threading.Event(), threading.Event()
 
     def look(*_arguments: object, **_options: object) -> None:
@@ -178,7 +178,7 @@ def test_shutdown_does_not_wait_for_a_dns_lookup(device: Device, monkeypatch: py
 def test_error_in_a_round_is_logged_and_the_next_round_runs(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(client, "ERROR_PAUSE_S", 0.01)
+    monkeypatch.setattr(background, "ERROR_PAUSE_S", 0.01)
     sync, faults = device._workers.syncer.sync, [ZeroDivisionError(), OSError()]
 
     def fail_first(**options: object) -> object:
@@ -197,7 +197,7 @@ def test_a_short_disk_outage_is_logged_and_sending_resumes_soon(
 ):
     """Regression: an idle device paused for a minute, and logged nothing."""
     for name, value in (("ERROR_PAUSE_S", 3_600.0), ("IDLE_SYNC_S", 3_600.0), ("POLL_S", 0.02)):
-        monkeypatch.setattr(client, name, value)
+        monkeypatch.setattr(background, name, value)
     syncer, is_idle = device._workers.syncer, threading.Event()
     monkeypatch.setattr(syncer, "pause_left_s", lambda: is_idle.set() or 1.0)
     with device.connected():
@@ -214,7 +214,7 @@ def test_sending_resumes_soon_without_a_new_event(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ):
     for name in ("ERROR_PAUSE_S", "IDLE_SYNC_S"):
-        monkeypatch.setattr(client, name, 3_600.0)
+        monkeypatch.setattr(background, name, 3_600.0)
     sync, faults = device._workers.syncer.sync, [error("a short fault")]
 
     def fail_first(**options: Any) -> object:
@@ -230,7 +230,7 @@ def test_sending_resumes_soon_without_a_new_event(
 
 @pytest.mark.parametrize("error", [OutboxFull, HomeUnusable, NotEnrolled])
 def test_receiving_resumes_soon(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, error: type[Exception]):
-    monkeypatch.setattr(client, "ERROR_PAUSE_S", 3_600.0)
+    monkeypatch.setattr(background, "ERROR_PAUSE_S", 3_600.0)
     receive, faults = Receiver.receive, [error("a short fault")]
 
     def fail_first(*arguments: Any, **options: Any) -> object:
@@ -266,7 +266,7 @@ def test_an_enrolment_ends_the_pauses_of_sending_and_receiving(
 ):
     """Regression: the application waited for up to a minute, although the new credential was on disk."""
     for name, value in (("ERROR_PAUSE_S", 3_600.0), ("IDLE_SYNC_S", 3_600.0), ("POLL_S", 0.02)):
-        monkeypatch.setattr(client, name, value)
+        monkeypatch.setattr(background, name, value)
     monkeypatch.setattr(Backoff, "pause_s", lambda *_: 3_600.0)
     if fault == "old address":
         set_url(device, "http://127.0.0.1:1")
@@ -307,7 +307,7 @@ def test_a_device_is_back_soon_after_a_short_outage(
 
 def test_immediate_empty_claims_cause_no_busy_loop(device: Device, monkeypatch: pytest.MonkeyPatch):
     claims_s, started_s = list[float](), time.monotonic()
-    monkeypatch.setattr(client, "POLL_S", 0.1)
+    monkeypatch.setattr(background, "POLL_S", 0.1)
     monkeypatch.setattr(
         device._workers.receiver, "receive", lambda *_, **__: claims_s.append(time.monotonic()) or ReceiveReport()
     )
@@ -340,7 +340,7 @@ def test_an_enrolment_that_adds_a_project_ends_the_long_poll(
 ):
     """Regression: the new project's first command waited for the end of a poll that did not include the project."""
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(client, "POLL_S", 0.02)
+    monkeypatch.setattr(background, "POLL_S", 0.02)
     plane, polls = service.with_tenant("apollo", "zeus"), list[bytes]()
     plane.enrol(tmp_path / "home", "sensor")
     device, may_end = opened(tmp_path / "home"), threading.Event()
@@ -374,8 +374,8 @@ def test_the_upkeep_gets_no_further_grace_period_on_a_silent_link(
 ):
     """Regression: the receiver, the sender and the upkeep each got a period of their own, one after another."""
     clock = SimpleNamespace(monotonic=time.monotonic, time_ns=time.time_ns)
-    monkeypatch.setattr(client, "time", clock)
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 50.0)
+    monkeypatch.setattr(background, "time", clock)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 50.0)
     monkeypatch.setattr("postseal.device.sync.ROUND_S", 0.0)
 
     def pass_the_period() -> None:
@@ -397,9 +397,9 @@ def test_a_receiver_that_uses_up_its_grace_period_leaves_time_for_the_upload(
 ):
     """Regression: the block aborted the upload as soon as it had given up on a claim."""
     clock, may_upload = SimpleNamespace(monotonic=time.monotonic, time_ns=time.time_ns), threading.Event()
-    monkeypatch.setattr(client, "time", clock)
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 50.0)
-    monkeypatch.setattr(client, "_wake", lambda _: device._store.is_stopping and may_upload.set())
+    monkeypatch.setattr(background, "time", clock)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 50.0)
+    monkeypatch.setattr(background, "wake", lambda _: device._store.is_stopping and may_upload.set())
 
     def hold(request: bytes) -> bytes | None:
         may_upload.wait()
@@ -424,7 +424,7 @@ def test_an_interrupted_shutdown_ends_all_threads(
     device: Device, silent_requests: list[bytes], monkeypatch: pytest.MonkeyPatch, handler: Any
 ):
     """Regression: after Ctrl-C, the sender ran on, and the device stayed in its shutdown."""
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 60.0)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 60.0)
     before = set(threading.enumerate())
 
     def interrupt() -> None:

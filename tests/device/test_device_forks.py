@@ -85,7 +85,7 @@ print(count_open())
 outbox = Device(home).outbox
 outbox.streams()
 fork()
-client._Workers = fork  # Another thread could fork at this point of the constructor.
+client.Workers = fork  # Another thread could fork at this point of the constructor.
 Device(home)
 """
 

@@ -25,6 +25,7 @@ from postseal.device import (
     Command,
     Device,
     Unreachable,
+    background,
     batches,
     claims,
     client,
@@ -32,6 +33,7 @@ from postseal.device import (
     receive,
     sender,
     sync,
+    workers,
 )
 from postseal.device.claims import Claims
 from postseal.device.home import GIVE_WAY_S, FileLock
@@ -152,7 +154,7 @@ def test_a_command_that_a_firewall_refuses_holds_up_only_its_project(
     plane: Plane, home: Path, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch, is_connected: bool
 ):
     monkeypatch.setattr(receive, "BUSY_POLL_S", 0.02)
-    monkeypatch.setattr(client, "MAX_WAIT_S", 0)  # The proxy would wait for the end of an abandoned long poll.
+    monkeypatch.setattr(background, "MAX_WAIT_S", 0)  # The proxy would wait for the end of an abandoned long poll.
     [stuck], handled = plane.deliver("sensor"), list[Command]()
     plane.deliver("sensor", 2, project="zeus")
     [[signature]] = plane.query("SELECT signature FROM payloads WHERE tenant = %s AND delivery = %s", stuck.delivery)
@@ -205,7 +207,7 @@ def test_several_projects_get_commands_over_a_link_with_high_latency(
 ):
     """Regression: every claim of a connected device timed out, because each request took over SHARED_TIMEOUT_S."""
     monkeypatch.setattr(receive, "SHARED_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(background, "MAX_WAIT_S", 0)
     handled = list[Command]()
 
     def delay(connection: socket.socket) -> None:
@@ -233,7 +235,7 @@ def test_a_download_that_hangs_holds_up_only_its_project(
     """After a lost claim, the other projects also waited for the timeout of its repeat."""
     caplog.set_level("INFO", "postseal.device")
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(background, "MAX_WAIT_S", 0)
     for name in ("BUSY_POLL_S", "DOWNLOAD_POLL_S"):
         monkeypatch.setattr(receive, name, 0.02)
     may_end, responses, handled = threading.Event(), list[bytes](), list[str]()
@@ -273,10 +275,10 @@ def test_a_download_that_hangs_holds_up_only_its_project(
 @pytest.fixture
 def brisk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a connected device poll and retry almost without pauses."""
-    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(background, "MAX_WAIT_S", 0)
     monkeypatch.setattr(http, "THROTTLED_REPEATS", 0)
     monkeypatch.setattr(claims, "DOWNLOAD_TRIES", 1)
-    for module, name in [(client, "POLL_S"), (receive, "BUSY_POLL_S"), (receive, "RETRY_PAUSE_S")]:
+    for module, name in [(background, "POLL_S"), (receive, "BUSY_POLL_S"), (receive, "RETRY_PAUSE_S")]:
         monkeypatch.setattr(module, name, 0.02)
 
 
@@ -285,7 +287,7 @@ def test_a_settlement_that_hangs_delays_neither_other_projects_nor_the_shutdown(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     hangs, may_end = threading.Event(), threading.Event()
 
     def hang(request: bytes) -> None:
@@ -386,7 +388,7 @@ def test_a_failed_download_pauses_its_project_for_at_most_a_lease(
     """The pause grew with the download's duration, so commands waited for minutes on a link that had recovered."""
     monkeypatch.setattr(http, "SLOW_UPKEEP_S", 0.0)
     monkeypatch.setattr(http, "UPKEEP_PAUSE_S", 1e6)
-    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(background, "MAX_WAIT_S", 0)
     plane.enrol(tmp_path / "other", "other", *projects)
     device = opened(tmp_path / "other")
 
@@ -409,8 +411,8 @@ def test_hanging_upkeep_delays_neither_events_nor_commands(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: str
 ):
     monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
-    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "MAX_WAIT_S", 0)
     monkeypatch.setattr(sync, "KINDS_INTERVAL_S", 0.0)
     monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0.0)
     device.send("acme.unknown", {}, project="zeus")
@@ -437,7 +439,7 @@ def test_hanging_upkeep_delays_neither_events_nor_commands(
 
 def test_hanging_upkeep_delays_only_the_first_sync(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(client, "SLOW_UPKEEP_S", 0.01)
+    monkeypatch.setattr(workers, "SLOW_UPKEEP_S", 0.01)
     device._workers.upkeep._wait_s, may_end = 0.05, threading.Event()
 
     def hang(request: bytes) -> None:
@@ -455,7 +457,7 @@ def test_hanging_upkeep_delays_only_the_first_sync(plane: Plane, device: Device,
 
 
 def test_leaving_does_not_wait_for_the_rotation_of_another_process(device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     device._store.write("UPDATE device SET rotating = ?", device._keys.generate().keyid)
     with device._home.lock("renewing"), device.connected():
         until(lambda: device._workers.upkeep.thread is not None)
@@ -534,7 +536,7 @@ def test_a_request_that_hangs_delays_no_other_project(
 ):
     """The other project's events appear while the requests hang, and one of its own requests is lost."""
     monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     monkeypatch.setattr(sync, "POLL_S", 0.02)
     hanging, may_end, losses = set[str](), threading.Event(), [b""]
 
@@ -851,7 +853,7 @@ def test_receive_gives_up_a_lost_claim_once_its_upload_has_ended(
 def test_an_interrupted_receive_ends_its_upload(
     device: Device, hanging_upload: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
     with pytest.raises(KeyboardInterrupt):
         device.receive(Mock(side_effect=[None, KeyboardInterrupt]))
     assert (hanging_upload.has_ended, FileLock(device._home.root / "syncing").is_held()) == (False, False)
@@ -888,7 +890,7 @@ def test_a_connection_can_be_entered_again(plane: Plane, device: Device):
 
 WITHOUT_DESCRIPTORS = f"""
 import resource
-from postseal.device import DeviceError
+from postseal.device import background, workers, DeviceError
 device = Device(home)
 resource.setrlimit({resource.RLIMIT_NOFILE}, (3, 3))
 try:

@@ -20,8 +20,8 @@ from postseal.device import (
     Command,
     Device,
     Unreachable,
+    background,
     claims,
-    client,
     http,
     receive,
     responses,
@@ -50,8 +50,8 @@ UNAVAILABLE = answer("503 X", problem("unavailable", retryable=True))
 def test_a_download_that_cannot_connect_costs_no_attempt_and_delays_no_shutdown(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, fault: str
 ):
-    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
     monkeypatch.setattr(receive, "RETRY_PAUSE_S", 0.0)
     has_failed, may_end, losses = threading.Event(), threading.Event(), [b""]
     open_socket = Connection._open_socket
@@ -228,10 +228,10 @@ def test_a_brief_fault_during_the_download_of_a_lost_claim_costs_no_attempt(plan
 @pytest.fixture
 def brisk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a connected device poll and retry almost without pauses."""
-    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(background, "MAX_WAIT_S", 0)
     monkeypatch.setattr(http, "THROTTLED_REPEATS", 0)
     monkeypatch.setattr(claims, "DOWNLOAD_TRIES", 1)
-    for module, name in [(client, "POLL_S"), (receive, "BUSY_POLL_S"), (receive, "RETRY_PAUSE_S")]:
+    for module, name in [(background, "POLL_S"), (receive, "BUSY_POLL_S"), (receive, "RETRY_PAUSE_S")]:
         monkeypatch.setattr(module, name, 0.02)
 
 

@@ -15,7 +15,7 @@ from plane import PROJECT, Opened, Plane, running_plane, send, set_url
 from postseal.database.pool import Database, Part
 from postseal.delivery.commands import OneCommand, show_command
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
-from postseal.device import Device, Reject, client, report, system
+from postseal.device import Device, Reject, background, report, system
 from postseal.errors import AdminError, DeviceError
 from postseal.fleet import health
 from postseal.fleet.health import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
@@ -196,8 +196,8 @@ def test_only_new_problems_are_reported_early(plane: Plane, device: Device, monk
 
 
 def test_an_idle_device_keeps_reporting(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(client, "IDLE_SYNC_S", 0.05)
-    monkeypatch.setattr(client, "POLL_S", 0.05)
+    monkeypatch.setattr(background, "IDLE_SYNC_S", 0.05)
+    monkeypatch.setattr(background, "POLL_S", 0.05)
     with device.connected():
         until(lambda: shown(plane).reported_at_ms is not None)
         first_ms = shown(plane).reported_at_ms

@@ -18,7 +18,7 @@ from plane import PROJECT, Opened, Plane, require_once, running_plane, send, set
 from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.device import Command, Device, DeviceError, batches, client, http, outbox, sender, sync
+from postseal.device import Command, Device, DeviceError, background, batches, http, outbox, sender, sync
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import FileLock, Home
@@ -139,7 +139,7 @@ def test_idle_devices_recover_from_a_restore(
         with pytest.raises(Unreachable):
             resends.receive(print)
         monkeypatch.setattr(sync, "RECHECK_INTERVAL_S", 0.0)
-        monkeypatch.setattr(client, "IDLE_SYNC_S", 3_600.0)
+        monkeypatch.setattr(background, "IDLE_SYNC_S", 3_600.0)
         with running(older):
             plane = replace(plane, access=older)
             reports.sync()

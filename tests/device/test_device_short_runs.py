@@ -14,7 +14,7 @@ from hostile import answer, between, forward, listening, problem
 from plane import Opened, Plane, set_url
 
 from postseal.cli import own_device
-from postseal.device import Command, Device, Unreachable, claims, client
+from postseal.device import Command, Device, Unreachable, background, claims, client
 from postseal.device.commands import Handler
 from until import WAIT_LIMIT_S, until
 
@@ -46,8 +46,8 @@ def test_a_block_that_ends_during_its_first_claim_runs_the_command(
     plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: each block aborted the claim, so the command lost an attempt in every run and never ran."""
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.0)
-    monkeypatch.setattr(client, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.0)
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", WAIT_LIMIT_S)
     is_leased, handled = threading.Event(), list[Command]()
 
     def delay(request: bytes) -> bytes:
@@ -69,7 +69,7 @@ def test_an_exception_or_a_signal_starts_no_further_command(
     plane: Plane, device: Device, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, cause: type[BaseException] | int
 ):
     """Regression: the block waited for its first claim, started the handler and then waited for that too."""
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
     is_leased, handled, on_signal = threading.Event(), list[Command](), Mock()
 
     def delay(request: bytes) -> bytes:
@@ -100,8 +100,8 @@ def test_an_exception_does_not_wait_for_a_slow_first_claim(
     device: Device, proxy: Proxy, may_end: threading.Event, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
-    monkeypatch.setattr(client, "FIRST_CLAIM_WAIT_S", 3_600.0)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", 3_600.0)
     held = list[bytes]()
     proxy(lambda request: held.append(request) or (may_end.wait() and b"") if b"/claim" in request else None)
     with suppress(KeyboardInterrupt), device.connected(print):
@@ -113,7 +113,7 @@ def test_an_exception_does_not_wait_for_a_slow_first_claim(
 def test_empty_blocks_work_off_a_queue_without_losing_attempts(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
     plane.deliver("sensor", 3, attempt_limit=1)
     for _ in range(3):
         plane.make_due()
@@ -139,8 +139,8 @@ def test_a_block_that_cannot_wait_for_its_first_claim_says_so(
 ):
     """Only a service that responds extends the wait."""
     monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
-    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
-    monkeypatch.setattr(client, "FIRST_CLAIM_WAIT_S", 3_600.0 if path == b"/v1/" else 0.0)
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", 3_600.0 if path == b"/v1/" else 0.0)
     held = list[bytes]()
     proxy(lambda request: held.append(request) or (may_end.wait() and b"") if path in request else None)
     with device.connected(print):
@@ -151,7 +151,7 @@ def test_a_block_that_cannot_wait_for_its_first_claim_says_so(
 @pytest.mark.parametrize("state", ["idle", "offline", "another process receives"])
 def test_a_block_without_commands_ends_at_once(device: Device, monkeypatch: pytest.MonkeyPatch, state: str):
     for name in ("SHUTDOWN_GRACE_S", "FIRST_CLAIM_WAIT_S"):
-        monkeypatch.setattr(client, name, 3_600.0)
+        monkeypatch.setattr(background, name, 3_600.0)
     monkeypatch.setattr("postseal.device.home.LOCK_TIMEOUT_S", 3_600.0)
     if state == "offline":
         set_url(device, "http://127.0.0.1:1")

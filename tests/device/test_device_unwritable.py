@@ -411,7 +411,7 @@ def test_a_full_disk_does_not_hide_a_settlement_that_keeps_failing(
     if in_own_namespace(f"{__file__}::test_a_full_disk_does_not_hide_a_settlement_that_keeps_failing"):
         return
     caplog.set_level("INFO", "postseal.device")
-    monkeypatch.setattr("postseal.device.client.MAX_WAIT_S", 0)
+    monkeypatch.setattr("postseal.device.background.MAX_WAIT_S", 0)
     monkeypatch.setattr("postseal.device.receive.RETRY_PAUSE_S", 0.0)
     lost = list[bytes]()
     firewall = between(plane.url, lambda request: lost.append(request) or b"" if b"/settle" in request else None)

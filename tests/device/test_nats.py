@@ -450,7 +450,7 @@ async def test_leaving_connected_ends_the_wait_for_a_verdict(
     device: Device, client: Client, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 3600)
-    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 0)
+    monkeypatch.setattr("postseal.device.background.SHUTDOWN_GRACE_S", 0)
     device._workers.syncer._idle[-1]._service_key = ServiceKey(bytes(32)).public  # The service cannot answer.
     device._workers.syncer._idle[-1]._subject = ACME
     published = await client.subscribe(ACME)
@@ -466,7 +466,7 @@ async def test_a_short_job_does_not_wait_for_a_silent_broker(
 ):
     """Regression: each run ended before the device fell back to HTTP."""
     monkeypatch.setattr(connections, "CONNECT_TIMEOUT_S", 2 * WAIT_LIMIT_S)
-    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
+    monkeypatch.setattr("postseal.device.background.SHUTDOWN_GRACE_S", WAIT_LIMIT_S)
     monkeypatch.setattr(device_nats, "STOPPING_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         device = opened(home, nats=f"nats://127.0.0.1:{silent.getsockname()[1]}")

@@ -1,4 +1,4 @@
-"""`Device`, the API for applications, with its background threads and its status."""
+"""`Device`, the API for applications, with its status."""
 
 import codecs
 import math
@@ -16,42 +16,30 @@ from weakref import finalize
 
 import msgspec
 
-from postseal import tracing
-from postseal.device import system
+from postseal.device import background, system
 from postseal.device.claims import MAX_WAIT_S
-from postseal.device.commands import Command, Handlers, dispatch
+from postseal.device.commands import Handlers
 from postseal.device.events import Event, Sent
 from postseal.device.handling import check_handlers
 from postseal.device.home import UPKEEP_SUBJECTS, Condition, FileLock, Home, IdentityChanged, file_error
-from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient
-from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
-from postseal.device.logs import get_logger
+from postseal.device.http import NEW_CODE, Backoff
+from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, read_identity
 from postseal.device.outbox import MAX_PENDING, Outbox, Stream
-from postseal.device.receive import Receiver, ReceiveReport
+from postseal.device.receive import ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
-from postseal.device.report import Reporter, read_version
-from postseal.device.responses import MAX_RETRY_AFTER_S
+from postseal.device.report import read_version
 from postseal.device.results import Results
 from postseal.device.sender import BLOCKED, SyncReport, rejected_condition
 from postseal.device.store import RESERVE_BYTES, Store
-from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
-from postseal.device.trust import TrustedKeys
+from postseal.device.workers import Workers
 from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 from postseal.private_files import close_to_group
 
-POLL_S: Final = 1.0  # How often a connected device looks for events from other processes.
-IDLE_SYNC_S: Final = 60.0
-ERROR_PAUSE_S: Final = 60.0  # The longest pause after an error that may need a person.
-DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
-SHUTDOWN_GRACE_S: Final = 3.0
-FIRST_CLAIM_WAIT_S: Final = 15.0  # If the service responds, a block may last this long for its first commands.
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
 UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `receive` uploads.
 MAX_CLAIM_SHARE: Final = 0.25  # The share of the time that these claims may take, because the link may be slow.
 MAX_UPLOADS: Final = 3  # Per `receive`. Commands can arrive during each upload, and the call must end.
-MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
-UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
 INTERRUPTED_ADVICE: Final = (
     "The next sync sends them. If this persists, call `sync()` or run `postseal device sync`, and allow it two minutes."
@@ -70,101 +58,6 @@ class Status:
     streams: Sequence[Stream]
     rejected: int
     conditions: Sequence[Condition]
-
-
-class _NestedStop(threading.Event):
-    """Also counts as set once `outer` is set. Only its own `set` ends a `wait` early."""
-
-    def __init__(self, outer: threading.Event) -> None:
-        super().__init__()
-        self._outer = outer
-
-    def is_set(self) -> bool:
-        return super().is_set() or self._outer.is_set()
-
-
-class _Workers:
-    """The connections of one identity, and all objects that use them. A change of identity replaces the whole set."""
-
-    def __init__(
-        self, home: Home, store: Store, keys: KeyStore, outbox: Outbox, results: Results, nats: str | None
-    ) -> None:
-        identity = None
-        with suppress(DeviceError):  # The first request reports it.
-            identity = read_identity(store)
-        self.session = session = StoredSession(store, keys, identity)
-        connect = partial(HttpClient, session)
-        if nats:
-            from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
-
-            connect = partial(NatsClient, session, nats, lambda: store.is_stopping)
-        # Sending, receiving and upkeep have their own connections, so that none of them delays another.
-        self.syncer = Syncer(home, store, keys, outbox, connect)
-        self.down, http = HttpClient(session), HttpClient(session)
-        self.receiver = Receiver(home, store, outbox, self.down, Renewer(home, store, keys, self.down), results)
-        self.down.on_data = self.receiver.show_progress
-        self.upkeep, self.renewer = _Upkeep(http), Renewer(home, store, keys, http)
-        self._reporter = Reporter(home, store, outbox, http, self.renewer)
-        self._conditions, self._trusted = home.conditions, TrustedKeys(store, http, home.conditions)
-        # The upkeep fetches built-in commands itself, because many applications never receive.
-        self._built_ins = Receiver(home, store, outbox, http, self.renewer, results)
-
-    def close(self) -> None:
-        for resource in (self.syncer, self.receiver, self.down, self.upkeep.http):
-            resource.close()
-
-    def sync(self, retry_for_s: float, stop: threading.Event, needed: set[str] | None, *, waits: bool) -> SyncReport:
-        """Send the events, and start the upkeep. With `waits`, also wait for the upkeep.
-
-        Every step runs even if another fails. Each step limits its own rate, which also bounds the cost of an outage.
-        """
-        syncer, upkeep = self.syncer, self.upkeep
-        upkeep.has_found_work = False
-        steps = [
-            partial(self.renewer.renew_if_due, stop),
-            partial(syncer.retry_known_kinds, upkeep.http, stop),
-            partial(self._report, stop),
-            partial(self._check_streams, stop),
-        ]
-        start_upkeep = partial(upkeep.start, steps, stop)
-        stop_sending, follower = stop, None
-        if waits:
-            stop_sending = _NestedStop(stop)  # The upkeep outlasts a sync that ends early.
-            if needed is None:
-                follower = syncer.follow_events(retry_for_s, stop_sending)
-            else:
-                follower = syncer.follow_results(needed, stop_sending)
-        try:
-            with tracing.span("sync", "CLIENT"):
-                result = syncer.sync(
-                    retry_for_s=retry_for_s, stop=stop_sending, upkeep=start_upkeep, needed=needed, follower=follower
-                )
-                tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
-        except NotEnrolled:
-            raise
-        except DeviceError:
-            start_upkeep(waits=waits)
-            raise
-        start_upkeep(waits=waits)
-        return result
-
-    def _check_streams(self, stop: threading.Event) -> bool:
-        failed_s = max(each.failed_s for each in (self.syncer, self.down, self.upkeep.http))
-        return self.syncer.check_streams(self.upkeep.http, failed_s, stop)
-
-    def _report(self, stop: threading.Event) -> bool:
-        """Send a report if one is due. Return whether its response led to a built-in command.
-
-        The response describes only the first command of each project, so each further command needs another report.
-        """
-        for count in range(MAX_BUILT_INS):
-            receipt = self._reporter.send_if_due(stop)
-            if receipt:  # A device that only sends must also follow rotations and revocations.
-                with suppress(DeviceError), self._conditions.watch("refreshing keys", stop):
-                    self._trusted.follow(receipt.keyset_version)
-            if not (receipt and receipt.should_claim and self._built_ins.receive_built_in(receipt.skip, stop)):
-                return count > 0
-        return True
 
 
 class Device:
@@ -192,7 +85,7 @@ class Device:
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
         self.outbox = Outbox(store, keys, max_pending=max_pending)
         finalize(self.outbox, store.disconnect_if_idle)  # The application may drop the device without closing it.
-        self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
+        self._results = Results(self._home, self.outbox, partial(background.wake, self._wakeup))
         self._nats = nats or os.environ.get("POSTSEAL_DEVICE_NATS")
         try:
             self._workers = self._create_workers()
@@ -211,10 +104,10 @@ class Device:
         self._workers.close()
         self._store.close()
 
-    def _create_workers(self) -> _Workers:
-        return _Workers(self._home, self._store, self._keys, self.outbox, self._results, self._nats)
+    def _create_workers(self) -> Workers:
+        return Workers(self._home, self._store, self._keys, self.outbox, self._results, self._nats)
 
-    def _with_workers(self, action: Callable[[_Workers], T]) -> T:
+    def _with_workers(self, action: Callable[[Workers], T]) -> T:
         """Run `action` as the device that the home holds now. It starts again if the identity changes meanwhile."""
         while True:
             with suppress(DeviceError):  # The action reports it.
@@ -252,7 +145,7 @@ class Device:
         with suppress(DeviceError):  # The events are stored.
             if conditions.get("outbox") and not self.outbox.is_full():
                 conditions.clear("outbox")
-        _wake(self._wakeup)
+        background.wake(self._wakeup)
         return sent
 
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
@@ -382,7 +275,7 @@ class Device:
                 try:
                     self._receive(handler, wait_s=0, stop=has_ended, report=report)
                 except DeviceError as error:
-                    pause_s += _pause_after(error, backoff, 1)
+                    pause_s += background.pause_after(error, backoff, 1)
                 else:
                     claim_s, backoff = time.monotonic() - started_s, Backoff()
                     may_be_aborted = has_ended.is_set() and report.claimed == claimed
@@ -390,8 +283,8 @@ class Device:
                     pause_s = 0 if report.claimed > claimed else max(pause_s, claim_s / MAX_CLAIM_SHARE - claim_s)
         except BaseException:
             stop.set()
-            if thread:
-                thread.join(SHUTDOWN_GRACE_S)  # The sync ends at once, but its thread may still wait for the upkeep.
+            if thread:  # The sync ends at once, but its thread may still wait for the upkeep.
+                thread.join(background.SHUTDOWN_GRACE_S)
             raise
         if errors:
             raise errors[0]
@@ -409,21 +302,21 @@ class Device:
             load_lazy_modules()  # A child that is forked during a thread's import deadlocks on it.
         except OSError as error:
             raise file_error(self._home.root, "read", error) from None
-        return _Connection(partial(self._connect, handler))
+        return background.ConnectedBlock(partial(self._connect, handler))
 
     def _connect(self, handler: Handlers | None) -> Callable[[bool], None]:
         """Start the threads, and return the function that ends them."""
-        background = _Background(self._wakeup, self._store, lambda: self._workers, self._report_interruption)
+        threads = background.Background(self._wakeup, self._store, lambda: self._workers, self._report_interruption)
         if handler is None or FileLock(self._home.root / "receiving").is_held():
-            background.served.set()
-        background.sender = background.start(partial(background.send, self._sync, self.outbox))
+            threads.served.set()
+        threads.sender = threads.start(partial(threads.send, self._sync, self.outbox))
         if handler is not None:
             try:
-                background.receiver = background.start(partial(background.receive, self._receive, handler))
+                threads.receiver = threads.start(partial(threads.receive, self._receive, handler))
             except Unreachable:
-                background.stop(has_raised=True)
+                threads.stop(has_raised=True)
                 raise
-        return background.stop
+        return threads.stop
 
     def _report_interruption(self) -> None:
         """Report an aborted sync. A short job may always end before a timeout shows the cause."""
@@ -475,246 +368,6 @@ def load_lazy_modules() -> None:
     read_version()
     for encoding in ("ascii", "idna", "utf-8-sig"):
         codecs.lookup(encoding)
-
-
-def _wake(wakeup: threading.Lock) -> None:
-    with suppress(RuntimeError):  # It is released already.
-        wakeup.release()
-
-
-def _join(
-    thread: threading.Thread | None,
-    http: Callable[[], HttpClient],
-    until_s: float,
-    on_late: Callable[[], None] = lambda: None,
-) -> None:
-    while thread and thread.is_alive():
-        if is_late := time.monotonic() > until_s:
-            on_late()
-            if http().connection.is_connecting:
-                break  # Connecting cannot be aborted. The thread exits by itself afterwards.
-        http().abort(only_long_poll=not is_late)
-        thread.join(0.05)
-
-
-class _Connection:
-    """Starts new threads each time that it is entered."""
-
-    def __init__(self, connect: Callable[[], Callable[[bool], None]]) -> None:
-        self._connect, self._disconnects = connect, list[Callable[[bool], None]]()
-
-    def __enter__(self) -> None:
-        self._disconnects.append(self._connect())
-
-    def __exit__(self, error_type: object = None, *_: object) -> None:
-        self._disconnects.pop()(error_type is not None)
-
-
-class _Upkeep:
-    """Runs optional requests in a thread and on a connection of their own. A step returns whether a sync is needed."""
-
-    def __init__(self, http: HttpClient) -> None:
-        self.http, self.has_found_work = http, False
-        self.thread: threading.Thread | None = None
-        self._wait_s = UPKEEP_WAIT_S
-
-    def start(self, steps: Sequence[Callable[[], object]], stop: threading.Event, *, waits: bool = False) -> None:
-        """Run the steps unless earlier steps still run. Set `waits` if the process may exit after the call."""
-        if waits:
-            self._wait()
-        if not (self.thread and self.thread.is_alive()):
-            with suppress(Unreachable):  # Sending needs threads too, and reports this.
-                self.thread = start_timer(0, self._run, steps, stop)
-        if waits:
-            self._wait()
-
-    def _wait(self) -> None:
-        started_s = time.monotonic()
-        if self.thread:
-            self.thread.join(self._wait_s)
-        if time.monotonic() - started_s > SLOW_UPKEEP_S:
-            self._wait_s = 0.0  # If the process calls again, it is long-lived, so its events need not wait again.
-
-    def _run(self, steps: Sequence[Callable[[], object]], stop: threading.Event) -> None:
-        for step in steps:
-            try:
-                if not stop.is_set() and step():
-                    self.has_found_work = True
-            except IdentityChanged:
-                return
-            except Exception as error:  # noqa: BLE001 - the other steps must run
-                _log_internal(error)
-
-
-class _Background:
-    """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
-
-    sender: threading.Thread
-    receiver: threading.Thread | None = None
-
-    def __init__(
-        self, wakeup: threading.Lock, store: Store, workers: Callable[[], _Workers], on_abort: Callable[[], None]
-    ) -> None:
-        self._wakeup, self._store, self._workers, self._on_abort = wakeup, store, workers, on_abort
-        self._started_s, self._disk_backoff = time.monotonic(), Backoff()
-        self._sending_keyid: str | None = None  # The key at the start of the latest sync.
-        self._has_backlog = True  # No claim was empty yet.
-        self.served = threading.Event()  # The first claim has started a handler, or has ended without one.
-        self.draining = threading.Event()  # Start no new work.
-        self.flushing = threading.Event()  # No handler is running, so no more results follow.
-        self.aborting = threading.Event()  # Abandon the work in flight.
-
-    def start(self, step: Callable[[], bool]) -> threading.Thread:
-        thread = start_timer(0, self._run, step)
-        thread.name = "postseal"
-        return thread
-
-    def stop(self, has_raised: bool) -> None:
-        """End the receiver, then the sender, then the upkeep."""
-        active_s = time.monotonic()
-        if has_raised:  # A command that still arrives is released, and keeps its attempt.
-            self.draining.set()
-        try:
-            self._store.is_stopping = True
-            active_s = self._stop_receiver(has_raised, active_s)
-            self.flushing.set()
-            _wake(self._wakeup)
-            self.sender.join(SHUTDOWN_GRACE_S)  # A link that was too slow for the receiver may still carry the events.
-            if self.sender.is_alive():
-                self.aborting.set()
-                self.sender.join()
-                self._on_abort()
-            upkeep = self._workers().upkeep
-            _join(upkeep.thread, lambda: upkeep.http, self._find_deadline_s(active_s), self.aborting.set)
-        except BaseException:  # After Ctrl-C, the threads end by themselves.
-            for event in (self.draining, self.flushing, self.aborting):
-                event.set()
-            self._workers().receiver.abort_downloads()
-            for http in (self._workers().down, self._workers().upkeep.http):
-                http.abort()
-            raise
-        finally:
-            self._store.is_stopping = False
-
-    def _stop_receiver(self, has_raised: bool, active_s: float) -> float:
-        """Return the end of the last handler, or else `active_s`."""
-
-        def limit_s() -> float:
-            has_response = workers().session.last_response.at_s > self._started_s
-            return self._started_s + FIRST_CLAIM_WAIT_S if has_response and not has_raised else self._started_s
-
-        thread, workers, until_s = self.receiver, self._workers, active_s + SHUTDOWN_GRACE_S
-        while thread and thread.is_alive() and not self.served.wait(0.05):
-            if time.monotonic() > max(until_s, limit_s()):
-                workers().receiver.report_interruption("a `connected()` block ended")
-                break
-        self.draining.set()
-        workers().receiver.abort_downloads()
-        while thread and thread.is_alive() and workers().receiver.is_handling:
-            thread.join(0.05)
-            active_s = time.monotonic()
-        if self.served.is_set():  # The commands must still be settled.
-            until_s = max(self._find_deadline_s(active_s), limit_s())
-        _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s)
-        return active_s
-
-    def _find_deadline_s(self, active_s: float) -> float:
-        """On a silent link, the receiver and the upkeep share one grace period."""
-        return max(active_s, self._workers().session.last_response.at_s) + SHUTDOWN_GRACE_S
-
-    def _read_keyid(self) -> str | None:
-        """A new key shows an enrolment. The credential does not: the session switches it after each refusal."""
-        with suppress(Exception):  # The step reports it.
-            return read_identity(self._store).keyid
-        return None
-
-    def _run(self, step: Callable[[], bool]) -> None:
-        backoff, failures, has_work = Backoff(), 0, True
-        while not self.aborting.is_set() and (has_work or not self.draining.is_set()):
-            keyid = self._read_keyid()
-            try:
-                has_work = step()
-                backoff, failures = Backoff(), 0
-            except BaseException as error:  # noqa: BLE001 - a dead thread would go unnoticed
-                if self.draining.is_set():
-                    return
-                has_work, failures = False, failures + 1
-                until_s = time.monotonic() + _pause_after(error, backoff, failures)
-                while (left_s := until_s - time.monotonic()) > 0 and not self.draining.wait(min(left_s, POLL_S)):
-                    if self._read_keyid() not in (keyid, None):
-                        backoff, failures = Backoff(), 0
-                        break
-
-    def send(self, sync: Callable[[float, threading.Event], object], outbox: Outbox) -> bool:
-        newest, is_unwritable, may_retry, is_last = 0, False, False, self.flushing.is_set()
-        with suppress(DeviceError):  # The sync reports it.
-            newest = outbox.newest_number()
-        keyid = self._read_keyid() or self._sending_keyid
-        if self._sending_keyid not in (keyid, None):
-            self._workers().syncer.end_pauses()
-            self._workers().down.abort(only_long_poll=True)  # The poll lacks any project that an enrolment has added.
-        self._sending_keyid = keyid
-
-        def has_work() -> bool:  # A new event shows that the disk is writable again.
-            with suppress(DeviceError):
-                return outbox.newest_number() != newest if is_unwritable else self._workers().syncer.has_due()
-            return not is_unwritable  # A sync must report the error.
-
-        try:
-            sync(0.0, self.aborting)
-        except Unreachable as error:
-            if is_last or error.code == "no_thread":
-                raise
-            may_retry = not error.retry_after_s  # Each project has its own pause, which must not delay the others.
-        except (OutboxFull, HomeUnusable):
-            is_unwritable = True
-        self._disk_backoff = self._disk_backoff if is_unwritable else Backoff()
-        until_s = time.monotonic() + (self._disk_backoff.pause_s(None) if is_unwritable else IDLE_SYNC_S)
-        while not (self.flushing.is_set() or has_work() or time.monotonic() > until_s):
-            if self._read_keyid() not in (keyid, None):
-                break
-            self._wakeup.acquire(
-                timeout=POLL_S if is_unwritable else min(POLL_S, self._workers().syncer.pause_left_s())
-            )
-        if may_retry and self.flushing.is_set():
-            self._workers().syncer.end_pauses()  # Try once more at shutdown.
-        return not self.flushing.is_set() or has_work()
-
-    def receive(self, receive: Callable[..., ReceiveReport], handler: Handlers) -> bool:
-        def handle(command: Command) -> object:
-            self.served.set()
-            try:
-                return dispatch(handler, command)
-            except Exception:
-                raise
-            except BaseException as error:  # SystemExit would end only this thread, not the program.
-                raise RuntimeError(f"the handler raised {type(error).__name__}") from error
-
-        # A shutdown aborts a long poll at once, and a command in its response loses an attempt.
-        started_s, had_backlog = time.monotonic(), self._has_backlog
-        try:
-            report = receive(handle, wait_s=0 if had_backlog else MAX_WAIT_S, stop=self.draining, in_threads=True)
-        except Unreachable as error:
-            self._workers().receiver.show_progress(min(error.retry_after_s or 0, MAX_RETRY_AFTER_S))
-            raise
-        finally:
-            self.served.set()
-        self._has_backlog &= report.claimed > 0
-        if not (had_backlog or report.claimed):
-            self.draining.wait(started_s + POLL_S - time.monotonic())  # A busy service ends long polls immediately.
-        return False
-
-
-def _pause_after(error: BaseException, backoff: Backoff, failures: int) -> float:
-    if isinstance(error, Unreachable):
-        return backoff.pause_s(error.retry_after_s)
-    _log_internal(error)
-    return min(failures * backoff.pause_s(None), DISK_PAUSE_S if isinstance(error, OutboxFull) else ERROR_PAUSE_S)
-
-
-def _log_internal(error: BaseException) -> None:
-    if not isinstance(error, DeviceError):  # A DeviceError was already logged as a condition.
-        get_logger("postseal.device").error("internal error in postseal", exc_info=error)
 
 
 def _status_from_snapshot(home: Home, failure: DeviceError) -> Status:

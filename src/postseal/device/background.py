@@ -1,0 +1,231 @@
+"""The threads of a `connected()` block: they send and receive until the block ends, and then stop in order."""
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from postseal.device.claims import MAX_WAIT_S
+from postseal.device.commands import Command, Handlers, dispatch
+from postseal.device.http import Backoff, HttpClient
+from postseal.device.identity import read_identity
+from postseal.device.outbox import Outbox
+from postseal.device.receive import ReceiveReport
+from postseal.device.responses import MAX_RETRY_AFTER_S
+from postseal.device.store import Store
+from postseal.device.system import start_timer
+from postseal.device.workers import Workers, log_internal
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Unreachable
+
+POLL_S: Final = 1.0  # How often a connected device looks for events from other processes.
+IDLE_SYNC_S: Final = 60.0
+ERROR_PAUSE_S: Final = 60.0  # The longest pause after an error that may need a person.
+DISK_PAUSE_S: Final = 5.0  # The longest pause while the disk is full.
+SHUTDOWN_GRACE_S: Final = 3.0
+FIRST_CLAIM_WAIT_S: Final = 15.0  # If the service responds, a block may last this long for its first commands.
+
+
+class ConnectedBlock:
+    """Starts new threads each time that it is entered."""
+
+    def __init__(self, connect: Callable[[], Callable[[bool], None]]) -> None:
+        self._connect, self._disconnects = connect, list[Callable[[bool], None]]()
+
+    def __enter__(self) -> None:
+        self._disconnects.append(self._connect())
+
+    def __exit__(self, error_type: object = None, *_: object) -> None:
+        self._disconnects.pop()(error_type is not None)
+
+
+class Background:
+    """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
+
+    sender: threading.Thread
+    receiver: threading.Thread | None = None
+
+    def __init__(
+        self, wakeup: threading.Lock, store: Store, workers: Callable[[], Workers], on_abort: Callable[[], None]
+    ) -> None:
+        self._wakeup, self._store, self._workers, self._on_abort = wakeup, store, workers, on_abort
+        self._started_s, self._disk_backoff = time.monotonic(), Backoff()
+        self._sending_keyid: str | None = None  # The key at the start of the latest sync.
+        self._has_backlog = True  # No claim was empty yet.
+        self.served = threading.Event()  # The first claim has started a handler, or has ended without one.
+        self.draining = threading.Event()  # Start no new work.
+        self.flushing = threading.Event()  # No handler is running, so no more results follow.
+        self.aborting = threading.Event()  # Abandon the work in flight.
+
+    def start(self, step: Callable[[], bool]) -> threading.Thread:
+        """Repeat the step in a new thread. Raises Unreachable."""
+        thread = start_timer(0, self._run, step)
+        thread.name = "postseal"
+        return thread
+
+    def stop(self, has_raised: bool) -> None:
+        """End the receiver, then the sender, then the upkeep."""
+        active_s = time.monotonic()
+        if has_raised:  # A command that still arrives is released, and keeps its attempt.
+            self.draining.set()
+        try:
+            self._store.is_stopping = True
+            active_s = self._stop_receiver(has_raised, active_s)
+            self.flushing.set()
+            wake(self._wakeup)
+            self.sender.join(SHUTDOWN_GRACE_S)  # A link that was too slow for the receiver may still carry the events.
+            if self.sender.is_alive():
+                self.aborting.set()
+                self.sender.join()
+                self._on_abort()
+            upkeep = self._workers().upkeep
+            _join(upkeep.thread, lambda: upkeep.http, self._find_deadline_s(active_s), self.aborting.set)
+        except BaseException:  # After Ctrl-C, the threads end by themselves.
+            for event in (self.draining, self.flushing, self.aborting):
+                event.set()
+            self._workers().receiver.abort_downloads()
+            for http in (self._workers().down, self._workers().upkeep.http):
+                http.abort()
+            raise
+        finally:
+            self._store.is_stopping = False
+
+    def _stop_receiver(self, has_raised: bool, active_s: float) -> float:
+        """Return the end of the last handler, or else `active_s`."""
+
+        def limit_s() -> float:
+            has_response = workers().session.last_response.at_s > self._started_s
+            return self._started_s + FIRST_CLAIM_WAIT_S if has_response and not has_raised else self._started_s
+
+        thread, workers, until_s = self.receiver, self._workers, active_s + SHUTDOWN_GRACE_S
+        while thread and thread.is_alive() and not self.served.wait(0.05):
+            if time.monotonic() > max(until_s, limit_s()):
+                workers().receiver.report_interruption("a `connected()` block ended")
+                break
+        self.draining.set()
+        workers().receiver.abort_downloads()
+        while thread and thread.is_alive() and workers().receiver.is_handling:
+            thread.join(0.05)
+            active_s = time.monotonic()
+        if self.served.is_set():  # The commands must still be settled.
+            until_s = max(self._find_deadline_s(active_s), limit_s())
+        _join(thread, lambda: workers().receiver.find_connection() or workers().down, until_s)
+        return active_s
+
+    def _find_deadline_s(self, active_s: float) -> float:
+        """On a silent link, the receiver and the upkeep share one grace period."""
+        return max(active_s, self._workers().session.last_response.at_s) + SHUTDOWN_GRACE_S
+
+    def _read_keyid(self) -> str | None:
+        """A new key shows an enrolment. The credential does not: the session switches it after each refusal."""
+        with suppress(Exception):  # The step reports it.
+            return read_identity(self._store).keyid
+        return None
+
+    def _run(self, step: Callable[[], bool]) -> None:
+        backoff, failures, has_work = Backoff(), 0, True
+        while not self.aborting.is_set() and (has_work or not self.draining.is_set()):
+            keyid = self._read_keyid()
+            try:
+                has_work = step()
+                backoff, failures = Backoff(), 0
+            except BaseException as error:  # noqa: BLE001 - a dead thread would go unnoticed
+                if self.draining.is_set():
+                    return
+                has_work, failures = False, failures + 1
+                until_s = time.monotonic() + pause_after(error, backoff, failures)
+                while (left_s := until_s - time.monotonic()) > 0 and not self.draining.wait(min(left_s, POLL_S)):
+                    if self._read_keyid() not in (keyid, None):
+                        backoff, failures = Backoff(), 0
+                        break
+
+    def send(self, sync: Callable[[float, threading.Event], object], outbox: Outbox) -> bool:
+        """Sync once, then wait for new work."""
+        newest, is_unwritable, may_retry, is_last = 0, False, False, self.flushing.is_set()
+        with suppress(DeviceError):  # The sync reports it.
+            newest = outbox.newest_number()
+        keyid = self._read_keyid() or self._sending_keyid
+        if self._sending_keyid not in (keyid, None):
+            self._workers().syncer.end_pauses()
+            self._workers().down.abort(only_long_poll=True)  # The poll lacks any project that an enrolment has added.
+        self._sending_keyid = keyid
+
+        def has_work() -> bool:  # A new event shows that the disk is writable again.
+            with suppress(DeviceError):
+                return outbox.newest_number() != newest if is_unwritable else self._workers().syncer.has_due()
+            return not is_unwritable  # A sync must report the error.
+
+        try:
+            sync(0.0, self.aborting)
+        except Unreachable as error:
+            if is_last or error.code == "no_thread":
+                raise
+            may_retry = not error.retry_after_s  # Each project has its own pause, which must not delay the others.
+        except (OutboxFull, HomeUnusable):
+            is_unwritable = True
+        self._disk_backoff = self._disk_backoff if is_unwritable else Backoff()
+        until_s = time.monotonic() + (self._disk_backoff.pause_s(None) if is_unwritable else IDLE_SYNC_S)
+        while not (self.flushing.is_set() or has_work() or time.monotonic() > until_s):
+            if self._read_keyid() not in (keyid, None):
+                break
+            self._wakeup.acquire(
+                timeout=POLL_S if is_unwritable else min(POLL_S, self._workers().syncer.pause_left_s())
+            )
+        if may_retry and self.flushing.is_set():
+            self._workers().syncer.end_pauses()  # Try once more at shutdown.
+        return not self.flushing.is_set() or has_work()
+
+    def receive(self, receive: Callable[..., ReceiveReport], handler: Handlers) -> bool:
+        """Claim once, and handle the commands."""
+
+        def handle(command: Command) -> object:
+            self.served.set()
+            try:
+                return dispatch(handler, command)
+            except Exception:
+                raise
+            except BaseException as error:  # SystemExit would end only this thread, not the program.
+                raise RuntimeError(f"the handler raised {type(error).__name__}") from error
+
+        # A shutdown aborts a long poll at once, and a command in its response loses an attempt.
+        started_s, had_backlog = time.monotonic(), self._has_backlog
+        try:
+            report = receive(handle, wait_s=0 if had_backlog else MAX_WAIT_S, stop=self.draining, in_threads=True)
+        except Unreachable as error:
+            self._workers().receiver.show_progress(min(error.retry_after_s or 0, MAX_RETRY_AFTER_S))
+            raise
+        finally:
+            self.served.set()
+        self._has_backlog &= report.claimed > 0
+        if not (had_backlog or report.claimed):
+            self.draining.wait(started_s + POLL_S - time.monotonic())  # A busy service ends long polls immediately.
+        return False
+
+
+def pause_after(error: BaseException, backoff: Backoff, failures: int) -> float:
+    """Return the pause after a failed step, in seconds. An unexpected error is logged."""
+    if isinstance(error, Unreachable):
+        return backoff.pause_s(error.retry_after_s)
+    log_internal(error)
+    return min(failures * backoff.pause_s(None), DISK_PAUSE_S if isinstance(error, OutboxFull) else ERROR_PAUSE_S)
+
+
+def wake(wakeup: threading.Lock) -> None:
+    """End the sender's wait for new work."""
+    with suppress(RuntimeError):  # It is released already.
+        wakeup.release()
+
+
+def _join(
+    thread: threading.Thread | None,
+    http: Callable[[], HttpClient],
+    until_s: float,
+    on_late: Callable[[], None] = lambda: None,
+) -> None:
+    while thread and thread.is_alive():
+        if is_late := time.monotonic() > until_s:
+            on_late()
+            if http().connection.is_connecting:
+                break  # Connecting cannot be aborted. The thread exits by itself afterwards.
+        http().abort(only_long_poll=not is_late)
+        thread.join(0.05)

@@ -1,0 +1,165 @@
+"""The objects that work for one identity of a device, and the upkeep that accompanies each sync."""
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from postseal import tracing
+from postseal.device.home import Home, IdentityChanged
+from postseal.device.http import SLOW_UPKEEP_S, HttpClient
+from postseal.device.identity import KeyStore, Renewer, StoredSession, read_identity
+from postseal.device.logs import get_logger
+from postseal.device.outbox import Outbox
+from postseal.device.receive import Receiver
+from postseal.device.report import Reporter
+from postseal.device.results import Results
+from postseal.device.sender import SyncReport
+from postseal.device.store import Store
+from postseal.device.sync import Syncer
+from postseal.device.system import start_timer
+from postseal.device.trust import TrustedKeys
+from postseal.errors import DeviceError, NotEnrolled, Unreachable
+
+MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
+UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
+
+
+class _NestedStop(threading.Event):
+    """Also counts as set once `outer` is set. Only its own `set` ends a `wait` early."""
+
+    def __init__(self, outer: threading.Event) -> None:
+        super().__init__()
+        self._outer = outer
+
+    def is_set(self) -> bool:
+        return super().is_set() or self._outer.is_set()
+
+
+class Workers:
+    """The connections of one identity, and all objects that use them. A change of identity replaces the whole set."""
+
+    def __init__(
+        self, home: Home, store: Store, keys: KeyStore, outbox: Outbox, results: Results, nats: str | None
+    ) -> None:
+        identity = None
+        with suppress(DeviceError):  # The first request reports it.
+            identity = read_identity(store)
+        self.session = session = StoredSession(store, keys, identity)
+        connect = partial(HttpClient, session)
+        if nats:
+            from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
+
+            connect = partial(NatsClient, session, nats, lambda: store.is_stopping)
+        # Sending, receiving and upkeep have their own connections, so that none of them delays another.
+        self.syncer = Syncer(home, store, keys, outbox, connect)
+        self.down, http = HttpClient(session), HttpClient(session)
+        self.receiver = Receiver(home, store, outbox, self.down, Renewer(home, store, keys, self.down), results)
+        self.down.on_data = self.receiver.show_progress
+        self.upkeep, self.renewer = _Upkeep(http), Renewer(home, store, keys, http)
+        self._reporter = Reporter(home, store, outbox, http, self.renewer)
+        self._conditions, self._trusted = home.conditions, TrustedKeys(store, http, home.conditions)
+        # The upkeep fetches built-in commands itself, because many applications never receive.
+        self._built_ins = Receiver(home, store, outbox, http, self.renewer, results)
+
+    def close(self) -> None:
+        """Close the connections."""
+        for resource in (self.syncer, self.receiver, self.down, self.upkeep.http):
+            resource.close()
+
+    def sync(self, retry_for_s: float, stop: threading.Event, needed: set[str] | None, *, waits: bool) -> SyncReport:
+        """Send the events, and start the upkeep. With `waits`, also wait for the upkeep.
+
+        Every step runs even if another fails. Each step limits its own rate, which also bounds the cost of an outage.
+        """
+        syncer, upkeep = self.syncer, self.upkeep
+        upkeep.has_found_work = False
+        steps = [
+            partial(self.renewer.renew_if_due, stop),
+            partial(syncer.retry_known_kinds, upkeep.http, stop),
+            partial(self._report, stop),
+            partial(self._check_streams, stop),
+        ]
+        start_upkeep = partial(upkeep.start, steps, stop)
+        stop_sending, follower = stop, None
+        if waits:
+            stop_sending = _NestedStop(stop)  # The upkeep outlasts a sync that ends early.
+            if needed is None:
+                follower = syncer.follow_events(retry_for_s, stop_sending)
+            else:
+                follower = syncer.follow_results(needed, stop_sending)
+        try:
+            with tracing.span("sync", "CLIENT"):
+                result = syncer.sync(
+                    retry_for_s=retry_for_s, stop=stop_sending, upkeep=start_upkeep, needed=needed, follower=follower
+                )
+                tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
+        except NotEnrolled:
+            raise
+        except DeviceError:
+            start_upkeep(waits=waits)
+            raise
+        start_upkeep(waits=waits)
+        return result
+
+    def _check_streams(self, stop: threading.Event) -> bool:
+        failed_s = max(each.failed_s for each in (self.syncer, self.down, self.upkeep.http))
+        return self.syncer.check_streams(self.upkeep.http, failed_s, stop)
+
+    def _report(self, stop: threading.Event) -> bool:
+        """Send a report if one is due. Return whether its response led to a built-in command.
+
+        The response describes only the first command of each project, so each further command needs another report.
+        """
+        for count in range(MAX_BUILT_INS):
+            receipt = self._reporter.send_if_due(stop)
+            if receipt:  # A device that only sends must also follow rotations and revocations.
+                with suppress(DeviceError), self._conditions.watch("refreshing keys", stop):
+                    self._trusted.follow(receipt.keyset_version)
+            if not (receipt and receipt.should_claim and self._built_ins.receive_built_in(receipt.skip, stop)):
+                return count > 0
+        return True
+
+
+class _Upkeep:
+    """Runs optional requests in a thread and on a connection of their own. A step returns whether a sync is needed."""
+
+    def __init__(self, http: HttpClient) -> None:
+        self.http, self.has_found_work = http, False
+        self.thread: threading.Thread | None = None
+        self._wait_s = UPKEEP_WAIT_S
+
+    def start(self, steps: Sequence[Callable[[], object]], stop: threading.Event, *, waits: bool = False) -> None:
+        """Run the steps unless earlier steps still run. Set `waits` if the process may exit after the call."""
+        if waits:
+            self._wait()
+        if not (self.thread and self.thread.is_alive()):
+            with suppress(Unreachable):  # Sending needs threads too, and reports this.
+                self.thread = start_timer(0, self._run, steps, stop)
+        if waits:
+            self._wait()
+
+    def _wait(self) -> None:
+        started_s = time.monotonic()
+        if self.thread:
+            self.thread.join(self._wait_s)
+        if time.monotonic() - started_s > SLOW_UPKEEP_S:
+            self._wait_s = 0.0  # If the process calls again, it is long-lived, so its events need not wait again.
+
+    def _run(self, steps: Sequence[Callable[[], object]], stop: threading.Event) -> None:
+        for step in steps:
+            try:
+                if not stop.is_set() and step():
+                    self.has_found_work = True
+            except IdentityChanged:
+                return
+            except Exception as error:  # noqa: BLE001 - the other steps must run
+                log_internal(error)
+
+
+def log_internal(error: BaseException) -> None:
+    """Log an error of a thread that must keep running."""
+    if not isinstance(error, DeviceError):  # A DeviceError was already logged as a condition.
+        get_logger("postseal.device").error("internal error in postseal", exc_info=error)
