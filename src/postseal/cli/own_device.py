@@ -34,7 +34,7 @@ from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
 from postseal.device.enrolment import CodeRefused, enrol
-from postseal.device.home import Condition, FileLock, Home, condition_log, file_error
+from postseal.device.home import Condition, Home, condition_log, file_error
 from postseal.device.identity import read_identity
 from postseal.device.repair import can_repair
 from postseal.device.sender import explain_blocked, rejected_condition
@@ -384,7 +384,7 @@ def _receive(args: Namespace) -> None:
 
 def _report_pending_results(device: Device, home: Home) -> bool:
     """Say which results are not uploaded, and why. Return False if there are none, or another process sends them."""
-    is_syncing = FileLock(home.root / "syncing").is_held()  # Check this first, because that sync may end now.
+    is_syncing = home.is_locked("syncing")  # Check this first, because that sync may end now.
     if not (projects := device.outbox.projects_with_results(with_blocked=True)):
         return False
     subjects = {"sending", *(f"project {project}" for project in projects)}

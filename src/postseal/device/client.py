@@ -223,7 +223,7 @@ class Device:
     def _find_unsent(self) -> set[str]:
         """Return the projects with pending results, unless a running sync sends them."""
         with suppress(DeviceError):
-            return set() if FileLock(self._home.root / "syncing").is_held() else self.outbox.projects_with_results()
+            return set() if self._home.is_locked("syncing") else self.outbox.projects_with_results()
         return set()
 
     def _upload_briefly(self, is_late: threading.Event) -> None:
@@ -270,7 +270,7 @@ class Device:
                 failure = error
             while thread and not has_ended.wait(pause_s):
                 started_s, pause_s, claimed = time.monotonic(), UPLOAD_POLL_S, report.claimed
-                if FileLock(self._home.root / "receiving").is_held():
+                if self._home.is_locked("receiving"):
                     continue  # Another receiver serves the commands.
                 try:
                     self._receive(handler, wait_s=0, stop=has_ended, report=report)
@@ -307,7 +307,7 @@ class Device:
     def _connect(self, handler: Handlers | None) -> Callable[[bool], None]:
         """Start the threads, and return the function that ends them."""
         threads = background.Background(self._wakeup, self._store, lambda: self._workers, self._report_interruption)
-        if handler is None or FileLock(self._home.root / "receiving").is_held():
+        if handler is None or self._home.is_locked("receiving"):
             threads.served.set()
         threads.sender = threads.start(partial(threads.send, self._sync, self.outbox))
         if handler is not None:
@@ -442,7 +442,7 @@ def _status(
         )
         advice = "Start the application that stays connected, or run `postseal device sync`."
         conditions.append(Condition("sending", "unattended", text, advice))
-    elif min(pending_age_s, silence_s) > UNATTENDED_S and not (sending or FileLock(home.root / "syncing").is_held()):
+    elif min(pending_age_s, silence_s) > UNATTENDED_S and not (sending or home.is_locked("syncing")):
         # A sync that is killed leaves no condition.
         text = "by this machine's clock, no sync has had a response for over an hour, although events are pending"
         conditions.append(Condition("sending", "interrupted", text, INTERRUPTED_ADVICE))

@@ -68,6 +68,7 @@ condition_log: Final = get_logger("postseal.device.conditions")
 _attempts: Final = dict[Path, list[object]]()  # This process's attempts to lock each file. Only the first opens it.
 system.register_at_fork(after_in_child=_attempts.clear)
 
+Activity = Literal["syncing", "receiving", "renewing", "reconfiguring"]
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -284,14 +285,18 @@ class Home:
                 return read_stamp_age_s(self.polled)
         return math.inf
 
+    def is_locked(self, activity: Activity) -> bool:
+        """Whether a process or thread is known to hold the activity's lock."""
+        return FileLock(self.root / activity).is_held()
+
     def lock(
         self,
-        activity: Literal["syncing", "receiving", "renewing", "reconfiguring"],
+        activity: Activity,
         stop: threading.Event | None = None,
         *,
         waits: bool = True,
         timeout_s: float | None = None,
-        has_progressed: Callable[[], bool] = bool,
+        has_progressed: Callable[[], bool] = lambda: False,
     ) -> AbstractContextManager[bool]:
         """Hold the activity's lock, or yield False if `stop` is set first. Raises Unreachable and HomeUnusable.
 
@@ -322,7 +327,7 @@ class Home:
 
     def give_way(self, stop: threading.Event) -> None:
         """Wait as planned, or briefly for a caller that waits. A busy application leaves no gap otherwise."""
-        is_awaited = FileLock(self.root / "reconfiguring").is_held()
+        is_awaited = self.is_locked("reconfiguring")
         with suppress(OSError):
             is_awaited = is_awaited or abs(read_stamp_age_s(self.waiting)) < GIVE_WAY_S
         if is_awaited:
@@ -397,8 +402,8 @@ class FileLock:
         timeout_s: float,
         poll_s: float,
         stop: threading.Event | None = None,
-        gives_up: Callable[[], bool] = bool,
-        has_progressed: Callable[[], bool] = bool,
+        gives_up: Callable[[], bool] = lambda: False,
+        has_progressed: Callable[[], bool] = lambda: False,
     ) -> Generator[bool]:
         """Hold the lock, or yield False if `stop` is set first. Raises OSError, and TimeoutError also on `gives_up`."""
         stop, deadline_s = stop or threading.Event(), time.monotonic() + timeout_s

@@ -147,7 +147,7 @@ class HttpClient:
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
         self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
-        self.on_data: Callable[[], object] = bool  # Called for each part of a response, which may arrive for minutes.
+        self.on_data: Callable[[], object] = lambda: None  # Called for each part of a response.
         self.session, self.connection = session, Connection(group=session)
         self.failover = Failover(self.connection, session.last_response, self.blames_address)
         self._lock = threading.Lock()

@@ -179,7 +179,7 @@ class Receiver:
             if report.claimed:
                 return report
         is_short_poll = in_threads and wait_s > 0 and uptime_s() < self._claims.short_polls_until_s
-        if self._settlements.unconfirmed and FileLock(self._home.root / "receiving").is_held():
+        if self._settlements.unconfirmed and self._home.is_locked("receiving"):
             self._settlements.repeat_without_lock()  # The process that has taken the lock does not know them.
         # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
         with (

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from postseal.device import system
-from postseal.device.home import ABANDONED_S, KEY_CODES, FileLock, Home
+from postseal.device.home import ABANDONED_S, KEY_CODES, Home
 from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import Renewer
 from postseal.device.outbox import Outbox, Stream
@@ -92,7 +92,7 @@ class Reporter:
         failure = home.conditions.get("receiving")
         may_resume = failure is not None and (not failure.pid or system.is_running(failure.pid))
         is_pausing = may_resume and -MAX_RETRY_AFTER_S <= age_s < 0
-        return has_just_received or is_pausing or FileLock(home.root / "receiving").is_held()
+        return has_just_received or is_pausing or home.is_locked("receiving")
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
         """Describe the outboxes that need attention most, if not all fit."""

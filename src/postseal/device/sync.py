@@ -170,7 +170,7 @@ class Syncer:
             if needed is not None and needed.isdisjoint(sender.project for sender in unfinished):
                 stop.set()
 
-        timeout_s, has_progressed = (follower.timeout_s, follower.poll) if follower else (None, bool)
+        timeout_s, has_progressed = (follower.timeout_s, follower.poll) if follower else (None, lambda: False)
         self._home.give_way(stop)
         try:
             with (
