@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from structlog.testing import capture_logs
@@ -410,6 +411,18 @@ async def test_a_busy_tenant_logs_and_pushes_without_a_turn(watched: Watched, mo
     record_turns(monkeypatch, lambda: has_turn.append(evaluator._turns.locked()))
     await evaluator.once()
     assert set(has_turn) == {False}
+
+
+async def test_the_time_after_a_turn_earns_no_rest(watched: Watched, monkeypatch: pytest.MonkeyPatch):
+    """A tenant that paused while its changes were logged then slept four times as long before its next rule."""
+    monkeypatch.setattr(alerts, "time", clock := Mock(monotonic=lambda: 0.0))
+    monkeypatch.setattr(alerts, "asyncio", Mock(wraps=asyncio, sleep=(sleep := AsyncMock())))
+    monkeypatch.setattr(alerts, "REST_FACTOR", 4)
+    async with watched.evaluator()._turn() as end_turn:
+        clock.monotonic = lambda: 1.0
+        await end_turn()
+        clock.monotonic = lambda: 60.0
+    sleep.assert_awaited_once_with(4.0)
 
 
 async def test_a_round_of_small_tenants_never_rests(watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch):

@@ -432,12 +432,14 @@ class Evaluator:
 
         Yields a function that ends the turn early. Call it before work that pauses while the tenant is busy.
         """
+        ended_s: list[float] = []
         async with AsyncExitStack() as turn:
             await turn.enter_async_context(self._turns)
             started_s = time.monotonic()
+            turn.callback(lambda: ended_s.append(time.monotonic()))
             with logging_errors("alerts_not_evaluated", **fields):
                 yield turn.aclose
-        if (worked_s := time.monotonic() - started_s) >= SHORT_TURN_S:
+        if (worked_s := ended_s[0] - started_s) >= SHORT_TURN_S:
             await asyncio.sleep(worked_s * REST_FACTOR)
 
     async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
