@@ -447,7 +447,9 @@ class Evaluator:
         scope, kind = await health.open_scope(operator), rule.kind.value
         observe = OBSERVE.replace("{query}", " UNION ALL ".join(rule.queries))
         await operator.execute(observe, kind=kind, scope=scope, is_disk_low=self._is_disk_low(), limit=MAX_CHANGES)
-        return await operator.fetch(_Change, ANNOUNCE, kind=kind, delay_s=rule.delay_s, resolve_after_s=RESOLVE_AFTER_S)
+        values = {"tenant": operator.tenant, "kind": kind, "delay_s": rule.delay_s, "resolve_after_s": RESOLVE_AFTER_S}
+        # `operator.fetch` would pause for a busy tenant while other tenants wait for this turn.
+        return [_Change(*row) for row in await (await operator.connection.execute(ANNOUNCE, values)).fetchall()]
 
     async def _push(self, operator: Operator) -> None:
         """Enqueue new feed entries. If the destination does not take them, the next evaluation tries again."""
