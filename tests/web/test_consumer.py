@@ -309,6 +309,15 @@ def test_a_malformed_name_is_refused_with_the_rule(option: str, name: str):
         Feed("http://127.0.0.1:1", "credential", **options)
 
 
+def test_an_async_function_for_missing_events_is_refused():
+    """Its body never ran, and the feed acknowledged the missing events."""
+
+    async def on_missing(_: Missing) -> None: ...
+
+    with pytest.raises(ValueError, match="plain function"):
+        AsyncFeed("http://127.0.0.1:1", "credential", project="apollo", on_missing=on_missing)
+
+
 @pytest.mark.parametrize(("client", "path"), [(Feed, "/v1"), (Commands, "/postseal/v1/")])
 def test_a_url_with_the_api_version_is_explained(client: Any, path: str):
     with pytest.raises(ValueError, match="Remove /v1"):

@@ -4,6 +4,7 @@ Both alternate between `_exchange`, which uses the network and fills a buffer, a
 """
 
 import asyncio
+import inspect
 import math
 import os
 import time
@@ -98,6 +99,8 @@ class _Reader:
             raise ValueError("Partitions count from 1. Pass partition=(i, n) with 1 <= i <= n.")
         if subscription is not None and check:
             raise ValueError("A subscription keeps its own cursor. Pass either subscription, or after and check.")
+        if inspect.iscoroutinefunction(on_missing):
+            raise ValueError("The feed does not await on_missing. Pass a plain function.")
         self._new_transport = partial(Transport, url, credential, project, LastResponse(), allow_http=allow_http)
         self._transport = self._new_transport(retry_for_s=retry_for_s)
         self._verifier = Verifier(self._transport, project) if verify else None
