@@ -318,6 +318,14 @@ def test_an_async_function_for_missing_events_is_refused():
         AsyncFeed("http://127.0.0.1:1", "credential", project="apollo", on_missing=on_missing)
 
 
+@pytest.mark.parametrize("number", ["nan", "inf"])
+def test_a_command_with_a_number_that_json_lacks_is_refused(number: str):
+    """The number was sent as null."""
+    commands = Commands("http://127.0.0.1:1", "credential", "apollo", retry_for_s=0)
+    with commands, pytest.raises(ValueError, match="NaN"):
+        commands.send("a", "valve.set", {"limits": [float(number)]})
+
+
 @pytest.mark.parametrize(("client", "path"), [(Feed, "/v1"), (Commands, "/postseal/v1/")])
 def test_a_url_with_the_api_version_is_explained(client: Any, path: str):
     with pytest.raises(ValueError, match="Remove /v1"):

@@ -1,5 +1,6 @@
 """Sending commands to devices and waiting for their results."""
 
+import json
 import math
 import threading
 import time
@@ -8,7 +9,7 @@ from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 from uuid import uuid4
 
-from msgspec import Struct
+from msgspec import Struct, to_builtins
 
 from postseal.consumer.transport import Transport, cancellation, run_in_thread
 from postseal.device.failover import LastResponse
@@ -125,7 +126,7 @@ class Commands:
     All methods raise Refused if a retry cannot help or the device's queue is full (`destination_full`).
     They raise Unavailable after retrying for `retry_for_s` seconds.
     That time begins at the first failure, so a request that hangs is retried.
-    A malformed idempotency key raises ValueError.
+    A malformed idempotency key raises ValueError, and so does NaN or infinity in `data`.
 
     Example:
         with Commands(url, credential, project="apollo") as commands:
@@ -257,7 +258,11 @@ class Commands:
         replace_key: str | None = None,
         idempotency_key: str | None = None,
     ) -> T:
-        document = members | {"data": dict(data or {})}
+        document = members | {"data": to_builtins(dict(data or {}))}
+        try:
+            json.dumps(document["data"], allow_nan=False)  # msgspec would send null instead.
+        except ValueError:
+            raise ValueError("NaN and infinity are not JSON numbers. Leave the member out of the data.") from None
         if expires_in is not None:
             document["expiresInS"] = math.ceil(expires_in)
         if replace_key is not None:
