@@ -252,3 +252,15 @@ def test_a_refused_broadcast_keeps_its_form_and_input(site: ConsoleSite, tenant:
     path = tenant.base + "operations/broadcasts.send_broadcast"
     reply = site.sign_in().post(path, kind="no.such-kind", data='{"note": "typed by hand"}', all_devices="true")
     assert (reply.status, "not a known kind" in reply.text, "typed by hand" in reply.text) == (422, True, True)
+
+
+def test_a_new_key_keeps_the_devices_other_projects(site: ConsoleSite, tenant: Tenant):
+    """A device leaves every project that its invitation does not name."""
+    for project in ("gemini", "mercury"):
+        tenant.run("tenants.create_project", name=project)
+        tenant.sql("INSERT INTO streams (tenant, producer, project) VALUES (%s, 'pump', %s)", project)
+    tenant.sql("UPDATE devices SET left_projects = '{mercury}' WHERE tenant = %s")
+    visitor = site.sign_in()
+    for project, expected in (("apollo", "apollo, gemini"), ("mercury", "apollo, gemini, mercury")):
+        [form] = visitor.get(f"/{tenant.name}/{project}/devices/pump").find(r'href="([^"]+invite_device[^"]+)"')
+        assert visitor.get(form).find(r'name="projects"[^>]* value="([^"]*)"') == [expected]
