@@ -264,3 +264,10 @@ def test_a_new_key_keeps_the_devices_other_projects(site: ConsoleSite, tenant: T
     for project, expected in (("apollo", "apollo, gemini"), ("mercury", "apollo, gemini, mercury")):
         [form] = visitor.get(f"/{tenant.name}/{project}/devices/pump").find(r'href="([^"]+invite_device[^"]+)"')
         assert visitor.get(form).find(r'name="projects"[^>]* value="([^"]*)"') == [expected]
+
+
+def test_a_form_shows_the_operations_warning(site: ConsoleSite, tenant: Tenant):
+    [keyid] = tenant.sql("SELECT keyid FROM signing_keys WHERE tenant = %s AND state = 'active'")
+    reply = site.sign_in().post(tenant.base + "operations/keys.revoke_key", keyid=keyid)
+    # A toast would close the dialog, and with it the warning.
+    assert reply.find("cannot sign deliveries|is revoked|data-toast") == ["cannot sign deliveries", "is revoked"]

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Annotated, Any, Final, LiteralString, TypeVar, cast
 from urllib.parse import urlencode, urlsplit
@@ -62,7 +62,7 @@ def operations() -> dict[str, AnyOperation]:
 
 def names_tenant(operation: AnyOperation) -> bool:
     """Whether the tenant is a field of the request, as in `tenant create`, instead of the operator's tenant."""
-    return any(field.metavar == "TENANT" for field in operation.fields.values())
+    return any(each.metavar == "TENANT" for each in operation.fields.values())
 
 
 @dataclass(frozen=True, repr=False)
@@ -78,6 +78,8 @@ class Visit:
     query: Mapping[str, str]
     form: Mapping[str, str] | None
     """None unless the request is a POST."""
+    warnings: set[str] = field(default_factory=set[str])
+    """Collects the warnings of the operations that have run."""
 
     @property
     def operator(self) -> Operator:
@@ -88,6 +90,7 @@ class Visit:
         operator.charge = partial(self.service.authenticator.charge_caller, self.grant.caller)
         operator.require_no_debt = partial(self.service.authenticator.require_no_debt, self.grant.caller)
         operator.credential_id = self.grant.credential_id
+        operator.warnings = self.warnings
         return operator
 
     async def authorise(self) -> None:
@@ -165,7 +168,7 @@ class Visit:
             redacted = f"{url.scheme}://{url.hostname}/…"
         elif isinstance(value, Struct):
             fields = structs.asdict(value).items()
-            redacted = structs.replace(value, **{field: self.redact(each, field) for field, each in fields})
+            redacted = structs.replace(value, **{key: self.redact(each, key) for key, each in fields})
         elif isinstance(value, list):
             redacted = [self.redact(each) for each in cast("list[Any]", value)]
         return redacted

@@ -295,7 +295,7 @@ class Operator:
         self.audited: list[str] = []
         """The actions that the current transaction has written to the audit log."""
         self.warnings: set[str] = set()
-        """Messages that a local command prints after the operation has succeeded."""
+        """Messages that a local command or the console shows after the operation has succeeded."""
         self._connection: Connection | None = None
 
     @property
