@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from console_site import NOTE, ConsoleSite, Tenant
 
-from outgoing import decision, insert_intent
+from outgoing import decision, insert_intent, new_destination
 from postseal.console import audit, deliveries, events, forms, rendering, visit
 from postseal.console.app import RUNNING_PAGES
 from postseal.console.now import axis_top
@@ -271,3 +271,12 @@ def test_a_form_shows_the_operations_warning(site: ConsoleSite, tenant: Tenant):
     reply = site.sign_in().post(tenant.base + "operations/keys.revoke_key", keyid=keyid)
     # A toast would close the dialog, and with it the warning.
     assert reply.find("cannot sign deliveries|is revoked|data-toast") == ["cannot sign deliveries", "is revoked"]
+
+
+def test_a_cleared_project_stays_cleared_on_the_next_page(
+    site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(forms, "DEFAULT_LIMIT", 2)
+    new_destination(site.access, "archive", tenant=tenant.name, project="gemini")
+    path = tenant.base + "operations/destinations.list_destinations?project="
+    assert site.sign_in().walk(path, r'data-label="Destination">\s*(\w+)') == ["ledger", "orders", "pump", "archive"]

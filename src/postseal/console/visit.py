@@ -183,5 +183,6 @@ class Visit:
 
 
 def _with_query(path: str, parameters: Mapping[str, object]) -> str:
-    query = urlencode({name: value for name, value in parameters.items() if value not in (None, "")})
+    # An empty value is kept, because it overrides a form's default, such as the project.
+    query = urlencode({name: value for name, value in parameters.items() if value is not None})
     return f"{path}?{query}" if query else path
