@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import shutil
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,7 @@ from postseal.console.app import RUNNING_PAGES
 from postseal.console.now import axis_top
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
+from postseal.registry.signing_keys import folder_of
 from postseal.rules.delivery import Code, EnqueueCode
 
 DELIVERY = r'class="name">(\w+ #\d+)'
@@ -280,3 +282,11 @@ def test_a_cleared_project_stays_cleared_on_the_next_page(
     new_destination(site.access, "archive", tenant=tenant.name, project="gemini")
     path = tenant.base + "operations/destinations.list_destinations?project="
     assert site.sign_in().walk(path, r'data-label="Destination">\s*(\w+)') == ["ledger", "orders", "pump", "archive"]
+
+
+def test_a_key_folder_that_cannot_be_written_is_named(site: ConsoleSite, tenant: Tenant):
+    folder = folder_of(site.service.settings) / tenant.name
+    shutil.rmtree(folder)
+    folder.touch()  # File modes would not stop root.
+    reply = site.sign_in().post(tenant.base + "operations/signing_keys.rotate_signing_key")
+    assert (reply.status, str(folder) in reply.text, "signing_keys_dir" in reply.text) == (409, True, True)

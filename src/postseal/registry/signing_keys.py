@@ -292,7 +292,12 @@ async def _find_current(operator: Operator) -> tuple[str | None, str | None]:
 def _new_key_file(operator: Operator) -> Generator[tuple[bytes, Path]]:
     """Write a private key before it is registered, so that a crash cannot leave a registered key without its file."""
     seed = ed25519.generate()
-    file = write_key(folder_of(operator.settings), operator.tenant, seed)
+    folder = folder_of(operator.settings)
+    try:
+        file = write_key(folder, operator.tenant, seed)
+    except OSError as error:
+        why = f"cannot write a key to {folder / operator.tenant}: {error.strerror}. Check `signing_keys_dir`"
+        raise AdminError(Reason.CONFLICT, why) from None
     try:
         yield ed25519.public_key(seed), file
     except AdminError:
