@@ -193,7 +193,15 @@ def test_a_server_outlives_its_killed_parent_until_the_last_release(home: Path):
     assert [first.release(), first.release(), second.release()] == [False, False, True]
 
 
-def test_an_unrelated_process_in_the_pid_file_is_not_signalled(home: Path, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("may_trace", [True, False])
+def test_only_the_postmaster_is_signalled(home: Path, monkeypatch: pytest.MonkeyPatch, may_trace: bool):
+    """Without CAP_SYS_PTRACE, as in Docker, root did not recognise the postmaster and left it running."""
+
+    def refuse(*_paths: Path) -> bool:
+        raise PermissionError
+
+    if not may_trace:
+        monkeypatch.setattr(Path, "samefile", refuse)
     server = start(home)
     pid_file = Home(home).data / "postmaster.pid"
     right = pid_file.read_text()
@@ -209,6 +217,7 @@ def test_an_unrelated_process_in_the_pid_file_is_not_signalled(home: Path, monke
         finally:
             stranger.kill()
             pid_file.write_text(right)
+            assert living_pid(Home(home)) == recorded_pid(Home(home))
             assert server.release() is True
 
 

@@ -408,15 +408,19 @@ def recorded_pid(home: Home) -> int | None:
 
 
 def living_pid(home: Home) -> int | None:
-    """Return the recorded process id if that process has the server lock open. Without /proc, trust the record."""
+    """Return the recorded process id if that process is this server. Without /proc, trust the record."""
     pid = recorded_pid(home)
     if pid is None or not Path("/proc/self/fd").exists():
         return pid
-    with suppress(OSError):  # the process has exited, or belongs to another user
-        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-            with suppress(FileNotFoundError):
-                if descriptor.samefile(home.root / "lock" / "server"):
-                    return pid
+    with suppress(OSError):  # the process has exited
+        try:
+            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(FileNotFoundError):
+                    if descriptor.samefile(home.root / "lock" / "server"):
+                        return pid
+        except PermissionError:  # Root needs CAP_SYS_PTRACE to see another user's files, and Docker withholds it.
+            if Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[1:3] == [b"-D", bytes(home.data)]:
+                return pid
     return None
 
 
