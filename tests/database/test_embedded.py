@@ -344,6 +344,16 @@ def test_an_incompatible_cluster_is_refused_and_left_unchanged(folder: Path, ver
     assert len(list(data.iterdir())) == 1
 
 
+def test_a_link_to_an_unmounted_cluster_does_not_cost_its_password(folder: Path):
+    home = open_home(folder / "unmounted")
+    home.data.symlink_to(folder / "disk" / "data")
+    home.passfile.write_text("kept")
+    with pytest.raises(StartupError) as refusal:
+        start(home.root)
+    assert home.passfile.read_text() == "kept"
+    assert "Mount its disk" in str(refusal.value)
+
+
 def test_socket_path_length_is_checked_before_anything_is_made(folder: Path):
     fits = 103 - len("/run/.s.PGSQL.5432")
     name = "x" * (fits - len(str(folder)) - 1)

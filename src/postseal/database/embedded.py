@@ -616,6 +616,8 @@ def _ensure_running(home: Home, log: FilteringBoundLogger) -> bool:
 
 
 def _start_server(home: Home, log: FilteringBoundLogger) -> None:
+    if home.data.is_symlink() and not home.data.exists():  # initdb would replace the cluster's password file
+        raise StartupError(f"{home.data} links to a missing directory. Mount its disk, or remove the link.")
     try:
         major = int((home.data / "PG_VERSION").read_bytes()) if home.data.exists() else None
     except (OSError, ValueError):
