@@ -7,8 +7,9 @@ from ran import Cli
 
 from databases import empty_database
 from fleet import as_owner, enrol
+from made_home import put_made_home
 from postseal.database.access import Access
-from postseal.database.migrate import migrations
+from postseal.database.migrate import Migration, migrations
 
 VERSION = migrations()[-1].version
 
@@ -63,3 +64,12 @@ def test_a_mistyped_data_directory_is_not_created(cli: Cli, tmp_path: Path, comm
     for folder in (tmp_path, tmp_path / "mistyped"):
         assert f"There is no database in {folder}. Check --data-dir" in cli(*command.split(), "--data-dir", folder).why
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_plan_does_not_migrate_the_embedded_database(
+    cli: Cli, run_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_made_home(home := run_folder / "planned")
+    more = [*migrations(), Migration(len(migrations()) + 1, "more.sql", "")]
+    monkeypatch.setattr("postseal.database.migrate.migrations", lambda: more)
+    assert cli("migrate", "--plan", "--data-dir", home).text == "would apply more.sql\n"

@@ -305,7 +305,7 @@ def migrate(
     from postseal.recovery.cells import number_cell
 
     key_file = deployment_key_file(session.settings)
-    with session.access(creates=not plan) as access:
+    with session.access(migrates=not plan, creates=not plan) as access:
         if plan:
             with connect_at_startup(access.owner) as connection:
                 migrations = pending(connection)
