@@ -17,7 +17,7 @@ from ran import Cli
 from running import POSTSEAL, on
 
 from fleet import as_owner
-from postseal.cli import _SecretFilter
+from postseal.cli import SecretFilter
 from postseal.cli.output import one_line_errors
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS
@@ -292,7 +292,7 @@ def test_json_in_an_argument_is_not_taken_for_a_login() -> None:
 def test_a_large_argument_does_not_delay_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the search for logins took quadratic time, which would be hours for this argument."""
     monkeypatch.setattr("sys.argv", ["postseal", "a:" * 2_000_000])
-    assert _SecretFilter(io.StringIO()).write("text") == 4
+    assert SecretFilter(io.StringIO()).write("text") == 4
 
 
 @pytest.mark.parametrize(

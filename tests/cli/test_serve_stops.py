@@ -184,14 +184,15 @@ def test_signal_during_startup_stops_all_children(access: Access) -> None:
         assert len(out.rest()) <= 1
 
 
-def test_child_startup_error_is_reported_in_one_line(access: Access) -> None:
-    environment = on(access) | {"POSTSEAL_KINDS_DIR": "/nowhere", "POSTSEAL_LOG_LEVEL": "error"}
+def test_child_startup_error_is_reported_in_one_line_without_secrets(access: Access) -> None:
+    environment = on(access) | {"POSTSEAL_KINDS_DIR": f"whsec_{'a' * 32}", "POSTSEAL_LOG_LEVEL": "error"}
     with started("serve", "--port", "0", "--processes", "2", **environment) as (service, out, err):
         assert service.wait(DEADLINE_S) == 1
         assert out.rest() == []
         lines = err.rest()
     assert len(lines) == 3
     assert "".join(lines[:2]).count("postseal: cannot read ") == 2  # The two children can write at the same time.
+    assert "".join(lines).count("whsec_***") == 2
     assert lines[2] == "postseal: A server process failed to start. See the errors above.\n"
 
 

@@ -35,7 +35,7 @@ SENSITIVE = (
 LOGIN = r"(?s)[^:{]*(?:://[^:/@]*)?((://|:).+@)"
 
 
-class _SecretFilter:
+class SecretFilter:
     """Masks secrets on stderr. Any error may quote an argument or a setting that contains a secret by mistake."""
 
     buffer = None  # On a Windows console or with ASCII encoding, Typer would use `buffer` and bypass the filter.
@@ -46,6 +46,7 @@ class _SecretFilter:
         self._logins = {match[1]: f"{match[2]}***@" for match in matches if match}
 
     def write(self, text: str) -> int:
+        """Write `text` with its secrets masked."""
         for login, masked in self._logins.items():
             text = text.replace(login, masked)
         return self._stream.write(re.sub(SENSITIVE, r"\1\2\3\4***", text))
@@ -56,7 +57,7 @@ class _SecretFilter:
 
 def main() -> None:
     """Run `postseal`, importing only the requested command."""
-    sys.stderr = sys.stderr and _SecretFilter(sys.stderr)  # pythonw has no stderr.
+    sys.stderr = sys.stderr and SecretFilter(sys.stderr)  # pythonw has no stderr.
     _reset_inherited_state()
     if (user := os.environ.pop("POSTSEAL_USER", None)) is not None:
         _switch_user(user)

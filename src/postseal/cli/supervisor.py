@@ -22,6 +22,7 @@ import structlog
 import uvloop
 
 from postseal import logs, metrics, tracing
+from postseal.cli import SecretFilter
 from postseal.console.app import Console
 from postseal.database.access import Access, open_access
 from postseal.delivery.sweep import running_sweep
@@ -246,6 +247,7 @@ def _remove_stale_metrics(parent: Path) -> None:
 
 
 def _run_child() -> None:
+    sys.stderr = SecretFilter(sys.stderr)
     # The database checks are not repeated: a child that restarts during an outage must respond with 503, not exit.
     number, descriptor, *others = map(int, sys.argv[1:])
     line = sys.stdin.buffer.readline()
