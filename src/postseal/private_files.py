@@ -40,16 +40,16 @@ def read_private(file: Path, max_bytes: int) -> bytes:
         if status.st_mode & 0o007:
             raise NotPrivate("others may read it: chmod 600 it, and replace the secret")
         if status.st_uid != 0 or status.st_gid == 0:  # Otherwise the group may be the service's only access.
-            close_to_group(file)
+            close_to_group(descriptor)
         return opened.read(max_bytes)
 
 
-def close_to_group(path: Path) -> None:
+def close_to_group(file: Path | int) -> None:
     """Remove group permissions if possible. With `fsGroup`, Kubernetes adds them at every mount."""
-    with suppress(OSError):  # The path may be read-only or owned by root.
-        mode = path.stat().st_mode
+    with suppress(OSError):  # The file may be read-only or owned by root.
+        mode = os.stat(file).st_mode  # noqa: PTH116 - a descriptor is no Path
         if mode & 0o070:
-            path.chmod(stat.S_IMODE(mode) & ~0o070)
+            os.chmod(file, stat.S_IMODE(mode) & ~0o070)  # noqa: PTH101 - the same
 
 
 def open_private(file: Path, flags: int = 0) -> int:

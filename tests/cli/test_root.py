@@ -50,7 +50,7 @@ def test_a_command_that_has_switched_passes_its_login_to_no_program(variable: st
     assert "made-up-secret" not in done.stdout
 
 
-@pytest.mark.parametrize("way", ["owner", "group", "everyone", "link"])
+@pytest.mark.parametrize("way", ["owner", "group", "everyone", "link", "dangling link"])
 @pytest.mark.parametrize(
     ("setting", "name"),
     [("DATA_DIR", ""), ("SIGNING_KEYS_DIR", ""), ("SIGNING_KEYS_DIR", "new"), ("DEPLOYMENT_KEY_FILE", "key")],
@@ -60,8 +60,8 @@ def test_root_refuses_a_folder_that_another_user_can_change(
 ):
     """Regression: root followed that user's links, and its new keys locked the service out."""
     (folder := tmp_path / "folder").mkdir(0o700)
-    if way == "link":
-        (folder := tmp_path / "link").symlink_to("folder")
+    if way.endswith("link"):
+        (folder := tmp_path / "link").symlink_to("folder" if way == "link" else "missing")
     if way in ("group", "everyone"):
         folder.chmod(0o770 if way == "group" else 0o1777)
     elif AS_ROOT:

@@ -354,6 +354,17 @@ def test_a_link_to_an_unmounted_cluster_does_not_cost_its_password(folder: Path)
     assert "Mount its disk" in str(refusal.value)
 
 
+def test_the_servers_account_cannot_redirect_the_chown_of_its_password(folder: Path, monkeypatch: pytest.MonkeyPatch):
+    """An account that already owns the directory could replace the file with a link."""
+    given: list[Path] = []
+    monkeypatch.setattr(os, "chown", lambda path, *_owner: given.append(path))
+    monkeypatch.setattr(embedded.Account, "run", lambda *_arguments, **_options: (1, ""))
+    home = open_home(folder / "given")
+    with pytest.raises(StartupError, match="initdb failed"):
+        embedded._initdb(home, embedded.Binaries(folder, 18, "18"), account_for(home.data), 0)
+    assert given[0].parent == given[1]
+
+
 def test_socket_path_length_is_checked_before_anything_is_made(folder: Path):
     fits = 103 - len("/run/.s.PGSQL.5432")
     name = "x" * (fits - len(str(folder)) - 1)

@@ -19,3 +19,23 @@ def test_a_key_of_root_stays_readable_for_its_group(tmp_path: Path, monkeypatch:
         patched.setattr(os, "fstat", lambda _: SimpleNamespace(st_mode=mode, st_uid=0, st_gid=999))
         assert read_private(file, 10) == b"key"
     assert file.stat().st_mode == mode
+
+
+def test_a_key_that_is_swapped_for_a_link_changes_no_other_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The directory's owner could make root remove the group's access to any file."""
+    key, other, fstat = tmp_path / "key", tmp_path / "other", os.fstat
+    for file in (key, other):
+        file.touch()
+        file.chmod(0o640)
+
+    def swap(descriptor: int) -> os.stat_result:
+        key.unlink()
+        key.symlink_to(other)
+        return fstat(descriptor)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "fstat", swap)
+        read_private(key, 10)
+    assert other.stat().st_mode & 0o777 == 0o640

@@ -117,15 +117,18 @@ def _require_folders_of_root(settings: Settings, home: Path) -> None:
     parents = [Path(path).parent for path in (signing, settings.roles_file, settings.deployment_key_file) if path]
     for folder in (Path(settings.data_dir or home), *parents, signing):
         with suppress(FileNotFoundError, NotADirectoryError):
-            status = folder.stat()
-            # Kubernetes mounts a Secret read-only, with the mode 1777.
-            is_secret = status.st_mode & stat.S_ISVTX and os.statvfs(folder).f_flag & os.ST_RDONLY
-            is_shared = status.st_mode & 0o022 and not is_secret
-            if is_shared or status.st_uid or folder.lstat().st_uid:
+            if folder.lstat().st_uid or _is_writable_by_others(folder):  # A link counts even without a target.
                 raise StartupError(
                     f"A user other than root can change {folder}. "
                     "Set POSTSEAL_USER to the service's user, or choose a folder that only root can write to."
                 )
+
+
+def _is_writable_by_others(folder: Path) -> bool:
+    status = folder.stat()
+    # Kubernetes mounts a Secret read-only, with the mode 1777.
+    is_secret = status.st_mode & stat.S_ISVTX and os.statvfs(folder).f_flag & os.ST_RDONLY
+    return bool(status.st_uid or (status.st_mode & 0o022 and not is_secret))
 
 
 @contextmanager

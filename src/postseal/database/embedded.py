@@ -319,7 +319,7 @@ def _initdb(home: Home, binaries: Binaries, account: Account, server_lock: int) 
         password = secrets.token_urlsafe(32)
         write_private(staging / "password", password.encode())
         write_private(staging / "pgpass", f"*:*:*:postgres:{password}\n".encode())
-        for path in (staging, staging / "password"):
+        for path in (staging / "password", staging):  # The directory is last, because its owner can plant a link.
             os.chown(path, account.uid, account.gid)
         command = [binaries.bin / "initdb", f"--pgdata={staging / 'data'}", f"--pwfile={staging / 'password'}"]
         command += ["--username=postgres", "--auth=scram-sha-256", "--data-checksums", "--encoding=UTF8"]
