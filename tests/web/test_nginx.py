@@ -121,9 +121,11 @@ def test_ambiguous_and_oversized_heads_are_rejected(proxy: Proxy) -> None:
     assert proxy.status(get("/healthz", x="a" * 9000)) == 400
 
 
-@pytest.mark.parametrize(("part", "raw"), [("header", b"GET /"), ("body", post(None, b"{}")[:-1])])
-def test_stalled_client_is_disconnected(site: Site, part: str, raw: bytes) -> None:
-    with running_nginx(site, {f"{part}_timeout 15s": f"{part}_timeout 2s"}) as proxy, pytest.raises(ConnectionError):
+@pytest.mark.parametrize(
+    ("setting", "raw"), [("header_timeout 15s", b"GET /"), ("body_timeout 60s", post(None, b"{}")[:-1])]
+)
+def test_stalled_client_is_disconnected(site: Site, setting: str, raw: bytes) -> None:
+    with running_nginx(site, {setting: f"{setting.split()[0]} 2s"}) as proxy, pytest.raises(ConnectionError):
         proxy.status(raw)
 
 
