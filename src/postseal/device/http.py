@@ -50,7 +50,8 @@ NEW_NAME: Final = (
 )
 # A refusal of the credential or the key does not show whether the device is also retired.
 NEW_CODE: Final = (
-    f"Ask an operator for a code from `postseal device invite`, and run `postseal device init --code CODE`. {NEW_NAME}"
+    "Ask an operator for a code from `postseal device invite --add-key`, and run `postseal device init --code CODE`."
+    f" {NEW_NAME}"
 )
 
 
