@@ -94,6 +94,27 @@ def test_batches_keep_their_size_behind_a_flaky_gateway(plane: Plane, device: De
     assert min(sizes[:-3]) > batches.FIRST_BATCH_BYTES // 2
 
 
+@pytest.mark.parametrize("status", [429, 503])
+def test_batches_keep_their_size_behind_a_rate_limit(plane: Plane, device: Device, status: int):
+    """Regression: smaller batches needed more requests, until the device sent single events and fell behind."""
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
+    permits = list[None]()
+    with through(device, plane, lambda _: permits.pop() if permits else answer(f"{status} X", PAGE)):
+        for _ in range(5):
+            permits[:] = [None]
+            for each in device._workers.syncer._senders.values():
+                each.pause = None
+            with suppress(Unreachable):
+                device.sync(retry_for_s=0)
+    assert plane.cursor("sensor") == (100, 100)
+
+
+def test_batches_shrink_if_only_large_ones_get_status_503(plane: Plane, device: Device):
+    send(device, *range(1, 11))
+    with through(device, plane, refusing(2_000, answer("503 X", PAGE))):
+        assert device.sync(retry_for_s=0).acknowledged == 10
+
+
 def test_batches_shrink_on_a_slow_link(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Large batches time out. Small ones have the full timeout, whatever the machine's speed."""
     [connection] = device._workers.syncer._idle

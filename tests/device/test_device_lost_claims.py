@@ -195,6 +195,15 @@ def test_a_command_arrives_if_each_attempt_gets_one_request_through(plane: Plane
     assert len(handled) == 1
 
 
+def test_a_rate_limit_does_not_shorten_long_polls(plane: Plane, device: Device):
+    """Shorter polls would need more of the requests that the limit allows."""
+    with listening(between(plane.url, lambda each: answer("429 X", b"<html>") if b"/claim" in each else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            device.receive(print)
+    assert device._workers.receiver._claims.max_wait_s == claims.MAX_WAIT_S
+
+
 def test_a_lost_claim_is_given_up_after_a_newer_claim_of_another_process(plane: Plane, device: Device, opened: Opened):
     """The service refuses the renewal of that claim, because its number is too low."""
     with listening(between(plane.url, lambda request: UNAVAILABLE if b"/claim" in request else None)) as port:

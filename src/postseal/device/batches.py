@@ -13,7 +13,7 @@ from postseal.device.connection import MIN_BYTES_PER_S
 from postseal.device.events import PendingEvent
 from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
-from postseal.device.responses import TooLarge, Unsigned, printable
+from postseal.device.responses import Throttled, TooLarge, Unsigned, printable
 from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 
@@ -127,6 +127,7 @@ class Batcher:
         self._repeats = 0  # Since the last batch that arrived.
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
+        self._unthrottled_bytes = 0  # The size before responses with status 503 reduced it.
         self._worked_bytes = 0  # The largest batch that arrived since the last timeout.
         self._arrived_bytes = 0  # A size that is known to get through. At first, only the stream check has arrived.
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
@@ -254,20 +255,29 @@ class Batcher:
         elif elapsed_s >= RESPONSE_TIMEOUT_S and self.upload_s(events):
             self._timed_out_event = events[0].number
         self.had_more_time |= elapsed_s > 2 * RESPONSE_TIMEOUT_S
+        if isinstance(error, Throttled):
+            self._unthrottled_bytes = max(self._unthrottled_bytes, self._max_bytes)
+            if self.is_probing:  # Even the smallest request is refused, so the cause is a rate limit or an outage.
+                self._max_bytes, self._unthrottled_bytes = self._unthrottled_bytes, 0
         if len(events) > 1:
-            is_at_limit = self._threshold_bytes < MAX_BATCH_BYTES and _size_bytes(events) > self._worked_bytes
-            if elapsed_s < FAST_BATCH_S and not is_at_limit and self._repeats < QUICK_REPEATS:
-                self._repeats += 1  # A flaky gateway loses requests of any size.
-                return
-            self._threshold_bytes, self._max_bytes = _size_bytes(events) // 2, _size_bytes(events) // 4
-            if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
-                self._max_bytes = min(self._max_bytes, SMALLEST_BATCH_BYTES)
-                if 0 < self._worked_bytes < _size_bytes(events):  # The size may be the cause.
-                    self._ceiling_bytes = min(self._worked_bytes, MAX_BATCH_BYTES)
-                    self._ceiling_until_s = time.monotonic() + CEILING_FACTOR * elapsed_s
-                self._worked_bytes = 0
+            self._shrink(_size_bytes(events), elapsed_s)
+        else:
+            self._suspect(events[0], elapsed_s, error)
+
+    def _shrink(self, size_bytes: int, elapsed_s: float) -> None:
+        is_at_limit = self._threshold_bytes < MAX_BATCH_BYTES and size_bytes > self._worked_bytes
+        if elapsed_s < FAST_BATCH_S and not is_at_limit and self._repeats < QUICK_REPEATS:
+            self._repeats += 1  # A flaky gateway loses requests of any size.
             return
-        [event] = events
+        self._threshold_bytes, self._max_bytes = size_bytes // 2, size_bytes // 4
+        if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
+            self._max_bytes = min(self._max_bytes, SMALLEST_BATCH_BYTES)
+            if 0 < self._worked_bytes < size_bytes:  # The size may be the cause.
+                self._ceiling_bytes = min(self._worked_bytes, MAX_BATCH_BYTES)
+                self._ceiling_until_s = time.monotonic() + CEILING_FACTOR * elapsed_s
+            self._worked_bytes = 0
+
+    def _suspect(self, event: PendingEvent, elapsed_s: float, error: RequestLost) -> None:
         if not isinstance(error, TooLarge):
             advice = error.advice + self._advise_on_size(len(event.envelope), is_slow=elapsed_s >= FAST_BATCH_S)
             self.failure = error = RequestLost(error.problem, error.retry_after_s, advice, code=error.code)

@@ -32,7 +32,7 @@ from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt
 from postseal.device.http import CLAIM_PATH, Backoff, HttpClient
 from postseal.device.identity import Renewer
-from postseal.device.responses import ForeignResponse, HiddenConflict, HiddenRefusal, Response, Throttled
+from postseal.device.responses import ForeignResponse, HiddenConflict, HiddenRefusal, RateLimited, Response, Throttled
 from postseal.device.system import uptime_s
 from postseal.errors import NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
@@ -147,7 +147,8 @@ class Claims:
             was_throttled, self._was_throttled = self._was_throttled, isinstance(error, Throttled)
             self._to_repeat = request if was_throttled and self._was_throttled else None
             self.lost = None if self._to_repeat else _SentClaim(request, started_s)
-            self.size, self.max_wait_s = max(1, self.size // 2), max(1, wait_s // 2)
+            if not isinstance(error, RateLimited):  # Smaller and shorter claims would need more requests.
+                self.size, self.max_wait_s = max(1, self.size // 2), max(1, wait_s // 2)
             raise
         finally:
             self.response_due_s = math.inf

@@ -130,6 +130,10 @@ class Throttled(ForeignResponse):
     """A gateway responded with 429 or 503, as its rate limit does."""
 
 
+class RateLimited(Throttled):
+    """The status is 429. Unlike 503, it says that the number of requests is the cause, and not their size."""
+
+
 class HiddenRefusal(ForeignResponse):
     """The status is 401, 403, 404 or 409. A gateway may have replaced the body of the service's refusal."""
 
@@ -147,7 +151,7 @@ _STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
     403: (HiddenRefusal, " Check that its allow list has this machine's address. A proxy may also hide a refusal."),
     404: (HiddenRefusal, ""),
     409: (HiddenConflict, ""),
-    429: (Throttled, _LIMITS_HINT),
+    429: (RateLimited, _LIMITS_HINT),
     503: (Throttled, _LIMITS_HINT),
 }
 
