@@ -738,6 +738,17 @@ async def test_workers_share_one_limit_while_every_push_times_out(access: Access
     assert await push(0) > 1
 
 
+async def test_concurrent_batches_of_one_worker_keep_to_the_shared_limit(access: Access, database: Database):
+    """Regression: both counted no lease, so a slow receiver got two requests at a time and never caught up."""
+    destination, clock = make_destination(access, queued=1), StillClock()
+    worker = batch_worker(database, answering(AttemptResult(Code.SEND_TIMEOUT)), clock=clock)
+    await run_batch(worker)
+    fill(access, destination, 5)
+    clock.now_s += 2
+    assert worker._concurrency.acquire(destination.tenant, [destination.stream], 1)  # Its claim has not committed yet.
+    assert (await run_batch(worker)).claimed == 0
+
+
 async def test_a_new_worker_starts_with_a_few_requests(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):

@@ -301,6 +301,10 @@ class Concurrency:
         """The number of permits in use, which is at most twice `total`."""
         return self._by_pool["all"]
 
+    def count_permits(self, tenant: str, stream: int) -> int:
+        """Return the number of permits that the destination has in use."""
+        return self._by_destination[tenant, stream]
+
     def has_room(self, due: Due) -> bool:
         """Whether enough permits are free to make a claim for the destination worthwhile."""
         destination = due.tenant, due.stream

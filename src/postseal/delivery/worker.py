@@ -388,7 +388,9 @@ class Worker:
         by_stream = {due.stream: due for due in dues}
         count = partial(queue.read_load, tenant=tenant, streams=list(shared))
         for stream, leased, newest_ms in await self._database.transact(count, tenant=tenant):
-            shared[stream].on_counted(leased, self._clock(), is_failing=by_stream[stream].is_failing)
+            # The count misses the leases that another batch of this worker is claiming right now.
+            in_flight = max(leased, self._concurrency.count_permits(tenant, stream))
+            shared[stream].on_counted(in_flight, self._clock(), is_failing=by_stream[stream].is_failing)
             # The oldest payloads may hang the receiver, or the newest. Trying both ends finds a delivery that works.
             if shared[stream].suspects_payloads and self._chance() < NEWEST_SHARE:
                 by_stream[stream] = msgspec.structs.replace(by_stream[stream], fresh_from_ms=newest_ms)
