@@ -332,6 +332,8 @@ def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: f
     if status != HTTPStatus.TOO_MANY_REQUESTS or not _SECONDS.fullmatch(reset):
         return None
     seconds = float(reset)
+    if seconds >= _MIN_UNIX_TIME_S * 1000:  # Unix time in milliseconds.
+        seconds /= 1000
     if seconds >= _MIN_UNIX_TIME_S:
         seconds = max(0.0, seconds - receiver_now_s)
     return seconds if seconds < MAX_RETRY_AFTER_S else None  # A larger number is probably in another unit.
