@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import keyring
 import pytest
@@ -11,9 +12,11 @@ from keyring.backends.null import Keyring as ForgetfulKeyring
 from keyrings.alt.file import PlaintextKeyring
 from plane import Plane, require_once, send
 
+from postseal.cli import own_device
 from postseal.device import Device, HomeUnusable
 from postseal.device.home import Home
 from postseal.device.identity import KEYRING_SERVICE
+from postseal.device.store import Store
 
 
 @pytest.fixture
@@ -81,3 +84,18 @@ def test_a_key_that_the_keyring_did_not_keep_replaces_no_key(kept_home: Path, ri
         with pytest.raises(HomeUnusable, match="keyring diagnose"):
             device.rotate_key()
         assert device.status().identity.keyid == before
+
+
+@pytest.mark.usefixtures("ring")
+def test_an_init_that_fails_after_its_commit_keeps_the_keyring(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the enrolled device looked for its key in a file, and a repeat of the command was refused."""
+    home, code = Home(tmp_path / "home"), plane.invite("sensor")
+    args = own_device.parser().parse_args(["init", plane.tenant, "sensor", "--url", plane.url, "--keyring"])
+    with monkeypatch.context() as patched:
+        patched.setattr(Store, "finish_enrolment", Mock(side_effect=HomeUnusable("another process keeps reading")))
+        with pytest.raises(HomeUnusable, match="keeps reading"):
+            own_device._enrol(home, args, code)
+    own_device._enrol(home, args, code)
+    assert not Device.inspect(home.root).conditions

@@ -35,7 +35,7 @@ from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.home import Condition, Home, condition_log, file_error
-from postseal.device.identity import read_identity
+from postseal.device.identity import Identity, read_identity
 from postseal.device.repair import can_repair
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
@@ -222,12 +222,16 @@ def _init(args: Namespace) -> None:
     _status(args)
 
 
-def _enrol(home: Home, args: Namespace, code: str) -> bool:
-    """Return whether this is a boot script's repeat: a fleet code for an enrolled home, without --restored."""
-    old = None
+def _find_identity(home: Home) -> Identity | None:
     if can_repair(home.database):
         with suppress(NotEnrolled), closing(Store(home.database)) as store:
-            old = read_identity(store)
+            return read_identity(store)
+    return None
+
+
+def _enrol(home: Home, args: Namespace, code: str) -> bool:
+    """Return whether this is a boot script's repeat: a fleet code for an enrolled home, without --restored."""
+    old = _find_identity(home)
     target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
     is_fleet_code = code.startswith(FLEET_CODE_PREFIX)
     required = ("url", "tenant") if is_fleet_code else target
@@ -242,7 +246,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
     except DeviceError as error:
-        if enables_keyring:
+        if enables_keyring and not _find_identity(home):  # An enrolment can fail after it has stored the identity.
             home.keyring.unlink()
         if not (is_repeat and isinstance(error, CodeRefused | Unreachable)):
             raise
