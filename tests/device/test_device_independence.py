@@ -890,7 +890,7 @@ def test_a_connection_can_be_entered_again(plane: Plane, device: Device):
 
 WITHOUT_DESCRIPTORS = f"""
 import resource
-from postseal.device import background, workers, DeviceError
+from postseal.device import DeviceError
 device = Device(home)
 resource.setrlimit({resource.RLIMIT_NOFILE}, (3, 3))
 try:
