@@ -104,7 +104,7 @@ def _become_owner(args: Namespace) -> None:
     with suppress(OSError, RuntimeError):  # The owner may have no access to the folders that root's path leads through.
         home = home.parent.resolve() / home.name
         home = home if home.lstat().st_uid else home.resolve()
-    # The home may be missing only for a moment. A new home will belong to the owner of the nearest existing folder.
+    # For a missing home, switch to the owner of the nearest existing folder, who could create the home at any time.
     for path in (home, *home.parents):
         with suppress(OSError):
             uid, parents = path.lstat().st_uid, [each.stat() for each in path.parents]
@@ -421,7 +421,7 @@ def _program_handler(line: str, home: Home, timeout_s: int | None = None) -> Han
         raise DeviceError(f"there is no program {' '.join(program[:1])!r}", advice)
 
     def handle(command: Command) -> object:
-        # A pipe would stay open for as long as any daemon that the program starts.
+        # The result comes in a file. A pipe would stay open for as long as any daemon that the program starts.
         prefix = _result_folder_prefix(home, command.project)
         with _create_result_folder(home, prefix) as folder:
             _remove_abandoned_folders(Path(folder), prefix)
@@ -519,18 +519,18 @@ def _list_stop_signals() -> list[int]:
 
 def _stay_connected(device: Device, handler: Handler | None) -> None:
     """The first signal waits for the running handlers, and the second does not."""
-    received = list[int]()  # Nested handlers would deadlock on an Event.
+    received = list[int]()  # Not an Event, on which nested signal handlers would deadlock.
     for number in (signal.SIGINT, *_list_stop_signals()):
         signal.signal(number, lambda number, _frame: received.append(number))
     with suppress(KeyboardInterrupt), device.connected(handler):
-        # A signal that the kernel delivers to another thread does not end a wait, and only this thread runs handlers.
+        # Poll: only this thread runs signal handlers, and a signal that reaches another thread would not wake it.
         while not received:
             time.sleep(0.2)
         for number in (signal.SIGINT, signal.SIGTERM):  # A closed terminal can send SIGHUP twice.
             signal.signal(number, _exit_now)
         if _programs:
             logging.getLogger("postseal.device").info("waiting for the program to end. A second signal kills it.")
-        raise KeyboardInterrupt  # A block that ends normally may still start its first command.
+        raise KeyboardInterrupt  # Without an exception, leaving the block could still start its first command.
 
 
 def _status(args: Namespace) -> None:

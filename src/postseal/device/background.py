@@ -27,7 +27,7 @@ FIRST_CLAIM_WAIT_S: Final = 15.0  # If the service responds, a block may last th
 
 
 class ConnectedBlock:
-    """Starts new threads each time that it is entered."""
+    """The context manager of `connected()`. It starts new threads each time that it is entered."""
 
     def __init__(self, connect: Callable[[], Callable[[bool], None]]) -> None:
         self._connect, self._disconnects = connect, list[Callable[[bool], None]]()
@@ -51,7 +51,7 @@ class Background:
         self._wakeup, self._store, self._workers, self._on_abort = wakeup, store, workers, on_abort
         self._started_s, self._disk_backoff = time.monotonic(), Backoff()
         self._sending_keyid: str | None = None  # The key at the start of the latest sync.
-        self._has_backlog = True  # No claim was empty yet.
+        self._has_backlog = True  # True until a claim is empty.
         self.served = threading.Event()  # The first claim has started a handler, or has ended without one.
         self.draining = threading.Event()  # Start no new work.
         self.flushing = threading.Event()  # No handler is running, so no more results follow.
@@ -91,7 +91,7 @@ class Background:
             self._store.is_stopping = False
 
     def _stop_receiver(self, has_raised: bool, active_s: float) -> float:
-        """Return the end of the last handler, or else `active_s`."""
+        """End the receiver. Return the time at which its last handler ended, or `active_s` if none was running."""
 
         def limit_s() -> float:
             has_response = workers().session.last_response.at_s > self._started_s
@@ -113,11 +113,11 @@ class Background:
         return active_s
 
     def _find_deadline_s(self, active_s: float) -> float:
-        """On a silent link, the receiver and the upkeep share one grace period."""
+        """Return the end of the grace period. The receiver and the upkeep share it, and each response restarts it."""
         return max(active_s, self._workers().session.last_response.at_s) + SHUTDOWN_GRACE_S
 
     def _read_keyid(self) -> str | None:
-        """A new key shows an enrolment. The credential does not: the session switches it after each refusal."""
+        """Return the key id, to notice an enrolment. The credential cannot show that: each refusal changes it too."""
         with suppress(Exception):  # The step reports it.
             return read_identity(self._store).keyid
         return None
@@ -187,7 +187,7 @@ class Background:
             except BaseException as error:  # SystemExit would end only this thread, not the program.
                 raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
-        # A shutdown aborts a long poll at once, and a command in its response loses an attempt.
+        # No long poll while commands may wait: a shutdown aborts it at once, which costs its commands an attempt.
         started_s, had_backlog = time.monotonic(), self._has_backlog
         try:
             report = receive(handle, wait_s=0 if had_backlog else MAX_WAIT_S, stop=self.draining, in_threads=True)

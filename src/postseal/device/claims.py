@@ -41,7 +41,7 @@ FIRST_CLAIM_SIZE: Final = 1  # On a slow link, a time limit could end every run 
 DOWNLOAD_TRIES: Final = 8
 CUT_DOWNLOAD_TRIES: Final = 3  # A single broken connection does not show that a firewall blocks the command.
 BRIEF_STATUSES: Final = (429, *range(500, 600))  # A gateway's rate limit or outage.
-BRIEF_FAULT_S: Final = 10.0  # These tries must leave most of the lease to the other projects' downloads.
+BRIEF_FAULT_S: Final = 10.0  # How long a download is repeated. Other projects' downloads need the rest of the lease.
 PATIENCE_S: Final = 600.0
 CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
@@ -109,7 +109,7 @@ class Claims:
         self.stop = threading.Event()  # Ends the waits of the current call.
         self.size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self.max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
-        self.short_polls_until_s = 0.0  # A gateway may allow only one connection, which uploads need too.
+        self.short_polls_until_s = 0.0  # No long polls until then: a gateway may allow only one connection.
         self.lease_s = 60.0  # The service's lease duration.
         self.response_due_s = math.inf  # When the wait of the claim in flight ends, by `uptime_s`.
         self.lost: _SentClaim | None = None
@@ -178,7 +178,8 @@ class Claims:
             request["number"] = self._number = number
             return self.post(CLAIM_PATH, request | projects | {"wait": wait_s}, wait_s)
 
-        # A proxy's 409 may hide `claim_repeated`. A lead counts from the clock, so it also works after a restart.
+        # A proxy's 409 may hide `claim_repeated`, so try ever higher numbers.
+        # Each lead is added to the clock, so the same lead is high enough again after a restart.
         for lead_ms in CLAIM_LEADS_MS:
             with suppress(HiddenConflict):
                 response = post(self._number)
@@ -206,9 +207,9 @@ class Claims:
                     raise
 
     def recover(self, paused: Container[str]) -> list[Download]:
-        """Return the downloads of the lost claim, or else the delayed ones outside `paused`. Their leases are running.
+        """Renew the leases of the lost claim, and return its downloads. Raises Unreachable if the claim stays lost.
 
-        Raises Unreachable if the claim stays lost.
+        Without a lost claim, do the same for the unfinished downloads whose projects are not in `paused`.
         """
         if lost := self.lost:
             listing, self.lost = self._renew(lost), None
@@ -251,7 +252,7 @@ class Claims:
             return not isinstance(error, HiddenRefusal)
 
     def download(self, download: Download, http: HttpClient) -> Claim | None:
-        """Repeat the lost claim for one project. After an error, `downloads` keeps it unless it is blocked."""
+        """Repeat the lost claim for one project. A failed download stays in `downloads` unless a retry is useless."""
         project, backoff, tries, until_s = download.first.project, Backoff(), 0, uptime_s() + BRIEF_FAULT_S
         while not self.stop.is_set():
             try:

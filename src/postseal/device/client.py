@@ -38,7 +38,7 @@ from postseal.private_files import close_to_group
 
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
 UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `receive` uploads.
-MAX_CLAIM_SHARE: Final = 0.25  # The share of the time that these claims may take, because the link may be slow.
+MAX_CLAIM_SHARE: Final = 0.25  # On a slow link, these empty claims may take only this share of the time.
 MAX_UPLOADS: Final = 3  # Per `receive`. Commands can arrive during each upload, and the call must end.
 UNATTENDED_S: Final = 3_600.0
 INTERRUPTED_ADVICE: Final = (
@@ -160,7 +160,7 @@ class Device:
         If the device is known to be retired or its key is refused, `blocked` also has the projects without events.
         """
         with suppress(HomeUnusable, OutboxFull):  # The sync reports these.
-            read_identity(self._store)  # After a failed enrolment, the home has no projects that would show this.
+            read_identity(self._store)  # Raises NotEnrolled. A sync would not, if the home has no projects.
         try:
             report = self._sync_now(retry_for_s, threading.Event())
         except (KeyboardInterrupt, SystemExit):
@@ -183,7 +183,7 @@ class Device:
         self, retry_for_s: float, stop: threading.Event, needed: set[str] | None = None, *, waits: bool = False
     ) -> SyncReport:
         if self._results.may_have_waiting():
-            with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
+            with suppress(DeviceError), self._home.lock("receiving", waits=False):  # If locked, the receiver does this.
                 self._results.resume(read_identity(self._store))
         return self._with_workers(lambda workers: workers.sync(retry_for_s, stop, needed, waits=waits))
 
@@ -201,7 +201,7 @@ class Device:
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
         report, stop, upload = ReceiveReport(), threading.Event(), partial(self._upload_briefly, threading.Event())
-        # A time limit may end every call during its claim, so the results of earlier calls do not wait for it.
+        # The results of earlier calls are uploaded during the claim, because a time limit may end every call there.
         earlier, wait_s = self._find_unsent(), math.ceil(min(max(wait_s, 0), MAX_WAIT_S))
         claim = partial(self._receive, handler, wait_s=wait_s, stop=stop, upload=upload, report=report)
         failure = self._upload_while_receiving(earlier, handler, report, claim)
@@ -227,7 +227,7 @@ class Device:
         return set()
 
     def _upload_briefly(self, is_late: threading.Event) -> None:
-        """Sync without the upkeep, which may need the `receiving` lock. After one stall, this does nothing."""
+        """Sync without the upkeep, which may need the `receiving` lock. After one timeout, `is_late` stays set."""
         with suppress(DeviceError):  # The results stay in the outbox.
             if (pending := {each.project for each in self.outbox.streams() if each.pending}) and not is_late.is_set():
                 timer = start_timer(UPLOAD_WAIT_S, is_late.set)
@@ -261,7 +261,7 @@ class Device:
         if projects:
             with suppress(OSError):  # The sync reports it.
                 load_lazy_modules()  # A child that a handler forks during a thread's import deadlocks on it.
-            with suppress(Unreachable):  # A claim needs threads too, and reports this.
+            with suppress(Unreachable):  # No thread can start. The claim needs one too, and reports the error.
                 thread = start_timer(0, copy_context().run, upload)  # The context holds the current span.
         try:
             try:
@@ -319,7 +319,7 @@ class Device:
         return threads.stop
 
     def _report_interruption(self) -> None:
-        """Report an aborted sync. A short job may always end before a timeout shows the cause."""
+        """Report an aborted sync. A short job may end before any request times out, and would leave no condition."""
         with suppress(DeviceError):
             pending = sum(stream.pending for stream in self.outbox.streams())
             if pending and not self._home.conditions.get("sending"):
@@ -394,7 +394,7 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
 
 
 def _correct_advice(condition: Condition) -> Condition:
-    """A process that has exited does not retry."""
+    """Remove the promise of automatic retries if the process that reported the condition has exited."""
     if condition.pid and not system.is_running(condition.pid):
         return msgspec.structs.replace(condition, advice=condition.advice.replace(RETRIES, NEXT_RUN_RETRIES))
     return condition
@@ -455,7 +455,7 @@ def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition
     if remaining_s <= 0:
         text = "by this machine's clock, the credential has expired"
         yield Condition("credential", "credential_may_have_ended", text, f"Sync. If the service refuses it: {NEW_CODE}")
-    elif 0 < identity.credential_renews_ms < service_now_ms:  # Other values ask for an early renewal.
+    elif 0 < identity.credential_renews_ms < service_now_ms:  # A value <= 0 only asks for an early renewal.
         text = f"by this machine's clock, the credential expires in {_format_duration(remaining_s)}"
         yield Condition("credential", "credential_ends", text, "Sync before that, or the device may need a new code.")
     if rejected:

@@ -199,9 +199,10 @@ def _require_invitation(tenant: str, device: str, code: str) -> None:
 def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_device: bool) -> None:
     """Erase the previous identity, the attempts, and the conditions that an enrolment may have ended."""
     store.finish_enrolment()
-    for file in (home.root / "receiving", *map(home.program_lock, projects)):  # A full XFS refuses even empty files.
+    # Create the lock files in advance, because a full XFS refuses even empty files.
+    for file in (home.root / "receiving", *map(home.program_lock, projects)):
         if not file.exists():  # Opening it would release this process's lock.
-            stamp(file)  # The current time would suggest that a receiver runs.
+            stamp(file)  # A stamp lies far in the past. The current time would suggest that a receiver runs.
     home.enrolling.unlink(missing_ok=True)
     home.attempts.unlink(missing_ok=True)
     for condition in home.conditions.current():
@@ -312,7 +313,7 @@ def _suggesting_restored(tenant: str) -> Generator[None]:
 
 @contextmanager
 def _leaving_device(home: Home, store: Store, keys: KeyStore, *, skip_sync: bool) -> Generator[None]:
-    """Put all results into the outbox, sync, and let no command run. The next device would sign a later result."""
+    """Put all results into the outbox, sync, and let no command run: the next device would sign its result."""
     is_locked, again = False, "Then run this command again: the code is still valid."
     try:
         # Waiting is useless, because a connected application takes the lock again immediately.
@@ -390,7 +391,7 @@ def _read_attempts(home: Home) -> dict[str, str]:
 
 
 def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
-    """After a lost response, the service accepts the code again only with the same key."""
+    """Return the same key for each attempt with a code. After a lost response, the service accepts only that key."""
     code_hash, attempts = hashlib.sha256(code.encode()).hexdigest(), _read_attempts(home)
     if code_hash in attempts:
         return keys.find(attempts[code_hash])
@@ -404,7 +405,7 @@ def _redeem(
 ) -> tuple[Identity, dict[str, int]]:
     """Return the new identity, and the next sequence for each project."""
 
-    def get(path: str) -> Response:  # Under a strict rate limit, a repeat of two requests would never reach the second.
+    def get(path: str) -> Response:  # Repeat each request alone, or a strict rate limit would always stop the second.
         return _repeat_read(partial(http.get, path))
 
     session = Session(url)
@@ -506,7 +507,7 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
 
 
 def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) -> CodeRefused:
-    """The service does not say why it refuses a code."""
+    """List the possible causes, because the service does not say why it refuses a code."""
     if not code.startswith(FLEET_CODE_PREFIX):
         return CodeRefused(
             "the code is wrong, expired, already used, or not for this tenant and device:"

@@ -64,7 +64,7 @@ class Watcher:
         return set(self._crashed.copy().values())
 
     def resume(self) -> None:
-        """Learn how earlier receivers have ended."""
+        """Load the crashes of earlier receivers. Call this after taking the `receiving` lock."""
         self.running.clear()  # A forked child inherits this set, but not the handlers.
         matches = map(CRASH_SUBJECT.fullmatch, _report_crashes(self._home))
         self._crashed = {match[0]: match[2] for match in matches if match}
@@ -102,7 +102,7 @@ class Watcher:
 
     def clear_crash(self, attempt: Attempt, *, is_ordered: bool) -> None:
         """Record that a command was handled without a crash. In an ordered project, all earlier commands have ended."""
-        self._conditions.clear(_crash_subject(attempt))  # `status` sees a crash if the handler has dropped the lock.
+        self._conditions.clear(_crash_subject(attempt))  # If a handler released the lock, `status` has seen a crash.
         for subject, project in self._crashed.copy().items():
             if subject == _crash_subject(attempt) or (is_ordered and project == attempt.project):
                 self._crashed.pop(subject, None)

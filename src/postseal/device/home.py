@@ -131,7 +131,7 @@ def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
 
 @contextmanager
 def translate_disk_errors(path: Path) -> Generator[None]:
-    """Raise HomeUnusable for a fault of the disk, which even a look at a file's metadata can meet."""
+    """Raise HomeUnusable for a fault of the disk. Even reading a file's metadata can fail with one."""
     try:
         yield
     except OSError as error:
@@ -218,7 +218,7 @@ class Home:
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.progress = self.root / "progress"  # A sync stamps this file at its start, and every few seconds.
-        self.polled = self.root / "polled"  # A receiver stamps this file as it works, and ahead for a pause.
+        self.polled = self.root / "polled"  # A receiver stamps this file as it works, or with the end of its pause.
         self.waiting = self.root / "waiting"  # A sync stamps this file to ask another for the `syncing` lock.
         self.conditions = Conditions(self.root)
         self._gives_way_until_s = -math.inf
@@ -272,7 +272,7 @@ class Home:
 
     def show_receiving(self, ahead_s: float = 0) -> None:
         """Show other processes that a receiver works, or that it resumes after a pause of `ahead_s`."""
-        # The monotonic clock starts again in each boot, so the file's size identifies the boot. That needs no block.
+        # The monotonic clock restarts in each boot, so the file's size stores a hash of the boot id. It needs no space.
         with suppress(OSError), os.fdopen(open_private(self.polled), "wb") as opened:
             if os.fstat(opened.fileno()).st_size != (size := _hash_boot()):
                 opened.truncate(size)
@@ -326,7 +326,7 @@ class Home:
         self._gives_way_until_s = time.monotonic() + min(held_s, GIVE_WAY_S)
 
     def give_way(self, stop: threading.Event) -> None:
-        """Wait as planned, or briefly for a caller that waits. A busy application leaves no gap otherwise."""
+        """Pause before taking the `syncing` lock, so that a busy application lets other processes take it."""
         is_awaited = self.is_locked("reconfiguring")
         with suppress(OSError):
             is_awaited = is_awaited or abs(read_stamp_age_s(self.waiting)) < GIVE_WAY_S
@@ -382,7 +382,7 @@ class FileLock:
     ) -> None:
         self._file = file.parent.resolve() / file.name  # `open_private` must see a link in the file's place.
         self._explain, self._records_holder = explain, records_holder
-        self.holder_pid = self.held_since_s = 0  # The other process at the last failed attempt, if known.
+        self.holder_pid = self.held_since_s = 0  # The holder that the last failed attempt found, if known.
         self.refused_since_s = math.inf  # Since then, every attempt has found another process's lock.
 
     def is_held(self, *, is_strict: bool = False) -> bool:
@@ -567,7 +567,7 @@ class Conditions:
 
     @contextmanager
     def watch(self, subject: str, stop: threading.Event) -> Generator[None]:
-        """Report the block's error, or clear the condition on success. After `stop` the result proves nothing."""
+        """Report the block's error, or clear the condition on success. Do neither once `stop` has aborted the block."""
         try:
             yield
         except Busy as error:  # The process that holds the lock reports the condition.

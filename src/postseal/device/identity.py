@@ -199,7 +199,7 @@ class Identity:
 
     def is_same_device(self, other: Self) -> bool:
         """Whether the later identity `other` has the same name and tenant, with no other device in between."""
-        # Each enrolment has a new key. With the same key, another generation is only damage.
+        # Each enrolment has a new key. If only the generation differs, its stored value is damaged.
         is_replaced = self.generation != other.generation and self.keyid != other.keyid
         # `init --restored` accepts a tenant that was created again, and then keeps the earlier keys.
         is_same_tenant = self.is_same_tenant(other) or self.keyid in (other.keyid_before or "").split()
@@ -230,8 +230,8 @@ def earlier_keyids(store: Store) -> list[str]:
 def renewal_time_ms(expires_ms: int, *times_ms: int | None) -> int:
     """Renew after two thirds of the lifetime. The rest is a margin for devices that are rarely online.
 
-    `times_ms` are readings of the current time, and any of them may be wrong. The latest one before the expiry counts,
-    so a clock that made one renewal due does not make the next one due at once.
+    `times_ms` are readings of the current time, and any of them may be wrong. The latest one before the expiry counts.
+    Otherwise a fast clock that made one renewal due would make the next one due at once.
     """
     now_ms = max((ms for ms in times_ms if ms is not None and ms < expires_ms), default=None)
     if now_ms is None:
@@ -263,7 +263,7 @@ class StoredSession(Session):
         """Whether `identity` is the device of this session."""
         if self._owner is None or not self._owner.is_same_device(identity):
             return False
-        self._owner = identity  # An identity lists only its last few keys.
+        self._owner = identity  # Compare with this one next time, because an identity lists only its last few keys.
         return True
 
     def now_ms(self) -> int:

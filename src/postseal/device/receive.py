@@ -55,12 +55,12 @@ MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one comman
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the handlers of one call may delay other work.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
-DOWNLOAD_POLL_S: Final = 5.0  # Applies instead during a download, which may need all of a slow link.
+DOWNLOAD_POLL_S: Final = 5.0  # The time between claims during a download, which may need all of a slow link.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
-RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
+RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that is not retried within this time has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
@@ -174,7 +174,7 @@ class Receiver:
         Without `upload`, they wait for a later call. The call adds to a given `report`, even if it raises.
         """
         report = report or ReceiveReport()
-        if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would show the recovery only when it ends.
+        if wait_s > 1 and self._conditions.get("receiving"):  # A long poll would clear the condition only at its end.
             self.receive(handler, wait_s=0, stop=stop, in_threads=in_threads, upload=upload, report=report)
             if report.claimed:
                 return report
@@ -207,7 +207,7 @@ class Receiver:
         return report
 
     def report_interruption(self, cause: str) -> None:
-        """Record that a claim is abandoned. A time limit may end every run before a timeout shows a fault."""
+        """Report an abandoned claim. A short run may end before any request times out, and would leave no condition."""
         if not self._conditions.get("receiving"):
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
@@ -244,7 +244,7 @@ class Receiver:
             if not downloaded and not (busy and self._call.ended.empty()):
                 continue  # One claim serves all projects that have finished. On a slow link, each claim takes long.
             try:
-                if downloaded or self._list_projects() - {*busy}:  # Without a request, nothing shows a recovery.
+                if downloaded or self._list_projects() - {*busy}:  # `watch` must not clear without a request.
                     with self._conditions.watch("receiving", self._claims.stop):
                         if downloaded:
                             self._handle_claim(downloaded)
@@ -256,7 +256,7 @@ class Receiver:
                 pause_s = BUSY_POLL_S + backoff.pause_s(retry_after_s)
         if self.on_slow and isinstance(failure, Unreachable):
             failure = None  # The outage may have ended. The caller claims again, because a command has run.
-        if failure := self._call.thread_error or failure:  # The caller would otherwise report a recovery.
+        if failure := self._call.thread_error or failure:  # The caller would otherwise clear the condition.
             raise failure
 
     def _claim_and_handle(self, wait_s: int) -> None:
@@ -340,7 +340,7 @@ class Receiver:
             raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
 
     def _record(self, delivery: Delivery, result: Result) -> str:
-        """Store a result and return its verdict. The service must keep a command that the disk does not record."""
+        """Store a result and return its verdict. If the disk does not record the result, the verdict is `retry`."""
         with self._call.lock:
             is_stored = self._results.store(result)
         self._conditions.clear(_own_subject(delivery))
@@ -413,7 +413,8 @@ class Receiver:
     def _find_waiting_projects(self) -> set[str]:
         """Return the crashed projects while a thread runs. They wait unclaimed, because a crash costs an attempt.
 
-        Threads may hang or overlap forever, so the wait lasts for one lease. A crashed project's thread restarts it.
+        Threads may hang or overlap forever, so the wait ends after one lease.
+        It starts again whenever the thread of a crashed project starts.
         """
         call, crashed = self._call, self._watcher.crashed_projects
         since_s = max([call.busy_since_s, *(call.threads[each] for each in crashed & {*call.threads})])
@@ -650,7 +651,7 @@ class Receiver:
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
         if (earlier := self._find_result(command, digest)) is not None:
             report.duplicates += 1
-            # A restored service may lack the result. Otherwise the first one stands.
+            # Store the result again, because a restored service may lack it. Any other service keeps the first one.
             return self._record(delivery, Result(command.sequence, identity, digest, result_event(command, earlier)))
         if command.kind == OUTBOX_RETRY:
             handler = self._retry_rejected

@@ -46,7 +46,7 @@ class Settlements:
 
     def __init__(self, claims: Claims, http: HttpClient) -> None:
         self._claims = claims
-        self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The latest failure is last.
+        self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The project that failed last comes last.
         self.connections: dict[str, HttpClient] = {}  # The requests of `send_on_own_connection`, by project.
         self.spare, self._spare_lock = HttpClient(http.session), threading.Lock()  # Saves a handshake per command.
 
@@ -77,7 +77,7 @@ class Settlements:
                     count = max(1, count // 4)
                     self._claims.size = min(self._claims.size, count)
         except Unreachable as error:
-            # The first one goes last, because a firewall may refuse only that one.
+            # The first settlement moves to the end, because a firewall may refuse only that one.
             left = [each for each in (*left[1:], left[0]) if not self._claims.is_hopeless(error, each[0])]
             if not isinstance(error, RequestLost):
                 raise

@@ -136,7 +136,7 @@ class _Upkeep:
         if waits:
             self._wait()
         if not (self.thread and self.thread.is_alive()):
-            with suppress(Unreachable):  # Sending needs threads too, and reports this.
+            with suppress(Unreachable):  # No thread can start. The sync needs one too, and reports the error.
                 self.thread = start_timer(0, self._run, steps, stop)
         if waits:
             self._wait()
@@ -146,7 +146,7 @@ class _Upkeep:
         if self.thread:
             self.thread.join(self._wait_s)
         if time.monotonic() - started_s > SLOW_UPKEEP_S:
-            self._wait_s = 0.0  # If the process calls again, it is long-lived, so its events need not wait again.
+            self._wait_s = 0.0  # A process that calls again is long-lived, so the upkeep can finish without a wait.
 
     def _run(self, steps: Sequence[Callable[[], object]], stop: threading.Event) -> None:
         for step in steps:
