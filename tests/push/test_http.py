@@ -151,7 +151,7 @@ async def test_ratelimit_reset_replaces_a_missing_retry_after():
         ("RateLimit-Reset: 60", 60),
         (f"X-RateLimit-Reset: {NOW_S + 90}", 90),
         (f"X-RateLimit-Reset: {(NOW_S + 90) * 1000}", 90),
-        ("X-RateLimit-Reset: 90000", None),
+        ("X-RateLimit-Reset: 900000000", None),
         ("RateLimit-Reset: 60\r\nRetry-After: 2", 2),
     ):
         assert (await attempt(response(429, header), now=lambda: NOW_S)).retry_after_s == wait_s
