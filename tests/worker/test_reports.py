@@ -1,16 +1,32 @@
 """Log reports about destinations and dead letters, and outage detection."""
 
-from itertools import product
+import asyncio
+from itertools import chain, product, repeat
+from unittest.mock import DEFAULT, AsyncMock
 
 import pytest
-from queueing import answering, batch_worker, fill, make_all_due, make_destination, make_worker, run_batch, sql, stages
+from queueing import (
+    answering,
+    batch_worker,
+    blocked,
+    fill,
+    make_all_due,
+    make_destination,
+    make_worker,
+    run_batch,
+    sql,
+    stages,
+    time_out_batches,
+)
 from structlog.testing import capture_logs
 
+from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.delivery import worker
+from postseal.delivery import queue, worker
 from postseal.delivery.reports import Reports
 from postseal.delivery.worker import OutageDetector
+from postseal.errors import Unavailable
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
@@ -93,15 +109,42 @@ async def test_a_429_pauses_the_destination_and_costs_no_attempt(access: Access,
     assert stages(access) == {"delivered": 10}
 
 
-async def test_a_destination_that_recovers_gets_its_waiting_retries(
+def make_recovering(access: Access) -> Destination:
+    """A destination that has failed for two minutes, with one due delivery and 50 retries that wait for an hour."""
+    destination = make_destination(access, "healthy", queued=50, stage="retry", due_in_s=3600)
+    fill(access, destination, 1)
+    sql(access, "UPDATE destination_health SET failing_since = clock_timestamp() - interval '2 minutes'")
+    return destination
+
+
+async def test_a_destination_that_recovers_gets_its_waiting_retries_despite_a_database_failure(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(worker, "SPREAD_S", 0.2)
-    destination = make_destination(access, queued=50, stage="retry", due_in_s=3600)
-    fill(access, destination, 1)
-    sql(access, "UPDATE destination_health SET failing_since = clock_timestamp() - interval '2 minutes'")
+    monkeypatch.setattr(worker, "DATABASE_RETRY_S", 0.01)
+    failing_once = AsyncMock(wraps=queue.bring_forward, side_effect=chain([Unavailable()], repeat(DEFAULT)))
+    monkeypatch.setattr(queue, "bring_forward", failing_once)
+    make_recovering(access)
     async with make_worker(database, answering(AttemptResult())):
         await until_async(lambda: stages(access) == {"delivered": 51})
+
+
+@pytest.mark.parametrize("end", ["stop", "timeout"])
+async def test_retries_are_brought_forward_if_the_batch_is_aborted(access: Access, database: Database, end: str):
+    destination = make_recovering(access)
+    make_destination(access, "hanging", queued=1)
+    one = make_worker(database, blocked(), stop_grace_s=0.0)
+    if end == "stop":
+        async with one:
+            await until_async(lambda: one.totals.delivered > 0)
+    else:
+        batch = asyncio.create_task(one.run_once())
+        await until_async(lambda: one.totals.delivered > 0)
+        time_out_batches(one)
+        with pytest.raises(TimeoutError):
+            await batch
+    late = "SELECT FROM queue WHERE stream = %s AND due_at > now() + '50 minutes'"
+    assert not sql(access, late, [destination.stream])
 
 
 async def test_attempts_are_free_from_the_third_unreachable_host(access: Access, database: Database):

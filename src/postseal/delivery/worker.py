@@ -137,7 +137,6 @@ class _Batch:
     sending: dict[_Push, asyncio.Task[None]] = field(default_factory=dict[_Push, asyncio.Task[None]])
     all_sent: asyncio.Event = field(default_factory=asyncio.Event)
     renewed_s: float = 0.0
-    recovered_streams: set[int] = field(default_factory=set[int])
     gone: dict[int, Lease] = field(default_factory=dict[int, Lease])
     """A lease that got a 410 after its destination had failed for three days, by stream."""
 
@@ -193,6 +192,7 @@ class Worker:
         self._loop_tasks: set[asyncio.Task[None]] = set()
         self._watching = ExitStack()
         self._batch_tasks: set[asyncio.Task[None]] = set()
+        self._recovery_tasks: set[asyncio.Task[None]] = set()
         self._woken = asyncio.Event()
         self._is_waiting_for_room = False
         self._is_stopping = False
@@ -226,8 +226,7 @@ class Worker:
             tasks = self._loop_tasks | self._batch_tasks
             _cancel(tasks)
             with self._watching:
-                await asyncio.wait(tasks, timeout=CANCEL_TIMEOUT_S + FINAL_SETTLE_TIMEOUT_S)
-                self._reports.flush()
+                await self._finish(tasks)
 
     async def run_once(self) -> BatchReport | None:
         """Run one batch, or return None if nothing is due. Raises Unavailable and TimeoutError."""
@@ -235,6 +234,15 @@ class Worker:
         try:
             return await metered(self._run_batch(dues), lambda: dues[0].tenant) if dues else None
         finally:
+            await self._finish(set())
+
+    async def _finish(self, tasks: set[asyncio.Task[None]]) -> None:
+        """Wait briefly for `tasks` and for retries that are being brought forward, then log the reports."""
+        try:
+            if running := tasks | self._recovery_tasks:
+                await asyncio.wait(running, timeout=CANCEL_TIMEOUT_S + FINAL_SETTLE_TIMEOUT_S)
+        finally:
+            _cancel(self._recovery_tasks)
             self._reports.flush()
 
     def stop(self) -> None:
@@ -333,8 +341,6 @@ class Worker:
                         on_sent()
                     await self._settle(batch)
                     await self._renew(batch)
-                for stream in batch.recovered_streams:
-                    await self._bring_retries_forward(batch.tenant, stream)
                 for lease in batch.gone.values():
                     if await self._database.transact(partial(queue.disable_gone, lease=lease), tenant=batch.tenant):
                         self._reports.add("disabled", lease.destination_path, Code.GONE)
@@ -578,7 +584,10 @@ class Worker:
             if change.state != "recovered":
                 code = next((results[push].code for push in pushes if results[push].code), None)
             elif (change.lasted_s or 0.0) >= LONG_FAILURE_S:
-                batch.recovered_streams.add(change.stream)
+                # A recovery is reported only once, so this work must not depend on how the batch ends.
+                task = asyncio.create_task(self._bring_retries_forward(batch.tenant, change.stream))
+                self._recovery_tasks.add(task)
+                task.add_done_callback(self._recovery_tasks.discard)
             self._reports.add(change.state, pushes[0].lease.destination_path, code)
 
     async def _renew(self, batch: _Batch) -> None:
@@ -615,11 +624,18 @@ class Worker:
 
     async def _bring_retries_forward(self, tenant: str, stream: int) -> None:
         """Spread a recovered destination's retries over the next minutes, so that they do not overload it."""
-        for step in range(MAX_SPREAD_STEPS):
+        step, until_s = 0, self._clock() + self._config.backoff.cap_s  # By then, the retries are due anyway.
+        while step < MAX_SPREAD_STEPS and self._clock() < until_s:
             from_s, to_s = step * SPREAD_S, (step + 1) * SPREAD_S
             move = partial(queue.bring_forward, tenant=tenant, stream=stream, from_s=from_s, to_s=to_s, once=True)
-            if await self._database.transact(move, tenant=tenant) < queue.MAX_BROUGHT_FORWARD:
+            with logging_errors("batch_failed"), suppress(Unavailable):  # The pool logs an outage.
+                if await self._database.transact(move, tenant=tenant) < queue.MAX_BROUGHT_FORWARD:
+                    return
+                step += 1
+                continue
+            if self._is_stopping:
                 return
+            await asyncio.sleep(DATABASE_RETRY_S)
 
     async def _expire(self) -> None:
         """Settle expired deliveries that no claim reaches: the device is offline, or the destination is disabled."""
