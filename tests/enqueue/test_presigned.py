@@ -138,3 +138,11 @@ async def test_a_repeat_is_recognised_after_its_key_has_ended(outbox: Outbox, ac
         owner.execute("UPDATE signing_keys SET state = 'verify-only', accept_until = NULL")
     assert (await enqueue(outbox, body)).delivery == first.delivery
     assert await reason(outbox, signed(payload(2), own_seed)) is Reason.KEY_UNKNOWN
+
+
+async def test_a_repeat_is_recognised_after_its_kind_was_removed(outbox: Outbox, own_seed: bytes):
+    data, kinds = {"kind": "acme.job"}, {"acme.job": payloads.Kind("acme.job", {}, lambda _data: None)}
+    body = signed(payload(1, data=data), own_seed)
+    first = await enqueue(replace(outbox, kinds=kinds), body, is_sender=True)
+    assert (await enqueue(outbox, body, is_sender=True)).delivery == first.delivery
+    assert await reason(outbox, signed(payload(2, data=data), own_seed)) is Reason.PAYLOAD_INVALID
