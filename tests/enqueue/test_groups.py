@@ -12,7 +12,7 @@ from fleet import as_owner
 from outgoing import Destination, delivery_request, new_destination, require_whole, signing_key
 from postseal.database.access import Access
 from postseal.delivery.enqueue import Enqueued, NotEnqueued, Outbox
-from postseal.errors import Unavailable
+from postseal.errors import TenantFenced, Unavailable
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("public_key")]
 
@@ -49,6 +49,13 @@ async def test_a_row_that_the_database_rejects_fails_only_its_caller(outbox: Out
     requests = [delivery_request(idempotency_key="poisoned"), delivery_request()]
     results = await asyncio.gather(*(enqueue_one(outbox, each) for each in requests), return_exceptions=True)
     assert [type(result) for result in results] == [psycopg.errors.CheckViolation, Enqueued]
+
+
+async def test_callers_get_the_cause_of_a_failure(outbox: Outbox, access: Access):
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO fences VALUES ('acme', 'leaving', gen_random_uuid(), 2)")
+    results = await asyncio.gather(*(enqueue_one(outbox, delivery_request()) for _ in range(2)), return_exceptions=True)
+    assert [type(result) for result in results] == [TenantFenced, TenantFenced]
 
 
 async def test_callers_continue_alone_when_the_group_has_used_its_budget(

@@ -60,7 +60,7 @@ class Groups(Generic[Item, Outcome]):
             except Unavailable as error:
                 for submission in group:
                     if not submission.outcomes.cancelled():
-                        submission.outcomes.set_exception(Unavailable(str(error)))
+                        submission.outcomes.set_exception(error)
                 continue
             for submission in group:
                 own = [next(outcomes) for _ in submission.items]
