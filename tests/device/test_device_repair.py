@@ -134,6 +134,27 @@ def test_a_damaged_log_is_noticed_without_the_snapshot(home: Path, opened: Opene
     assert status.streams[0].pending > 45
 
 
+def test_a_power_cut_soon_after_the_enrolment_starts_no_repair(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the snapshot was still empty on the disk, so a torn commit counted as damage."""
+    home, fsync, synced = tmp_path / "home", os.fsync, [b""]
+    copy = home / "device.db-copy"
+
+    def record(descriptor: int) -> None:
+        fsync(descriptor)
+        if copy.exists() and os.path.samestat(os.fstat(descriptor), copy.stat()):
+            synced.append(copy.read_bytes())
+
+    monkeypatch.setattr(os, "fsync", record)
+    plane.enrol(home, "sensor")
+    send_and_die(home)
+    copy.write_bytes(synced[-1])
+    (wal := home / "device.db-wal").write_bytes(wal.read_bytes()[:-512] + b"?" * 512)
+    status = opened(home).status()
+    assert (status.conditions, status.streams[0].pending) == ([], 59)
+
+
 @pytest.mark.parametrize(
     ("wal", "text_bytes"), [("intact", 3_000), ("intact", 6_000), ("damaged", 3_000), ("cut", 3_000)]
 )
