@@ -334,9 +334,10 @@ def test_two_short_faults_far_apart_reject_nothing(plane: Plane, home: Path, ope
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
 
 
-def test_an_event_that_keeps_the_window_full_is_uploaded_once_per_attempt(plane: Plane, device: Device):
-    """Regression: four uploads in each attempt were costly on a metered link."""
-    device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * 1_030])
+def test_the_events_that_keep_the_window_full_take_turns_with_one_upload_per_attempt(plane: Plane, device: Device):
+    """Regression: more uploads were costly on a metered link. Retrying only the first event cost an hour for each."""
+    device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * 10] * 2)
+    device.send_all([Event("heartbeat", beat(1))] * 1_010)
     uploads: list[bytes] = []
 
     def refuse(body: bytes) -> bytes | None:
@@ -346,11 +347,12 @@ def test_an_event_that_keeps_the_window_full_is_uploaded_once_per_attempt(plane:
         return answer("500 X", PAGE)
 
     with through(device, plane, refuse):
-        for _ in range(2):
-            uploads.clear()
+        for attempt in range(3):
             with pytest.raises(Unreachable):
                 device.sync(retry_for_s=0)
-    assert len(uploads) == 1
+            if attempt == 0:
+                uploads.clear()
+    assert len(uploads) == len(set(uploads)) == 2
 
 
 def test_the_start_of_an_interval_is_written_once(device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -123,6 +123,7 @@ class Batcher:
         self._tried_probes = set[int]()  # The first lost probe of each process, by event number.
         self._stored: dict[int, int] = {}  # The outbox's copy of `stuck` and `_tried_probes`.
         self._lost_probes = 0
+        self._attempt = -1  # The number of the current attempt, from 0.
         self._has_delivered = False  # Whether a batch has arrived since an event was last paused.
         self._repeats = 0  # Since the last batch that arrived.
         self._max_bytes = FIRST_BATCH_BYTES
@@ -144,6 +145,7 @@ class Batcher:
 
     def load_stuck(self) -> None:
         """Continue with the stuck events of the last attempt, which another process may have made."""
+        self._attempt += 1
         rows = self._outbox.find_stuck(self.project)
         self._stored = {number: losses for number, _, _, losses in rows}
         self.stuck = {number: losses for number, losses in self._stored.items() if losses != TRIED_PROBE}
@@ -165,7 +167,8 @@ class Batcher:
         sizes = self._outbox.pending_sizes(self.project, limit, after)
         self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Others were sent.
         if self.beyond_window and self.paused and not self.is_probing:
-            return self._outbox.load([*self.paused][:1])  # The whole stream waits for this event.
+            # The whole stream waits for these events. They take turns, so that their times until a rejection overlap.
+            return self._outbox.load([[*self.paused][self._attempt % len(self.paused)]])
         if self.is_probing and len(sizes) == limit:
             # Searching a whole backlog takes too long. Each lost probe moves a second window from the end to the front.
             stream = self.read_stream()
