@@ -283,11 +283,12 @@ def test_a_proxy_that_compresses_responses_stops_nothing(plane: Plane, device: D
         assert device.receive(print).handled == 1
 
 
-def test_a_compressed_response_has_the_same_size_limit(plane: Plane, device: Device):
-    with (
-        proxy(plane, device, lambda request: compress(forward(plane.url, request), responses.MAX_RESPONSE_BYTES)),
-        pytest.raises(Unreachable, match="not from the service"),
-    ):
+def test_a_compressed_response_has_the_same_size_limit(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the consumer's higher limit did not apply."""
+    with proxy(plane, device, lambda request: compress(forward(plane.url, request), responses.MAX_RESPONSE_BYTES)):
+        with pytest.raises(Unreachable, match="not from the service"):
+            device.sync(retry_for_s=0)
+        monkeypatch.setattr(http.HttpClient, "max_response_bytes", 2 * responses.MAX_RESPONSE_BYTES)
         device.sync(retry_for_s=0)
 
 

@@ -329,7 +329,9 @@ class HttpClient:
                     raise http.client.IncompleteRead(b"")
             if response.will_close:
                 self.connection.disconnect()
-            parsed = self._parse(response.status, response.headers, responses.decompress(response, bytes(raw)))
+            parsed = self._parse(
+                response.status, response.headers, responses.decompress(response, bytes(raw), self.max_response_bytes)
+            )
             responses.check_nonce(response.headers, echo, nonce)
         except BaseException as error:
             self.failed_s, self._is_throttled = time.monotonic(), isinstance(error, Throttled)

@@ -230,13 +230,13 @@ def check_nonce(headers: http.client.HTTPMessage, expected: str, header_nonce: s
     raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
 
 
-def decompress(response: http.client.HTTPResponse, raw: bytes) -> bytes:
+def decompress(response: http.client.HTTPResponse, raw: bytes, max_bytes: int) -> bytes:
     """Return the plain body. Some proxies compress although `http.client` sends `Accept-Encoding: identity`."""
     if response.headers.get("content-encoding", "").lower() not in ("gzip", "x-gzip", "deflate"):
         return raw
     with suppress(zlib.error):
         stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # Detects a gzip or a zlib header.
-        body = stream.decompress(raw, MAX_RESPONSE_BYTES)
+        body = stream.decompress(raw, max_bytes)
         if stream.eof:
             return body
     return raw  # The proxy may have mislabelled an uncompressed body.
