@@ -24,7 +24,7 @@ FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the servi
 MAX_BATCH_BYTES: Final = 1 << 20
 FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
 MAX_QUEUE_S: Final = 5.0  # How long a batch may occupy the link. New connections wait behind it, and time out at 10 s.
-CEILING_FACTOR: Final = 10  # After a timeout, batches keep a size that worked for this many times as long.
+CEILING_FACTOR: Final = 10  # After a timeout, batches stay at a size that worked, for this multiple of the timeout.
 QUICK_REPEATS: Final = 2  # How often a batch that is lost without a timeout is repeated at the same size.
 MAX_EVENT_PAUSE_S: Final = 600.0
 SMALLEST_BATCH_BYTES: Final = 512
@@ -132,7 +132,7 @@ class Batcher:
         self._worked_bytes = 0  # The largest batch that arrived since the last timeout.
         self._arrived_bytes = 0  # A size that is known to get through. At first, only the stream check has arrived.
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
-        self._timed_out_bytes = math.inf  # The last batch that timed out, until a similar one arrives quickly.
+        self._timed_out_bytes = math.inf  # The last timed-out batch's size, until a similar one arrives quickly.
         self._timed_out_event = 0  # The number of a large event that has not had more time yet.
         self._backlog_end: int | None = None  # Events up to this number go before a slow event whose pause has ended.
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
@@ -165,12 +165,13 @@ class Batcher:
         """Return the next batch of events above sequence `after`."""
         limit = (PROBE_WINDOW if self.is_probing else BATCH_EVENTS) + len(self.paused)
         sizes = self._outbox.pending_sizes(self.project, limit, after)
-        self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Others were sent.
+        self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Drop settled events.
         if self.beyond_window and self.paused and not self.is_probing:
             # The whole stream waits for these events. They take turns, so that their times until a rejection overlap.
             return self._outbox.load([[*self.paused][self._attempt % len(self.paused)]])
         if self.is_probing and len(sizes) == limit:
-            # Searching a whole backlog takes too long. Each lost probe moves a second window from the end to the front.
+            # Searching a whole backlog for a probe takes too long, so only its front and one more part are searched.
+            # That part starts at the end of the backlog, and moves towards the front after each lost probe.
             stream = self.read_stream()
             windows = 1 + max(stream.next - stream.contiguous, 0) // PROBE_WINDOW
             start = stream.next - 1 - (1 + self._lost_probes % windows) * PROBE_WINDOW
@@ -197,7 +198,7 @@ class Batcher:
         return self._outbox.load(batch)
 
     def _defer_slow(self, due: list[int], slow: list[int]) -> list[int]:
-        """Let the current backlog pass the `slow` events. Later events must wait, as they might never stop coming."""
+        """Send the current backlog before the `slow` events. Newer events wait, or the slow ones might never go."""
         if slow:
             backlog_end = self._backlog_end = self._backlog_end or self._outbox.newest_number()
             others = [number for number in due if number not in slow]
@@ -242,7 +243,8 @@ class Batcher:
         self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
         self.failure, self.is_probing, self._repeats = None, False, 0
         self.forget(events)
-        self._arrived_bytes = max(_size_bytes(events), 0 if self._losses else self._arrived_bytes)  # Limits change.
+        # While events are being lost, the size limit may have dropped, so the sizes of earlier batches prove nothing.
+        self._arrived_bytes = max(_size_bytes(events), 0 if self._losses else self._arrived_bytes)
         # A paused event that is a suspect again has failed twice while other events arrived.
         self.stuck = dict.fromkeys(self.suspects.keys() & self.paused.keys(), 0) | self.stuck
         self._has_delivered = True
@@ -309,7 +311,7 @@ class Batcher:
     def pause_suspects(self) -> None:
         """Start or extend the pauses of the events that were lost on their own."""
         for number, pause in self.suspects.items():
-            if self._has_delivered and number in self.paused:  # The limit must not keep growing in an outage.
+            if self._has_delivered and number in self.paused:  # The longest pause must not grow during an outage.
                 backoff = self.paused[number].backoff
                 backoff.longest_s = min(backoff.longest_s * 2, MAX_EVENT_PAUSE_S)
             self.paused.setdefault(number, pause).restart()

@@ -30,7 +30,7 @@ NEXT_ADDRESS_S: Final = 0.25  # How long one address has in a race before the ne
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
 MAX_IDLE_S: Final = 15.0  # A NAT may silently forget a connection that has been idle for longer.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within 30 s.
-MAX_UNREPORTED_BYTES: Final = 32_768  # A head and an incomplete TLS record. An endless head must time out.
+MAX_UNREPORTED_BYTES: Final = 32_768  # Progress outside the body: a head and a TLS record. An endless head times out.
 TCP_INFO: Final = struct.Struct("120xQQ")  # Linux's `tcpi_bytes_acked` and `tcpi_bytes_received`.
 TCP_MIN_RTT: Final = struct.Struct("148xI")  # Linux's `tcpi_min_rtt`, in microseconds.
 HANDSHAKE_POLL_S: Final = 0.02
@@ -303,8 +303,8 @@ class Connection:
             if is_first:
                 self.prefer(self.preferred)
             order = list(self.addresses)  # If the last one is used, all others have failed or lost the race.
-            # A short job ends before a timeout. Later connections do not race, or a fast but faulty server could
-            # win every time.
+            # The first connection races the addresses, because a short process may end before one address times out.
+            # Later connections do not race, or a fast but faulty server could win every time.
             raced = self._race(found) if is_first and len(found) > 1 and self.preferred not in found else None
         last_tried, tls_error = self.addresses[-1], None  # The race's losers are tried after its winner.
         while True:

@@ -213,7 +213,7 @@ class EventWriter:
         self._insert(project, sequence, Event("heartbeat", data), is_filler=True)
 
     def is_damaged(self, number: int) -> bool:
-        """Whether an event is not for this tenant and its project, or fails the check of its key, if that exists."""
+        """Whether an event has the wrong tenant, project or signature. The signature check needs the event's key."""
         select = "SELECT project, payload, keyid, signature FROM events WHERE id = ?"
         project, payload, keyid, signature = self.row(select, number)
         route = read_member(payload, "route") if isinstance(payload, bytes) else None
@@ -264,7 +264,7 @@ class EventWriter:
         return action
 
     def _shorten_result(self, event: PendingEvent, raw: bytes) -> bool:
-        """Queue a command's result again without its value, because the sender waits. False for other events."""
+        """Queue a result again without its value, because the command's sender waits for it. Else return False."""
         data: dict[str, Any] = read_member(raw, "data") or {}
         if data.get("kind") != "command-result" or data.pop("value", None) is None or self.is_damaged(event.number):
             return False

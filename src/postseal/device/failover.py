@@ -75,7 +75,7 @@ class Failover:
         self.has_moved = False  # Whether the latest response came from another address than the last working one.
         self._connection, self._last, self._blames = connection, last, blames
         self._failed: list[str | None] = []  # The addresses at which the current request has failed.
-        self._left_s: dict[str | None, float] = {}  # The recent departures of rule 3, by address.
+        self._left_s: dict[str | None, float] = {}  # When the client last left each address under rule 3.
         self.has_stayed = False  # Whether the previous failure kept the address.
 
     def start_request(self) -> None:

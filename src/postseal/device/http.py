@@ -282,7 +282,7 @@ class HttpClient:
                 may_resume = False
                 continue
             is_unauthenticated = isinstance(outcome, Response) and outcome.reason == Reason.UNAUTHENTICATED
-            if not (outcomes and is_unauthenticated and self.failover.has_moved):  # It may be another cell's.
+            if not (outcomes and is_unauthenticated and self.failover.has_moved):  # Another cell may have refused.
                 outcomes.append(outcome)
             # A failed claim may have leased commands. Its recovery tries the next address.
             if not (may_repeat and self.failover.should_repeat and path != CLAIM_PATH):
@@ -292,7 +292,7 @@ class HttpClient:
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
         opened, target, raw, arriving_s = None, urlsplit(url), bytearray(), 0.0
-        # Without the nonce, the body may be a proxy's endless stream. Only this much of it postpones the deadline.
+        # A response without the nonce may be a proxy's endless stream, so only this many bytes postpone the deadline.
         credit_bytes = math.inf if path == CLAIM_PATH else len(body or b"") + SHORT_RESPONSE_BYTES
         nonce = echo = uuid4().hex
         # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
@@ -313,7 +313,7 @@ class HttpClient:
                     received_s, body_started_s = system.uptime_s(), time.monotonic()
                     is_success = response.status in self.success_statuses
                     is_problem = not is_success and responses.is_problem_document(response.headers)
-                    if not is_problem:  # The head decides, and a foreign body could take hours to arrive.
+                    if not is_problem:  # Reject a foreign response by its head, because its body could take hours.
                         self._parse(response.status, response.headers, b"")
                         responses.check_nonce(response.headers, echo, nonce)
                     credit_bytes = math.inf if "postseal-nonce" in response.headers else credit_bytes
@@ -357,7 +357,7 @@ class HttpClient:
         self._is_throttled = False
         is_expected = (method, response.reason) == ("GET", Reason.METHOD_NOT_ALLOWED)  # `probe` GETs a POST route.
         self.failover.on_response("" if is_expected else response.reason)
-        limit_s = math.inf if has_nonce else LONGEST_PAUSE_S  # It may be a proxy's.
+        limit_s = math.inf if has_nonce else LONGEST_PAUSE_S  # A proxy may have set `Retry-After`.
         retry_after_s = response.retry_after_s and min(response.retry_after_s, limit_s)
         return replace(response, retry_after_s=retry_after_s, on_foreign=self.leave_address)
 

@@ -24,7 +24,7 @@ from postseal.wire.envelope import from_base64url
 from postseal.wire.nats import BATCH_PATH, KEY_PATH, Exchange, NatsKey, Reply
 
 REPLY_TIMEOUT_S: Final = 30.0
-STOPPING_TIMEOUT_S: Final = 1.0  # Applies instead during a shutdown, which must leave time for HTTP.
+STOPPING_TIMEOUT_S: Final = 1.0  # Replaces REPLY_TIMEOUT_S during a shutdown, which must leave time for HTTP.
 FALLBACK_S: Final = 60.0  # How long batches use HTTP after a failure.
 POLL_S: Final = 0.1
 # Any other publisher can use up the broker's peer limit. All cells have the same key, so the reply may come from a cell

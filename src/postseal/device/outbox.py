@@ -129,7 +129,8 @@ class Outbox:
     def streams(self, *, with_retained: bool = False) -> list[Stream]:
         """Return the streams, ordered by project.
 
-        A project that the device has left needs unsent or possibly lost events. With `with_retained`, any event counts.
+        A project that the device has left is listed only if it has unsent or possibly lost events.
+        With `with_retained`, it is also listed if it has acknowledged events.
         """
         select = f"{_STREAMS} WHERE open OR pending + rejected > 0 OR blocked = ? OR (? AND {_RETAINS}) ORDER BY 1"
         return [Stream(*row) for row in self._store.query(select, RESTORED, with_retained)]
@@ -269,7 +270,7 @@ class Outbox:
     def unknown_kinds(self) -> set[str]:
         """Return the kinds that rejected events are waiting for."""
         select = "SELECT DISTINCT detail FROM events WHERE state = 'rejected' AND reason = 'kind_unknown'"
-        # Like a listing, the count misses an index entry whose id is damaged.
+        # `id > 0` leaves out an index entry whose id is damaged, as `entries` does.
         compare = """
             SELECT total(rejected) = (SELECT count(*) FROM events WHERE state = 'rejected' AND id > 0) FROM streams"""
         with self._store.reading() as database:
@@ -366,7 +367,7 @@ class Outbox:
         actions: list[RefusalAction | None] = []
         while step := _take_step(verdicts[len(actions) :], lambda verdict: len(verdict[0].envelope)):
             self._make_room(0)
-            # The service repeats an acknowledgement, but a newly signed envelope must survive once it has been sent.
+            # If a power cut undoes an acknowledgement, the service repeats it. A newly signed envelope must be durable.
             with self._store.transaction(durable=any(refused is not None for _, refused in step)) as database:
                 writer = EventWriter(database, self._keys)
                 actions += [writer.settle(event, refused, now_ms) for event, refused in step]
@@ -429,7 +430,7 @@ class Outbox:
         return count
 
     def block(self, project: str, reason: str | None) -> None:
-        """Record why the service refuses the whole stream. A project that the device has left blocks only events."""
+        """Record why the service refuses a stream. A project that the device left is blocked only if events wait."""
         is_kept = f"blocked = '{RESTORED}' AND ?1 NOTNULL AND {_RETAINS}"
         value = f"CASE WHEN {is_kept} THEN blocked WHEN open OR pending THEN ?1 END"
         select = f"SELECT 1 FROM streams WHERE blocked IS NOT {value} AND project = ?2"  # noqa: S608 - a constant
@@ -459,7 +460,7 @@ class Outbox:
         self._change_all(_DELETE, select, 0, project=project, above=0, **limits)
         if self._store.query(has_repeats, project):  # Recent repeats sort first, so they need a pass of their own.
             self._change_all(_DELETE, select, 0, project=project, above=-MAX_INTEGER, **limits)
-        # Estimate the size of the acknowledged events. The others count at the largest size, so they evict nothing.
+        # Estimate the size of the acknowledged events. Assume the largest size for all others, to never overestimate.
         select = f"""
             SELECT (page_count - freelist_count) * {PAGE} - (SELECT total(pending + rejected) FROM streams) * ?
             FROM pragma_page_count, pragma_freelist_count"""  # noqa: S608 - a constant

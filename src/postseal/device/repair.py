@@ -56,7 +56,7 @@ CONSTANTS: Final = {0: None, 8: 0, 9: 1}  # By serial type.
 FIRST_BLOB: Final = 12  # Serial type of an empty blob. 13 is an empty text, 14 a blob of one byte, and so on.
 MAX_LEAD: Final = 1_000  # Sequences that a stream may have assigned without any other trace.
 READ_RETRY_S: Final = 5.0  # A repair retries unreadable blocks for this long, and then gives up their rows.
-POSTPONE_S: Final = 600.0  # Applies instead if many events are at risk. Calls fail meanwhile.
+POSTPONE_S: Final = 600.0  # Replaces READ_RETRY_S if many events are at risk. Calls fail meanwhile.
 COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
 
 Row = dict[str, Any]
@@ -322,7 +322,8 @@ def read_frame_headers(wal: Path) -> dict[int, bytes]:
 def _committed_pages(wal: bytes, file_pages: int) -> tuple[list[tuple[int, bytes]], int | None]:
     """Return the intact pages of committed transactions and, if none is damaged, the database's last size in pages.
 
-    Checksums chain, so the frame after a bad one may fail its check. It counts if its page number is plausible.
+    Each checksum depends on the previous one, so the frame after a damaged frame may fail its check too.
+    That frame counts as intact if its page number is plausible.
     """
     frames = range(WAL_HEADER, len(wal) - FRAME_HEADER - PAGE + 1, FRAME_HEADER + PAGE)
     headers = [struct.unpack_from(">II8s8s", wal, frame) for frame in frames]

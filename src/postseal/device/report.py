@@ -59,7 +59,7 @@ class Reporter:
                 except Unreachable as error:
                     self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
                     is_revoked = (known := self._home.conditions.get("reporting")) and known.code == Reason.KEY_REVOKED
-                    # The failure would outlast an outage, and must not replace a revocation, which is permanent.
+                    # This condition would outlast an outage that `sending` shows, and must not replace a revocation.
                     if not (stop.is_set() or is_revoked or self._home.conditions.get("sending")):
                         text = f"the device's status report fails: {error.problem}"
                         self._home.conditions.report("reporting", "report_failed", text, error.advice)
@@ -74,7 +74,7 @@ class Reporter:
         home = self._home
         if not receipt.has_overdue_commands:
             home.conditions.clear("receiver")
-            for each in home.conditions.current():  # Only a claim ends these otherwise.
+            for each in home.conditions.current():  # Without a receiver, no claim would ever clear these.
                 is_about_claims = each.subject.startswith(("command", "failed command", "settling", "receiving"))
                 if is_about_claims and each.code not in KEY_CODES and not self._has_receiver():
                     home.conditions.expire(each.subject, ABANDONED_S)
@@ -127,7 +127,7 @@ class Reporter:
         try:
             stored = file.read_text("ascii", "replace")
         except OSError:
-            with suppress(OSError):  # If the stored value returns later, the device looks cloned.
+            with suppress(OSError):  # If the old value became readable again, the device would look cloned.
                 file.unlink()
         place = _digest(f"{system.read_boot_id()} {self._home.root.stat().st_ino}")
         if not stored.startswith(place):

@@ -171,7 +171,7 @@ def try_each(attempt: Callable[[T], bool], candidates: Iterable[T]) -> bool:
 
 
 def foreign_response(status: int) -> RequestLost:
-    """Proxies refuse large bodies with all kinds of responses, so a smaller request is always worth trying."""
+    """Return the error for a foreign response. It is a RequestLost, because any status may mean "too large"."""
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         problem = "a proxy refuses a request of this size (status 413)"
         return TooLarge(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")

@@ -46,13 +46,13 @@ from postseal.errors import (
 from postseal.rules.sending import RefusalAction
 
 TURN_POLL_S: Final = 0.2
-LATER_EVENTS_S: Final = 2.0  # How long a job also sends the events that came after the start of its sync.
+LATER_EVENTS_S: Final = 2.0  # For this long, an attempt also sends events that were stored after its sync began.
 MIN_LOSSES: Final = 5  # Losses that must depend on the event itself before it is rejected.
 LOSS_INTERVAL_S: Final = 720.0  # The shortest time before each of these losses, so that a short fault causes only one.
-MAX_CONTROLS: Final = 16  # The most control requests before each of these losses.
+MAX_CONTROLS: Final = 16  # The most control requests before each of these losses. They resend a later event.
 TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
 REJECTED_LOG_INTERVAL_S: Final = 60.0  # The shortest time between two log lines about a project's rejected events.
-MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothing.
+MAX_STALLED_PASSES: Final = 3  # A project pauses after more immediate retries in a row that settle nothing.
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
 EVENTS_LOST: Final = (
@@ -218,7 +218,7 @@ class Sender:
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
         self._unlogged_rejections, self._rejections_logged_s = 0, -math.inf
         self.gap_cause = ""  # Why the service has a gap that only a write to the outbox can close.
-        self.unrecorded_error: Unreachable | None = None  # What else stopped the events of an unwritable outbox.
+        self.unrecorded_error: Unreachable | None = None  # Why the upload from an unwritable outbox failed.
 
     @property
     def is_reconciled(self) -> bool:
@@ -227,7 +227,7 @@ class Sender:
 
     @property
     def is_dormant(self) -> bool:
-        """Whether the device has left the project and cannot check it. A restore of the service can undo that."""
+        """Whether the device has left the project and cannot check its stream. A restored service may allow it."""
         return self._is_refused and self._outbox.has_left(self.project)
 
     @property
@@ -318,7 +318,7 @@ class Sender:
             batcher.store_stuck()
             raise
         finally:
-            if job.has_delivered or batcher.paused:  # The events may be the cause, so later ones must not wait.
+            if job.has_delivered or batcher.paused:  # The suspects may be the cause, so other events must not wait.
                 batcher.pause_suspects()
             batcher.failure = None
         if batcher.suspects:
@@ -327,7 +327,7 @@ class Sender:
     def send_unrecorded(self, job: Job, retry_for_s: float) -> None:
         """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
         backoff = Backoff()
-        self.batcher.stuck = {}  # An event that waited for the backlog would be skipped.
+        self.batcher.stuck = {}  # Stuck events go after the backlog, and `_unrecorded` would then skip them.
         while True:
             self.batcher.suspects, self.batcher.failure, self.unrecorded_error = {}, None, None
             try:
@@ -409,7 +409,7 @@ class Sender:
         return None
 
     def _blocks_stream(self, event: PendingEvent, verdict: Verdict) -> bool:
-        """Whether a refusal would last on a writable disk. There, an event can get a new signature or sequence."""
+        """Whether a refusal would also block the stream if the event could be signed again or renumbered."""
         if verdict.reason in KEY_PROBLEMS:
             return event.keyid == read_identity(self._store).keyid
         return verdict.reason in BLOCKED and verdict.reason != Reason.SEQUENCE_CONFLICT
@@ -528,7 +528,7 @@ class Sender:
     def _find_control(self, event: PendingEvent) -> list[PendingEvent]:
         """Return a later event that tests the link, if a loss of `event` may count towards its rejection now."""
         pause = self.batcher.paused.get(event.number)
-        beyond = self.batcher.beyond_window if pause else 0  # This event can be the control, even if none is retained.
+        beyond = self.batcher.beyond_window if pause else 0  # A control even if no acknowledged event is retained.
         if not (control := self._outbox.find_delayed(event, beyond)):
             return []
         # Only a 413 is definite. `TooLarge` also covers the service's 408, which a briefly slow link can cause.

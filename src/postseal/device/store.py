@@ -64,11 +64,11 @@ from postseal.device.system import NO_SPACE
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, rewrite_in_place
 
-STOPPING_TIMEOUT_S: Final = 3.0  # Applies instead during a shutdown, to all waits together.
+STOPPING_TIMEOUT_S: Final = 3.0  # Replaces BUSY_TIMEOUT_S during a shutdown, for all waits together.
 STALLED_S: Final = 1.0  # If a queue for the write lock stands still for this long, its threads ignore their order.
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, because other programs may fill the disk.
-PROBE_BYTES: Final = 4 * CHECKPOINT_BYTES  # A quota shows while there is still room to checkpoint a full WAL.
+PROBE_BYTES: Final = 4 * CHECKPOINT_BYTES  # Detects a quota while there is still room to checkpoint a full WAL.
 PROBE_INTERVAL_S: Final = 60.0
 VACUUM_PAGES: Final = 16  # Per transaction. Moving a page changes up to three others, and all must fit the reserve.
 CHECKPOINT_RETRY_S: Final = 60.0  # After each failure, the next durable transaction rewrites the WAL.
@@ -119,7 +119,7 @@ class Store:
         self._file_lock = FileLock(self._lock_file, self._explain_lock)
         self._writers = defaultdict[bool, list[SimpleQueue[None]]](list)  # The queues of `_write_lock`.
         self._writes = Counter[bool]()  # How often a thread of each queue got the file lock.
-        self._has_secured_wal = False  # Each connection must do so: SQLite hides a failed fsync when it closes.
+        self._has_secured_wal = False  # Reset for each connection, because SQLite hides a failed fsync on close.
         self.is_stopping = False  # A shutdown waits for the threads that use the store.
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
@@ -285,7 +285,7 @@ class Store:
             wanted = PROBE_BYTES + needed_bytes
             with self._lock:  # Concurrent probes could fill the disk, and a forked child would keep the probe's file.
                 room = system.probe_room(self._folder, max(sizes), wanted)
-                if room < (least := needed_bytes + RESERVE_BYTES) < 2 * room:  # The result may be half of the room.
+                if room < (least := needed_bytes + RESERVE_BYTES) < 2 * room:  # `probe_room` may find only half.
                     room = max(room, system.probe_room(self._folder, max(sizes), least))
             self._probe = probe = _Probe(own, room, has_hit_limit=room != wanted)
             self._probe_again_s = time.monotonic() + PROBE_INTERVAL_S
@@ -599,7 +599,7 @@ class Store:
         return self._connection is not None and _inode(self._wal_index) != self._wal_index_inode
 
     def _check_wal(self) -> None:
-        """Repair a damaged WAL if there is no snapshot, which would show that SQLite has ignored commits."""
+        """Repair a damaged WAL if the snapshot is unreadable. Usually the snapshot reveals the ignored commits."""
 
         def is_damaged() -> bool:
             return repair.read_snapshot(self._file) is None and repair.has_gap(self._wal)

@@ -45,7 +45,7 @@ MIN_LOCK_WAIT_S: Final = 30.0  # On a slow link, one request of a healthy sync c
 LINGER_S: Final = 5.0  # Long enough for a healthy sync to give way.
 HANG_S: Final = 300.0  # A job hangs if it is inactive for this long beyond its pause or its request's deadline.
 RECONCILE_INTERVAL_S: Final = 600.0
-RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
+RECHECK_INTERVAL_S: Final = 55.0  # The interval after a failed request, because a restore interrupts the service.
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
 MAX_JOBS: Final = 200  # Each has a connection, and a process often has only 1,024 descriptors.
 MAX_SHOWN_PROJECTS: Final = 10
@@ -206,7 +206,8 @@ class Syncer:
     def follow_events(self, retry_for_s: float, stop: threading.Event) -> Follower:
         """Return a follower for the events that are pending now.
 
-        The follower lingers, because only the holder of the lock compares the streams and notices a restored service.
+        The follower keeps trying to take the lock for LINGER_S after these events are sent,
+        because only the holder of the lock compares the streams and notices a restored service.
         """
         newest = MAX_INTEGER
         with suppress(DeviceError):  # The sync reports an unreadable outbox.
@@ -340,8 +341,8 @@ class Syncer:
         """Prune the outbox, and put the state of the streams into `report` and the conditions."""
         conditions = self._home.conditions
         report.pending, report.blocked = 0, {}
-        # Only the other projects can show a restore to a dormant one. A comparison that finds a restore blocks the
-        # dormant projects before it sets `compared_ms`, so read that time before the streams.
+        # A dormant project cannot be compared, so it relies on the other projects to detect a restore. A comparison
+        # that detects one blocks the dormant projects and then sets `compared_ms`, so read that before the streams.
         others_ms = min((each.compared_ms for each in self._senders.values() if not each.is_dormant), default=0)
         for sender, stream in self._streams():
             compared_ms = 0 if stream.blocked == RESTORED else others_ms if sender.is_dormant else sender.compared_ms
