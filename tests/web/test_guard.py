@@ -7,6 +7,7 @@ import zlib
 from contextlib import AbstractContextManager, ExitStack, suppress
 from operator import length_hint
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from served import Site, running_site
@@ -14,6 +15,7 @@ from wire import ANSWER_S, ENVELOPE, Client, get, post, request
 
 from fleet import as_owner, enrol
 from postseal.http import responses, server
+from postseal.http.request import _QUERY_NONCE
 from postseal.http.server import MAX_HEAD_BYTES, MAX_HEADERS
 from postseal.registry.authentication import TokenVerifier
 from postseal.settings import Settings
@@ -173,6 +175,15 @@ def test_path_with_many_escapes_is_refused_before_it_is_decoded(site: Site) -> N
     with site.client() as client:
         require_refused(client, get("/" + "%" * (server.MAX_PATH_ESCAPES + 1)), 400)
     assert site.ask(get("/healthz?" + "%41" * 500)).status == 200
+
+
+def test_repeated_nonce_header_searches_the_query_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a search for each header, one anonymous request stopped the event loop for 50 ms."""
+    pattern = Mock(wraps=_QUERY_NONCE)
+    monkeypatch.setattr("postseal.http.request._QUERY_NONCE", pattern)
+    answer = site.ask(b"GET /healthz?nonce=b HTTP/1.1\r\nhost: x\r\n" + b"postseal-nonce: a\r\n" * 60 + b"\r\n")
+    assert answer.headers["postseal-nonce"] == "b"
+    assert pattern.search.call_count == 1
 
 
 def test_head_within_limits_is_accepted(site: Site) -> None:

@@ -170,8 +170,9 @@ class Request:
             elif name == b"x-forwarded-for":
                 forwarded.append(value)
             elif name == b"postseal-nonce" and value.isalnum() and len(value) <= MAX_NONCE_BYTES:
-                in_query = _QUERY_NONCE.search(scope["query_string"])
-                self.nonce = in_query[1] if in_query else value
+                self.nonce = value
+        if self.nonce and (in_query := _QUERY_NONCE.search(scope["query_string"])):
+            self.nonce = in_query[1]
         self.peer = proxies.peer(scope["client"][0] if scope["client"] else None, forwarded)
         self.credential = _bearer(authorizations[0]) if len(authorizations) == 1 else None
         self.media_type = types[0].strip().lower().decode("latin-1") if len(types) == 1 else None
