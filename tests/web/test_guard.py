@@ -186,6 +186,12 @@ def test_repeated_nonce_header_searches_the_query_once(site: Site, monkeypatch: 
     assert pattern.search.call_count == 1
 
 
+def test_long_path_is_refused_before_it_is_matched(site: Site) -> None:
+    """Each route's pattern scans the path, so one anonymous request stopped the event loop for 14 ms."""
+    assert site.ask(get(f"/v1/projects/{'a' * 63}/events")).status == 401
+    assert site.ask(get(f"/v1/projects/{'a' * 2000}/events")).status == 404
+
+
 def test_head_within_limits_is_accepted(site: Site) -> None:
     fields = {f"x{number}": "" for number in range(MAX_HEADERS - 2)}
     assert site.ask(get("/healthz", **fields, y="a" * (MAX_HEAD_BYTES - 1024))).status == 200

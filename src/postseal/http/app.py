@@ -39,6 +39,8 @@ from postseal.tasks import SharedTask
 
 DISCONNECT_PERMITS = 50
 """Rate limit cost of a disconnect. A cancelled handler is not charged, and may close a database connection."""
+MAX_PATH_BYTES = 1024
+"""Far more than any route needs. A longer path is not matched, because each route's pattern would scan it."""
 
 OPENMETRICS = "application/openmetrics-text"
 CACHE_S = 1.0
@@ -178,7 +180,7 @@ class App:
 
     def _match(self, request: Request) -> dict[str, Handler]:
         """Set the request's path parameters and return the path's handlers by method."""
-        if b"%" not in request.scope["raw_path"]:
+        if len(raw_path := request.scope["raw_path"]) <= MAX_PATH_BYTES and b"%" not in raw_path:
             for route, pattern, handlers in self._patterns:
                 if found := pattern.match(request.scope["path"]):
                     request.route, request.path = route, found.groupdict()
