@@ -27,7 +27,7 @@ CREATE TABLE tenants (
     tenant            text COLLATE "C" PRIMARY KEY CHECK (tenant ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
     payload_retention interval CHECK (payload_retention > interval '0'),
     created_at        timestamptz NOT NULL DEFAULT clock_timestamp(),
-    -- For how long after its credential has expired a device can get a new one with its key.
+    -- The number of days after a credential's expiry in which the device can still get a new one with its key.
     recovery_days     integer NOT NULL DEFAULT 730 CHECK (recovery_days >= 0),
     -- Never written. The sweep locks this row, and PostgreSQL requires an UPDATE privilege for that.
     sweep_lock        boolean
@@ -47,7 +47,8 @@ CREATE TABLE fences (
 );
 GRANT SELECT ON fences TO {prefix}_admin, {prefix}_delivery, {prefix}_ingest, {prefix}_sweep;
 
--- Aborts a transaction of a fenced tenant, for clients that do not wait for an answer before they commit.
+-- Raises an error if the tenant has a row in `fences`. A client that sends its statements and COMMIT in one round trip
+-- cannot check that itself.
 CREATE FUNCTION require_active(wanted_tenant text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
     IF EXISTS (SELECT FROM postseal.fences WHERE tenant = wanted_tenant) THEN
@@ -63,7 +64,7 @@ CREATE TABLE projects (
     project           text COLLATE "C" NOT NULL CHECK (project ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
     payload_retention interval CHECK (payload_retention > interval '0'),
     created_at        timestamptz NOT NULL DEFAULT clock_timestamp(),
-    -- A device is silent after this time without a request. Null means never.
+    -- A device counts as silent after this time without a request. If null, no device counts as silent.
     max_silence       interval DEFAULT '15 minutes' CHECK (max_silence > interval '0'),
     PRIMARY KEY (tenant, project)
 );
@@ -98,7 +99,8 @@ CREATE TABLE invitations (
     account       text COLLATE "C" NOT NULL,
     projects      text[] NOT NULL CHECK (cardinality(projects) > 0),
     adds_key      boolean NOT NULL,
-    -- All projects that the device may write to after enrolment. The inviting operator was authorised for these only.
+    -- The invited projects and the device's earlier ones. The inviting operator was authorised for these, so the code
+    -- is refused if the device has joined another project since.
     reach         text[] NOT NULL,
     created_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     expires_at    timestamptz NOT NULL,
@@ -109,7 +111,7 @@ CREATE TABLE invitations (
 CREATE INDEX invitations_by_device ON invitations (tenant, device, code_hash);
 GRANT SELECT, INSERT, UPDATE (expires_at, keyid, proof_hash, credential_id) ON invitations TO {prefix}_admin;
 
--- Codes that enrol many devices. An enrolment locks this row and adds a spent invitation.
+-- Codes that enrol many devices. Each enrolment locks the code's row, creates an invitation and uses it at once.
 CREATE TABLE fleet_codes (
     tenant      text COLLATE "C" NOT NULL REFERENCES tenants,
     fleet       text COLLATE "C" NOT NULL CHECK (fleet ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
@@ -135,13 +137,14 @@ CREATE TABLE credentials (
     created_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     expires_at    timestamptz NOT NULL,
     revoked_at    timestamptz,
-    -- Shared by all credentials that a device got from one invitation, by repeats, renewals and recoveries.
+    -- Links the credential from an enrolment to those from repeats of that request, renewals and recoveries.
     chain         uuid NOT NULL DEFAULT gen_random_uuid(),
     -- Orders the credentials of a device. `created_at` cannot, because the clock may have been wrong.
     generation    bigint NOT NULL DEFAULT 1,
-    -- The device's newest generation at the time of the revocation.
+    -- The device's newest generation when this credential was revoked. No credential up to it can be recovered.
     revoked_at_generation bigint,
-    -- If this is not the newest of `timelines`, the database may have lost the renewals of the credential.
+    -- The newest row of `timelines` when the credential was issued. If a newer row exists, a restore or failover may
+    -- have lost the credential's renewals.
     timeline      bigint NOT NULL DEFAULT 1,
     CHECK ((role = 'device') = (device IS NOT NULL))
 );
@@ -159,9 +162,9 @@ CREATE TABLE presence (
     project           text COLLATE "C" NOT NULL,
     last_seen_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
     last_event_at     timestamptz,
-    -- The last evidence of a second copy of the device.
+    -- When the service last saw evidence that a second copy of the device is running.
     cloned_at         timestamptz,
-    -- Envelopes on this day, in UTC.
+    -- `accepted` and `refused` count the envelopes of this day, in UTC.
     day               date,
     accepted          bigint NOT NULL DEFAULT 0,
     refused           bigint NOT NULL DEFAULT 0,
@@ -206,8 +209,8 @@ CREATE INDEX keys_by_device ON keys (tenant, device);
 GRANT SELECT, INSERT, UPDATE (state, accept_until, changed_at) ON keys TO {prefix}_admin;
 GRANT SELECT ON keys TO {prefix}_ingest;
 
--- When a device key last signed a new event of a stream, and when the last payload that it signed expires. Each process
--- updates a row at most once a minute, in the group commit and under the stream's lock.
+-- `last_at` is when a device key last signed a new event of the stream. `kept_until` is when the last of those payloads
+-- expires. A commit connection updates a row about once a minute, under the stream's lock.
 CREATE TABLE key_uses (
     tenant     text COLLATE "C" NOT NULL,
     keyid      text COLLATE "C" NOT NULL,
@@ -272,7 +275,7 @@ CREATE TABLE streams (
     CHECK (0 <= floor AND floor <= contiguous AND contiguous <= highest AND highest <= 9007199254740991)
 ) WITH (fillfactor = 50);
 ALTER TABLE streams ADD PRIMARY KEY (tenant, stream);
--- The condition is always true. It reserves the index for the statements that repeat it, so other plans do not change.
+-- The condition is always true. Only a statement that repeats it can use the index, so other plans do not change.
 CREATE INDEX streams_by_device ON streams (tenant, producer) WHERE length(producer) > 0;
 GRANT SELECT, INSERT, UPDATE (retired, floor, contiguous, highest, above) ON streams TO {prefix}_admin;
 GRANT SELECT, UPDATE (contiguous, highest, above) ON streams TO {prefix}_ingest;
@@ -296,7 +299,7 @@ CREATE TABLE identities (
 GRANT SELECT, INSERT ON identities TO {prefix}_ingest;
 
 -- An archived event leaves three fingerprints of 16 bytes: its event id (e), its idempotency hash (k), and the start of
--- its event identity (i). A row is a page with the fingerprints from `first` up to the next page's `first`, so that many
+-- its event identity (i). A row holds the fingerprints from its `first` up to the next row's `first`, so that many
 -- fingerprints share one row header and one index entry.
 CREATE TABLE fingerprints (
     tenant  text COLLATE "C" NOT NULL,
@@ -330,7 +333,8 @@ CREATE TABLE feeds (
 GRANT SELECT, INSERT, UPDATE (head) ON feeds TO {prefix}_admin, {prefix}_ingest;
 GRANT SELECT ON feeds TO {prefix}_sweep;
 
--- Sequences that entered a feed together. Each event has a position, and a `closed` range has one in total.
+-- Consecutive sequences of a stream that entered a feed together. Each event takes one position. A `closed` range is a
+-- gap that was closed without its events, and takes one position in total.
 CREATE TABLE feed_ranges (
     tenant         text COLLATE "C" NOT NULL,
     project        text COLLATE "C" NOT NULL,
@@ -338,7 +342,7 @@ CREATE TABLE feed_ranges (
     stream         bigint NOT NULL,
     first_sequence bigint NOT NULL,
     last_sequence  bigint NOT NULL,
-    -- Also the readers' `check`: a position that is assigned again after a restore has another time.
+    -- Readers get this time as `check`. If a restore assigns a position again, the different time reveals it.
     appended_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     closed         boolean NOT NULL,
     PRIMARY KEY (tenant, project, last_position)
@@ -366,10 +370,10 @@ CREATE TABLE subscription_cursors (
     subscription    text COLLATE "C" NOT NULL,
     partition       integer NOT NULL,
     position        bigint NOT NULL DEFAULT 0 CHECK (position >= 0),
-    -- The fencing token of the last claim.
+    -- The token of the reader that claimed the partition last. Earlier readers are fenced.
     reader          uuid,
     acknowledged_at timestamptz,
-    -- The tokens that consumers have claimed with, newest first.
+    -- The tokens of the latest claims, newest first. A delayed copy of one of these claims changes nothing.
     recent_claims   uuid[] NOT NULL DEFAULT '{}',
     PRIMARY KEY (tenant, project, subscription, partition),
     FOREIGN KEY (tenant, project, subscription) REFERENCES subscriptions ON DELETE CASCADE
@@ -399,7 +403,8 @@ CREATE TABLE webhooks (
     token           uuid,
     claimed_at      timestamptz NOT NULL DEFAULT '-infinity',
     leased_until    timestamptz,
-    -- The batch that the receiver has not accepted yet, and the feed's head at its first attempt.
+    -- The id of the batch that the receiver has not accepted yet. `batch_end` is the feed's head at the batch's first
+    -- attempt, so that a retry includes no newer events.
     batch           uuid,
     batch_end       bigint,
     retry_at        timestamptz,
@@ -408,7 +413,8 @@ CREATE TABLE webhooks (
     last_code       text,
     last_status     integer,
     last_success_at timestamptz,
-    -- The quick requests until the webhook is no longer slow. Slow webhooks share half of a pusher's concurrency.
+    -- How many more quick requests the webhook needs until it no longer counts as slow. Slow webhooks share half of a
+    -- pusher's concurrency.
     slowness        integer NOT NULL DEFAULT 0,
     PRIMARY KEY (tenant, project, subscription),
     UNIQUE (tenant, stream),
@@ -441,7 +447,7 @@ CREATE TABLE payloads (
     -- Set for deliveries only, so that a claim finds the whole envelope in this row.
     delivery   uuid,
     keyid      text COLLATE "C",
-    -- The span that stored the row, if it was sampled. Deliveries and webhooks continue its trace.
+    -- The trace span in which the row was stored, if it was sampled. Deliveries and webhooks continue that trace.
     traceparent text,
     PRIMARY KEY (tenant, stream, sequence)
 );
@@ -453,7 +459,7 @@ EXCEPTION WHEN feature_not_supported THEN
     -- The default compression is too slow for ingest, so a payload that fits a page stays in its row uncompressed.
     ALTER TABLE payloads ALTER payload SET STORAGE EXTERNAL, SET (toast_tuple_target = 8160);
 END $$;
--- By tenant, so that the sweep can skip a tenant under legal hold without reading its expired rows.
+-- The index starts with the tenant, so the sweep can skip a tenant under legal hold without reading its expired rows.
 CREATE INDEX payloads_by_tenant_and_expiry ON payloads (tenant, expires_at) WHERE expires_at IS NOT NULL;
 GRANT SELECT, INSERT ON payloads TO {prefix}_ingest, {prefix}_delivery;
 -- Operators set the expiry and the sweep deletes. Neither can read the content.
@@ -490,16 +496,16 @@ GRANT SELECT (tenant) ON holds TO {prefix}_ingest, {prefix}_delivery;
 -- Destinations
 
 -- A database loses commits when an asynchronous standby takes over or a backup is restored. Receivers remember the lost
--- sequences, so they must not be assigned again. Each row is one history of this database and names the server on which
--- it began (compare PostgreSQL's timelines). The service writes the first row. A tenant's rows must refer to a timeline
--- by its number, which `postseal tenant move` translates. Times cannot be compared between cells.
+-- sequences, so those must not be assigned again. The service therefore adds a row whenever commits may have been lost,
+-- with the identity of the current server (compare PostgreSQL's timelines). It also writes the first row. Other tables
+-- must refer to a timeline by its number, not its time: `postseal tenant move` can translate only numbers.
 CREATE TABLE timelines (
     timeline bigint PRIMARY KEY,
     server   text NOT NULL,
     began_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    -- The last time that the service read from the database's clock, which can be set back.
+    -- A recent reading of the database's clock. If the clock later shows an earlier time, it was set back.
     seen_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
-    -- Counts the changes of `seen_at`, so that a running process notices an older copy of the database.
+    -- Rises with each regular update of `seen_at`. A process that sees it fall knows that the database was restored.
     ticks    bigint NOT NULL DEFAULT 0
 );
 GRANT SELECT ON timelines TO {prefix}_admin;
@@ -511,13 +517,13 @@ CREATE TABLE destinations (
     tenant          text COLLATE "C" NOT NULL,
     stream          bigint NOT NULL DEFAULT nextval('stream_ids'),
     project         text COLLATE "C" NOT NULL,
-    -- Every enqueue updates the row and repeats this check. A counted repetition in the pattern would be much slower.
+    -- Every enqueue updates the row and repeats this check. `length` is much faster than a length limit in the pattern.
     destination     text COLLATE "C" NOT NULL
                     CHECK (destination ~ '^[a-z0-9][a-z0-9._-]*$' AND length(destination) <= 63),
     mode            text NOT NULL CHECK (mode IN ('push', 'pull')),
     url             text CHECK (length(url) <= 2048),
     max_pending     bigint NOT NULL CHECK (max_pending > 0),
-    -- If false, a delivery waits until all earlier ones are settled. Destinations of devices are created that way.
+    -- If false, a delivery waits until all earlier ones are settled. A device's destination starts with false.
     unordered       boolean NOT NULL DEFAULT true,
     disabled_at     timestamptz,
     disabled_reason text CHECK (disabled_reason IN ('operator', 'gone', 'retired', 'deleted')),
@@ -551,7 +557,7 @@ CREATE TABLE destination_health (
     last_success_at timestamptz,
     -- Workers claim nothing for the destination before this time.
     paused_until    timestamptz,
-    -- Counts the operations that end a pause, so that workers also end the pauses in their memory.
+    -- Rises when an operation ends a pause. Workers also keep pauses in memory, and drop them when this number changes.
     resumes         bigint NOT NULL DEFAULT 0,
     PRIMARY KEY (tenant, stream)
 ) WITH (fillfactor = 50);
@@ -595,10 +601,10 @@ CREATE TABLE enqueue_logins (
 );
 GRANT SELECT, INSERT, DELETE ON enqueue_logins TO {prefix}_admin;
 
--- A restore parses the text again, so it must be valid UTF-8 and JSON whichever function built it. The parser's own
--- limit on nesting depends on the server's stack, and is about 14,000 levels. Data with up to 4,000 opening brackets is
--- therefore safe. Other data must match the pattern, which allows 100 levels and skips strings.
--- The checks are slow for large data. As constraints of the table, they would run again on every update of the row.
+-- A restore parses the text again, so it must be valid UTF-8 and JSON whichever function built it. PostgreSQL's parser
+-- fails at about 14,000 levels of nesting, depending on the server's stack. Data with up to 4,000 opening brackets is
+-- therefore safe. Other data must match the pattern, which allows 100 levels and ignores brackets in strings. The
+-- checks are slow for large data, so they belong to a domain: a table's checks run again on every update of a row.
 CREATE DOMAIN intent_data AS json
     CONSTRAINT intent_data_at_most_512_kib_of_json CHECK (
         octet_length(convert_to(VALUE::text, 'UTF8')) <= 524288 AND VALUE::text::json IS NOT NULL
@@ -626,7 +632,8 @@ CREATE TABLE intents (
     login           text COLLATE "C" NOT NULL DEFAULT session_user,
     -- The order of insertion. The clock cannot give it, because it may be set back.
     number          bigint GENERATED ALWAYS AS IDENTITY,
-    -- A new intent is due regardless of this time. Infinity if the intent is abandoned or waits for an earlier one.
+    -- The time of the next try. It is ignored while `code` is null, because a new intent is due at once. It is infinity
+    -- if the intent is abandoned or waits for an earlier one.
     due_at          timestamptz NOT NULL DEFAULT clock_timestamp(),
     tries           integer NOT NULL DEFAULT 0 CHECK (tries >= 0),
     code            text,
@@ -636,7 +643,7 @@ CREATE TABLE intents (
 -- New intents and retries are read separately, so that retries cannot fill a batch.
 CREATE INDEX intents_fresh ON intents (tenant, number) WHERE code IS NULL;
 CREATE INDEX intents_again ON intents (tenant, due_at, number) WHERE code IS NOT NULL;
--- Waiting intents that later intents for an ordered destination must not overtake.
+-- Finds the refused intents that hold back later intents for the same ordered destination.
 CREATE INDEX intents_blocking ON intents (tenant, project, destination, number)
     WHERE code IN ('destination_unknown', 'destination_full', 'signing_key_missing', 'signing_failed');
 ALTER TABLE intents ADD PRIMARY KEY (tenant, delivery);
@@ -676,7 +683,7 @@ CREATE TABLE broadcasts (
     -- The delivery request as JSON. It is erased once the broadcast has no rows in `broadcast_queue`.
     request         bytea,
     devices         integer NOT NULL DEFAULT 0,
-    -- Listed names that are not devices of the project.
+    -- The names in the request that are not devices of the project.
     unknown         text[] NOT NULL DEFAULT ARRAY[]::text[],
     created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
     PRIMARY KEY (tenant, project, broadcast),
@@ -729,7 +736,7 @@ CREATE TABLE deliveries (
     signed_at       timestamptz NOT NULL,
     -- Set by the sender. It still applies after a redrive.
     expires_at      timestamptz,
-    -- The next delivery with the same key makes this one expire in the queue.
+    -- A later delivery with the same `replace_key` makes this one expire if it is still queued.
     replace_key     text COLLATE "C",
     UNIQUE (tenant, delivery),
     UNIQUE (tenant, stream, idempotency_key),
@@ -745,8 +752,9 @@ GRANT SELECT, INSERT ON deliveries TO {prefix}_delivery;
 -- Ingest checks that a result does not name the command of another device.
 GRANT SELECT (tenant, stream, delivery, event_identity) ON deliveries TO {prefix}_ingest;
 
--- The admin role cannot read payloads. This function shows it two things only: the kind of a command, and the event of
--- the device whose idempotency key marks it as the result. PostgreSQL's JSON operators refuse an escaped NUL.
+-- The admin role cannot read payloads. This function reveals only a command's kind and its result: the device's event
+-- with the idempotency key `result:<event identity>`. Escaped NULs are replaced, because the JSON operators refuse
+-- them.
 CREATE FUNCTION read_command(
     wanted_tenant text, wanted_project text, wanted_device text, wanted_stream bigint, wanted_sequence bigint,
     wanted_identity bytea, OUT kind text, OUT answered_at timestamptz, OUT result bytea
@@ -801,8 +809,9 @@ CREATE TABLE queue (
     sequence         bigint NOT NULL,
     -- The destination's mode. Keeps pulled deliveries out of the workers' index.
     mode             text COLLATE "C" NOT NULL CHECK (mode IN ('push', 'pull')),
-    -- Each stage has its own range in the indexes. Retries have their own concurrency limit, and each finished lease
-    -- leaves a dead index entry that claims should not scan.
+    -- Claims scan each stage separately in the indexes, for two reasons. Retries have their own concurrency limit.
+    -- Also, each finished lease leaves a dead index entry, which the scans of the other stages then do not have to
+    -- skip.
     stage            text COLLATE "C" NOT NULL DEFAULT 'fresh' CHECK (stage IN ('fresh', 'retry', 'leased')),
     -- The end of the lease, or the time of the next attempt. The next attempt is never later than `expires_at`, so a
     -- claim finds an expired delivery and settles it. A replaced delivery expires at 'epoch' and is due at once.
@@ -812,7 +821,7 @@ CREATE TABLE queue (
     token            uuid,
     expires_at       timestamptz,
     code             text,
-    -- The number of attempts before the retry schedule began. A redrive restarts the schedule.
+    -- The value of `attempt` when the retry schedule last restarted, for example in a redrive.
     schedule_attempt integer NOT NULL DEFAULT 0,
     -- Whether a retry was brought forward because the destination recovered or was enabled.
     expedited        boolean NOT NULL DEFAULT false,
@@ -828,8 +837,8 @@ GRANT SELECT, INSERT, UPDATE (due_at, attempt_limit, schedule_attempt, expedited
 GRANT SELECT, INSERT, UPDATE (stage, due_at, attempt, attempt_limit, token, expires_at, code, schedule_attempt,
     expedited), DELETE ON queue TO {prefix}_delivery;
 
--- The highest claim number that a device key has signed. A claim with a lower number is a replay. Each key counts
--- separately, so a new key helps a device whose numbers are used up.
+-- The highest claim number that a device key has signed. A claim without a higher number is a replay. Each key counts
+-- separately, so a device that has used up its numbers can continue with a new key.
 CREATE TABLE claim_numbers (
     tenant text COLLATE "C" NOT NULL,
     device text COLLATE "C" NOT NULL,
@@ -872,7 +881,8 @@ CREATE TABLE settlements (
 );
 CREATE INDEX settlements_dead ON settlements (tenant, project, settled_at, stream, sequence) WHERE state = 'dead';
 CREATE INDEX settlements_dead_by_stream ON settlements (tenant, stream, settled_at, sequence) WHERE state = 'dead';
--- Only dead letters have a code and a project. Each condition reserves its index for the statements that repeat it.
+-- Both conditions select the dead letters, since only they have a code and a project. The conditions differ so that a
+-- statement can choose an index by repeating its condition.
 CREATE INDEX settlements_dead_by_code ON settlements (tenant, project, code, settled_at, stream, sequence)
     WHERE length(code) > 0;
 CREATE INDEX settlements_dead_by_stream_and_code ON settlements (tenant, stream, code, settled_at, sequence)
@@ -890,11 +900,11 @@ CREATE TABLE alert_feeds (
     tenant       text COLLATE "C" PRIMARY KEY REFERENCES tenants,
     head         bigint NOT NULL DEFAULT 0,
     evaluated_at timestamptz NOT NULL DEFAULT '-infinity',
-    -- The webhook's destination, and the last position that was enqueued for it.
+    -- The destination that receives the alerts. `pushed` is the last position that was enqueued for it.
     project      text COLLATE "C",
     destination  text COLLATE "C",
     pushed       bigint NOT NULL DEFAULT 0 CHECK (pushed <= head),
-    -- The kinds whose rules failed in the last evaluation.
+    -- The alert kinds whose rules could not be evaluated the last time.
     failed_kinds text[] NOT NULL DEFAULT ARRAY[]::text[]
 ) WITH (fillfactor = 50);
 GRANT SELECT, INSERT, UPDATE (head, evaluated_at, project, destination, pushed, failed_kinds)
@@ -934,7 +944,7 @@ GRANT SELECT, INSERT, DELETE ON alert_entries TO {prefix}_admin;
 
 -- Console
 
--- Sessions and one-time sign-in links. A row without a tenant opens all tenants.
+-- Sessions and one-time sign-in links. A row without a tenant gives access to all tenants.
 CREATE TABLE console_sessions (
     secret_hash          bytea PRIMARY KEY CHECK (octet_length(secret_hash) = 32),
     is_link              boolean NOT NULL,
@@ -942,7 +952,7 @@ CREATE TABLE console_sessions (
     account              text COLLATE "C" NOT NULL,
     may_write            boolean NOT NULL,
     may_read_payloads    boolean NOT NULL,
-    -- The key is derived from the session's cookie, which is not stored.
+    -- The operator's credential. Its encryption key is derived from the session's cookie, which is not stored.
     encrypted_credential bytea,
     expires_at           timestamptz NOT NULL
 );
@@ -982,7 +992,7 @@ CREATE TABLE audit_events (
     correlation_id uuid NOT NULL,
     PRIMARY KEY (tenant, id)
 );
--- Acknowledgements, which are almost all rows, are in none of these indexes.
+-- Almost all rows record acknowledged envelopes. These indexes omit those rows, which keeps ingest fast.
 CREATE INDEX audit_events_refused ON audit_events (tenant, id) WHERE outcome = 'refused';
 CREATE INDEX audit_events_done ON audit_events (tenant, id) WHERE outcome = 'done';
 CREATE INDEX audit_events_by_action ON audit_events (tenant, action, id) WHERE outcome = 'done';
