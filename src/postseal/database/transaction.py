@@ -92,7 +92,7 @@ class CommitWitness:
         if tag != "COMMIT":
             raise Unavailable(f"the commit was answered with {tag}")
         if self._warned:
-            raise Unavailable("the commit came back with a warning")
+            raise Unavailable("the commit came back with a warning, which is in PostgreSQL's log")
         if is_discarded(self._connection):  # The response was already buffered when a later primary was found.
             raise Unavailable("the connection was given up during the commit")
 

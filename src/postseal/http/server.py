@@ -355,7 +355,7 @@ class _Framing:
                 self.steps += 1
                 offset += self._scan_data(data, offset) if self._data_bytes else self._scan_lines(data, offset)
         except httptools.HttpParserUpgrade:
-            self.error = InvalidRequest("Protocol upgrades are not supported.")
+            self.error = InvalidRequest("Protocol upgrades are not supported. Set the client to HTTP/1.1.")
         except (httptools.HttpParserError, ValueError):
             self.error = InvalidRequest("The request is not valid HTTP.")
         except InvalidRequest as error:
