@@ -62,6 +62,15 @@ def refusing(limit_bytes: int, response: bytes) -> Interceptor:
     return lambda body: response if len(body) > limit_bytes else None
 
 
+def sync_repeatedly(device: Device, times: int) -> None:
+    """Make single attempts, and skip the project's pause between them."""
+    for _ in range(times):
+        for each in device._workers.syncer._senders.values():
+            each.pause = None
+        with suppress(Unreachable):
+            device.sync(retry_for_s=0)
+
+
 @pytest.mark.parametrize(
     ("response", "limit_bytes"),
     [
@@ -102,17 +111,40 @@ def test_batches_keep_their_size_behind_a_rate_limit(plane: Plane, device: Devic
     with through(device, plane, lambda _: permits.pop() if permits else answer(f"{status} X", PAGE)):
         for _ in range(5):
             permits[:] = [None]
-            for each in device._workers.syncer._senders.values():
-                each.pause = None
-            with suppress(Unreachable):
-                device.sync(retry_for_s=0)
+            sync_repeatedly(device, 1)
     assert plane.cursor("sensor") == (100, 100)
 
 
-def test_batches_shrink_if_only_large_ones_get_status_503(plane: Plane, device: Device):
+@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize("cause", ["size", "content"])
+def test_a_filter_with_the_status_of_a_rate_limit_blocks_no_other_events(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int, cause: str
+):
+    """A firewall's status is configurable, and a limit on bytes can refuse a large request forever."""
+    monkeypatch.setattr(http, "THROTTLED_REPEATS", 0)
     send(device, *range(1, 11))
-    with through(device, plane, refusing(2_000, answer("503 X", PAGE))):
-        assert device.sync(retry_for_s=0).acknowledged == 10
+    outbox = device._workers.syncer._outbox
+    filtered = outbox.load([*outbox.pending_sizes("apollo", 10, 0)])[4].envelope
+
+    def intercept(body: bytes) -> bytes | None:
+        is_refused = len(body) > 2_000 if cause == "size" else filtered in body
+        return answer(f"{status} X", PAGE) if is_refused else None
+
+    with through(device, plane, intercept):
+        sync_repeatedly(device, 30)
+    assert plane.cursor("sensor") == (10 if cause == "size" else 4, 10)
+
+
+def test_a_rate_limit_that_lets_every_fourth_request_pass_does_not_shrink_batches(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(http, "THROTTLED_REPEATS", 0)
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 301)])
+    responses = itertools.cycle([None, *[answer("429 X", PAGE)] * 3])
+    with through(device, plane, lambda _: next(responses)) as sizes:
+        sync_repeatedly(device, 30)
+    assert plane.cursor("sensor") == (300, 300)
+    assert min(sizes[:-4]) > batches.FIRST_BATCH_BYTES // 2
 
 
 def test_batches_shrink_on_a_slow_link(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -13,7 +13,7 @@ from postseal.device.connection import MIN_BYTES_PER_S
 from postseal.device.events import PendingEvent
 from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
-from postseal.device.responses import Throttled, TooLarge, Unsigned, printable
+from postseal.device.responses import RateLimited, Throttled, TooLarge, Unsigned, printable
 from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 
@@ -26,6 +26,7 @@ FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
 MAX_QUEUE_S: Final = 5.0  # How long a batch may occupy the link. New connections wait behind it, and time out at 10 s.
 CEILING_FACTOR: Final = 10  # After a timeout, batches stay at a size that worked, for this multiple of the timeout.
 QUICK_REPEATS: Final = 2  # How often a batch that is lost without a timeout is repeated at the same size.
+RATE_LIMIT_PAUSES: Final = 5  # How often status 429 only pauses the project, after a batch has arrived.
 MAX_EVENT_PAUSE_S: Final = 600.0
 SMALLEST_BATCH_BYTES: Final = 512
 SMALL_REQUEST_BYTES: Final = 1_024  # No plausible size limit refuses such a request.
@@ -126,9 +127,10 @@ class Batcher:
         self._attempt = -1  # The number of the current attempt, from 0.
         self._has_delivered = False  # Whether a batch has arrived since an event was last paused.
         self._repeats = 0  # Since the last batch that arrived.
+        self._pauses_left = 0  # Of RATE_LIMIT_PAUSES. A short-lived process must get past a filter, so it starts at 0.
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
-        self._unthrottled_bytes = 0  # The size before responses with status 503 reduced it.
+        self._unthrottled_bytes = 0  # The size before responses with status 429 or 503 reduced it.
         self._worked_bytes = 0  # The largest batch that arrived since the last timeout.
         self._arrived_bytes = 0  # A size that is known to get through. At first, only the stream check has arrived.
         self._ceiling_bytes, self._ceiling_until_s = 0, 0.0
@@ -241,7 +243,7 @@ class Batcher:
         if elapsed_s < FAST_BATCH_S and self.may_time_out(events):
             self._timed_out_bytes = math.inf
         self._worked_bytes = max(self._worked_bytes, _size_bytes(events))
-        self.failure, self.is_probing, self._repeats = None, False, 0
+        self.failure, self.is_probing, self._repeats, self._pauses_left = None, False, 0, RATE_LIMIT_PAUSES
         self.forget(events)
         # While events are being lost, the size limit may have dropped, so the sizes of earlier batches prove nothing.
         self._arrived_bytes = max(_size_bytes(events), 0 if self._losses else self._arrived_bytes)
@@ -251,7 +253,10 @@ class Batcher:
         self.pause_suspects()
 
     def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost) -> None:
-        """Repeat or shrink a batch, or suspect a single event. Raises `error` if the lost request was a probe."""
+        """Repeat or shrink a batch, or suspect a single event. Raises `error` if the project must pause."""
+        if isinstance(error, RateLimited) and len(events) > 1 and self._pauses_left:
+            self._pauses_left -= 1  # Smaller batches would need more requests.
+            raise error
         self.failure, self.had_more_time = error, self.upload_s(events) > 0
         if elapsed_s >= FAST_BATCH_S:
             self._timed_out_bytes = _size_bytes(events)

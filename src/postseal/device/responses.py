@@ -131,7 +131,7 @@ class Throttled(ForeignResponse):
 
 
 class RateLimited(Throttled):
-    """The status is 429. Unlike 503, it says that the number of requests is the cause, and not their size."""
+    """The status is 429. The number of requests is the likely cause, but a filter can send it too."""
 
 
 class HiddenRefusal(ForeignResponse):

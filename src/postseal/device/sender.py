@@ -30,7 +30,7 @@ from postseal.device.http import NEW_CODE, NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import RESTORED, Outbox, Stream
-from postseal.device.responses import HiddenRefusal, RateLimited, Response, Unsigned
+from postseal.device.responses import HiddenRefusal, Response, Unsigned
 from postseal.device.store import Store, retry_repaired
 from postseal.device.system import start_timer
 from postseal.errors import (
@@ -506,7 +506,7 @@ class Sender:
             try:
                 result = self._post(job, events)
             except RequestLost as error:
-                if job.stop.is_set() or isinstance(error, RateLimited):  # The events are not the cause.
+                if job.stop.is_set():  # An abandoned request says nothing about the events.
                     raise
                 self.batcher.on_lost(events, time.monotonic() - started_s, error)
                 return None
