@@ -26,7 +26,7 @@ from postseal.database.pool import Database
 from postseal.delivery import queue, worker
 from postseal.delivery.reports import Reports
 from postseal.delivery.worker import OutageDetector
-from postseal.errors import Unavailable
+from postseal.errors import TenantFenced, Unavailable
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
@@ -145,6 +145,32 @@ async def test_retries_are_brought_forward_if_the_batch_is_aborted(access: Acces
             await batch
     late = "SELECT FROM queue WHERE stream = %s AND due_at > now() + '50 minutes'"
     assert not sql(access, late, [destination.stream])
+
+
+async def test_retries_are_brought_forward_if_the_last_settlement_reports_the_recovery(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(worker, "SETTLE_EVERY_S", 3600.0)  # Only the aborted batch settles.
+    monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", 60.0)
+    destination = make_recovering(access)
+    make_destination(access, "hanging", queued=1)
+    async with make_worker(database, blocked(), stop_grace_s=0.0) as one:
+        await until_async(lambda: (one.totals.claimed, one.in_flight) == (2, 1))
+    late = "SELECT FROM queue WHERE stream = %s AND due_at > now() + '50 minutes'"
+    assert not sql(access, late, [destination.stream])
+
+
+@pytest.mark.parametrize(("error", "warnings"), [(TenantFenced(), 0), (RuntimeError(), 1)])
+async def test_bringing_retries_forward_is_not_repeated_after_a_lasting_error(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch, error: Exception, warnings: int
+):
+    """Regression: each destination's task tried once a second for an hour, and logged each failure."""
+    monkeypatch.setattr(worker, "DATABASE_RETRY_S", 0.01)
+    monkeypatch.setattr(queue, "bring_forward", failing := AsyncMock(side_effect=error))
+    make_recovering(access)
+    with capture_logs() as logs:
+        await make_worker(database, answering(AttemptResult())).run_once()
+    assert (failing.await_count, [each["event"] for each in logs].count("batch_failed")) == (1, warnings)
 
 
 async def test_attempts_are_free_from_the_third_unreachable_host(access: Access, database: Database):

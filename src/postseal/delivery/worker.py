@@ -239,8 +239,11 @@ class Worker:
     async def _finish(self, tasks: set[asyncio.Task[None]]) -> None:
         """Wait briefly for `tasks` and for retries that are being brought forward, then log the reports."""
         try:
-            if running := tasks | self._recovery_tasks:
-                await asyncio.wait(running, timeout=CANCEL_TIMEOUT_S + FINAL_SETTLE_TIMEOUT_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CANCEL_TIMEOUT_S + FINAL_SETTLE_TIMEOUT_S):
+                    # The last settlement of an aborted batch can start another task.
+                    while running := {task for task in tasks | self._recovery_tasks if not task.done()}:
+                        await asyncio.wait(running)
         finally:
             _cancel(self._recovery_tasks)
             self._reports.flush()
@@ -625,17 +628,18 @@ class Worker:
     async def _bring_retries_forward(self, tenant: str, stream: int) -> None:
         """Spread a recovered destination's retries over the next minutes, so that they do not overload it."""
         step, until_s = 0, self._clock() + self._config.backoff.cap_s  # By then, the retries are due anyway.
-        while step < MAX_SPREAD_STEPS and self._clock() < until_s:
-            from_s, to_s = step * SPREAD_S, (step + 1) * SPREAD_S
-            move = partial(queue.bring_forward, tenant=tenant, stream=stream, from_s=from_s, to_s=to_s, once=True)
-            with logging_errors("batch_failed"), suppress(Unavailable):  # The pool logs an outage.
-                if await self._database.transact(move, tenant=tenant) < queue.MAX_BROUGHT_FORWARD:
-                    return
-                step += 1
-                continue
-            if self._is_stopping:
-                return
-            await asyncio.sleep(DATABASE_RETRY_S)
+        with logging_errors("batch_failed"):
+            while step < MAX_SPREAD_STEPS and self._clock() < until_s:
+                from_s, to_s = step * SPREAD_S, (step + 1) * SPREAD_S
+                move = partial(queue.bring_forward, tenant=tenant, stream=stream, from_s=from_s, to_s=to_s, once=True)
+                try:
+                    if await self._database.transact(move, tenant=tenant) < queue.MAX_BROUGHT_FORWARD:
+                        return
+                    step += 1
+                except Unavailable as error:  # The pool logs an outage.
+                    if self._is_stopping or isinstance(error, TenantFenced):
+                        return
+                    await asyncio.sleep(DATABASE_RETRY_S)
 
     async def _expire(self) -> None:
         """Settle expired deliveries that no claim reaches: the device is offline, or the destination is disabled."""
