@@ -171,8 +171,9 @@ def test_credential_is_shown_once_and_revoked_by_id(on_database: Cli, access: Ac
     assert "ps_" not in on_database("credential", "list", "acme").text
     again = on_database("credential", "revoke", "acme", issued["credentialId"])
     assert "has no such credential, or it is revoked already" in again.why
-    leaked = on_database(*create, "sender", "--json").document["credential"]
-    assert on_database("credential", "revoke", "acme", leaked).text == "credential revoked\n"
+    leaked = on_database(*create, "sender", "--json").document
+    revoked = on_database("credential", "revoke", "acme", leaked["credential"], "--json").document
+    assert revoked == {"tenant": "acme", "credential": leaked["credentialId"]}
 
 
 def test_bulk_revocation_applies_filters_and_needs_confirmation(on_database: Cli, access: Access) -> None:

@@ -152,9 +152,13 @@ def _call(
     session: Session, usage: Usage, given: Document, request: Request, run: Runner, *, yes: bool, wait_s: int | None
 ) -> None:
     operation = usage.operation
-    arguments = {field.json_name: given[name] for name, field in usage.arguments.items() if name in given}
     # Text output and questions can also use the options.
     inputs = {"tenant": given.get("tenant")} | document_of(request)
+    arguments = {  # An ID may have been given as a whole credential, which must not be printed.
+        field.json_name: getattr(request, name) if field.parse and field.metavar == "ID" else given[name]
+        for name, field in usage.arguments.items()
+        if name in given
+    }
     if yes or _is_confirmed(operation, request, inputs, run):
         result: Document = document_of(run(operation, request))
     else:
