@@ -146,3 +146,9 @@ async def test_a_repeat_is_recognised_after_its_kind_was_removed(outbox: Outbox,
     first = await enqueue(replace(outbox, kinds=kinds), body, is_sender=True)
     assert (await enqueue(outbox, body, is_sender=True)).delivery == first.delivery
     assert await reason(outbox, signed(payload(2, data=data), own_seed)) is Reason.PAYLOAD_INVALID
+
+
+async def test_a_sender_cannot_look_up_a_reserved_delivery_by_repeating_it(outbox: Outbox, own_seed: bytes):
+    body = signed(payload(1, idempotencyKey=f"{payloads.SERVICE_KEY_PREFIX}1"), own_seed)
+    await enqueue(outbox, body)
+    assert await reason(outbox, body, is_sender=True) is Reason.PAYLOAD_INVALID

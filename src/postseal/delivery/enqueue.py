@@ -364,12 +364,12 @@ class Outbox:
                 (each for each in found.by_event.values() if each.event_identity == envelope.identity), None
             )
             await _verify_signature(connection, tenant, envelope, is_repeat=original is not None)
+            if is_sender and (problem := describe_reserved(kind, ids.idempotency_key)):
+                raise Refused(Reason.PAYLOAD_INVALID, problem)
             if original:  # A repeat is not validated again, because its kind may have changed.
                 return _result(original, name, ids.idempotency_key)
             with charging():
                 open_delivery(envelope.payload, kinds)
-            if is_sender and (problem := describe_reserved(kind, ids.idempotency_key)):
-                raise Refused(Reason.PAYLOAD_INVALID, problem)
             _require_unused(found)
             if destination.is_retired:
                 raise Refused(Reason.NOT_FOUND, _RETIRED)
