@@ -323,7 +323,7 @@ def test_a_command_with_a_number_that_json_lacks_is_refused(number: str):
     """The number was sent as null."""
     commands = Commands("http://127.0.0.1:1", "credential", "apollo", retry_for_s=0)
     with commands, pytest.raises(ValueError, match="NaN"):
-        commands.send("a", "valve.set", {"limits": [float(number)]})
+        commands.send("a", "valve.set", {"encoded": msgspec.Raw(b"1"), "limits": [float(number)]})
 
 
 @pytest.mark.parametrize(("client", "path"), [(Feed, "/v1"), (Commands, "/postseal/v1/")])

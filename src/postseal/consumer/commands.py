@@ -258,9 +258,9 @@ class Commands:
         replace_key: str | None = None,
         idempotency_key: str | None = None,
     ) -> T:
-        document = members | {"data": to_builtins(dict(data or {}))}
+        document = members | {"data": dict(data or {})}
         try:
-            json.dumps(document["data"], allow_nan=False)  # msgspec would send null instead.
+            json.dumps(to_builtins(document["data"], enc_hook=repr), allow_nan=False)  # msgspec would send null.
         except ValueError:
             raise ValueError("NaN and infinity are not JSON numbers. Leave the member out of the data.") from None
         if expires_in is not None:
