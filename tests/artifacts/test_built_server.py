@@ -166,8 +166,8 @@ def test_only_the_proxy_listens_beyond_loopback(server: Server):
 def test_old_backups_are_deleted_only_after_a_successful_backup(server: Server):
     server.shell("""
         cd /var/backups/postseal
-        install -d -o postseal 20200101T000000Z 20200103T000000Z by-hand
-        touch -d '15 days ago' 20200101T000000Z by-hand
+        install -d -o postseal 20200101T000000Z 20200103T000000Z 20200101T000000Z{.unfinished,-kept} by-hand
+        touch -d '15 days ago' 20200101T000000Z* by-hand
         touch -d '13 days ago' 20200103T000000Z
         echo POSTSEAL_DATABASE_URL=postgresql://127.0.0.1:1/none >> /etc/postseal/owner.env
         systemctl start postseal-backup && exit 1
@@ -175,7 +175,8 @@ def test_old_backups_are_deleted_only_after_a_successful_backup(server: Server):
         test -d 20200101T000000Z
         systemctl start postseal-backup
     """)
-    assert server.shell("cd /var/backups/postseal; echo 2020* by-*").split() == ["20200103T000000Z", "by-hand"]
+    left = server.shell("cd /var/backups/postseal; echo 2020* by-*").split()
+    assert left == ["20200101T000000Z-kept", "20200103T000000Z", "by-hand"]
 
 
 def test_service_and_device_export_traces(server: Server):
