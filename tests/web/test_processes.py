@@ -3,6 +3,7 @@
 import asyncio
 import os
 import resource
+import shutil
 import signal
 import sys
 from collections.abc import Iterator
@@ -23,9 +24,15 @@ from until import until, until_async
 
 
 @pytest.fixture(scope="module")
-def family(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Family]:
+def metrics_parent(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory in which the supervisor creates its metrics folder."""
+    return tmp_path_factory.mktemp("metrics")
+
+
+@pytest.fixture(scope="module")
+def family(shared_access: Access, metrics_parent: Path) -> Iterator[Family]:
     """A running supervisor. Each test leaves it with two children, which may still be starting."""
-    with running_family(shared_access, tmp_path_factory.mktemp("metrics")) as family:
+    with running_family(shared_access, metrics_parent) as family:
         yield family
 
 
@@ -45,7 +52,10 @@ def test_either_child_serves_all_connections_while_the_other_is_frozen(family: F
         os.kill(frozen, signal.SIGCONT)
 
 
-def test_connections_wait_until_killed_children_are_replaced(family: Family) -> None:
+def test_connections_wait_until_killed_children_are_replaced(family: Family, metrics_parent: Path) -> None:
+    """The metrics folder is deleted first, as a cleanup of /dev/shm does. New children used to crash without it."""
+    [folder] = metrics_parent.iterdir()
+    shutil.rmtree(folder)
     killed = set(family.children())
     for pid in killed:
         os.kill(pid, signal.SIGKILL)

@@ -165,6 +165,7 @@ class Supervisor:
         """Start a child and return whether it became ready."""
         if self._stopping.is_set():
             return False
+        _restore_metrics_folder(Path(self._metrics_folder))
         descriptors = [each.fileno() for each in (self._listener, None if number else self._console) if each]
         self._children[number] = child = await asyncio.create_subprocess_exec(
             # Without -P, a file in the working directory could replace a module.
@@ -236,6 +237,13 @@ async def _wait_for_heartbeat(child: Process, max_missed: int) -> bool:
     with suppress(ProcessLookupError):
         child.kill()
     return False
+
+
+def _restore_metrics_folder(folder: Path) -> None:
+    """Create the folder again if a cleanup of temporary files has deleted it. A child cannot start without it."""
+    folder.mkdir(0o700, exist_ok=True)
+    if folder.lstat().st_uid != os.geteuid():
+        raise StartupError(f"Another user has replaced the metrics folder {folder}. Start the service again.")
 
 
 def _remove_stale_metrics(parent: Path) -> None:
