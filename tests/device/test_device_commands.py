@@ -1052,6 +1052,28 @@ def test_an_error_page_that_a_proxy_fetches_from_the_service_is_no_refusal(plane
 
 
 @pytest.mark.usefixtures("device")
+def test_a_command_that_the_service_has_lost_is_reported_with_its_key(plane: Plane):
+    """A failover to an asynchronous standby can lose a command while its sender waits."""
+
+    def lose(request: bytes) -> bytes | None:
+        other = re.sub(rb"/commands/[0-9a-f]{8}", b"/commands/00000000", request)
+        return forward(plane.url, other) if request.startswith(b"GET") else None
+
+    with (
+        listening(between(plane.url, lose)) as port,
+        Commands(f"http://127.0.0.1:{port}", credential(plane), PROJECT) as commands,
+        pytest.raises(Refused, match=r"Send it again with idempotency_key='[0-9a-f-]{36}'"),
+    ):
+        commands.call("sensor", "heartbeat", beat(1))
+
+
+def test_a_command_that_no_gateway_passes_is_refused_without_a_request():
+    with Commands("http://127.0.0.1:1", "any", PROJECT, retry_for_s=0) as commands, pytest.raises(Refused) as refused:
+        commands.send("sensor", "log", {"text": "x" * 2**20})
+    assert refused.value.reason == "body_too_large"
+
+
+@pytest.mark.usefixtures("device")
 def test_a_refused_wait_names_the_stored_command(plane: Plane):
     def refuse_reads(request: bytes) -> bytes | None:
         return forward(plane.url, request.replace(b"Authorization:", b"Other:")) if request.startswith(b"GET") else None

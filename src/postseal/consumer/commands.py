@@ -10,14 +10,16 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypedDict, TypeVar,
 from uuid import uuid4
 
 from msgspec import Struct, to_builtins
+from msgspec.json import encode
 
 from postseal.consumer.transport import Transport, cancellation, run_in_thread
 from postseal.device.failover import LastResponse
-from postseal.errors import PATTERNS, PostsealError, Refused, Unavailable
+from postseal.errors import PATTERNS, PostsealError, Reason, Refused, Unavailable
 from postseal.wire.payload import IDEMPOTENCY_KEY
 
 MAX_WAIT_S: Final = 25
 PAGE_ITEMS: Final = 100
+MAX_REQUEST_BYTES: Final = 1 << 20
 MIN_POLL_S: Final = 1.0  # A busy service ends long polls immediately.
 
 P = ParamSpec("P")
@@ -160,6 +162,8 @@ class Commands:
         self, device: str, kind: str, data: Data = None, *, wait_s: float = 30.0, **options: Unpack[CommandOptions]
     ) -> dict[str, Any] | None:
         """Send a command and return the value of the device's handler. See `result` for the errors."""
+        if (key := options.get("idempotency_key")) is None:
+            key = options["idempotency_key"] = str(uuid4())
         command = self.send(device, kind, data, **options)
         advice = f"The command is stored, so do not send it again: call result({command!r}). The wait failed:"
         try:
@@ -167,6 +171,9 @@ class Commands:
         except Unavailable as error:
             raise Unavailable(f"{advice} {error}") from None
         except Refused as error:
+            if error.reason == Reason.NOT_FOUND:
+                lost = "The service has lost the command, probably in a failover or a restore."
+                raise Refused(error.reason, f"{lost} Send it again with idempotency_key={key!r}.") from None
             raise Refused(error.reason, f"{advice} {error.detail or error.reason}") from None
 
     def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
@@ -267,6 +274,8 @@ class Commands:
             document["expiresInS"] = math.ceil(expires_in)
         if replace_key is not None:
             document["replaceKey"] = replace_key
+        if len(encode(document)) > MAX_REQUEST_BYTES:  # A gateway's 413 would be retried as an outage.
+            raise Refused(Reason.BODY_TOO_LARGE, "The request exceeds 1 MiB. Send less data, or name fewer devices.")
         key = str(uuid4()) if idempotency_key is None else idempotency_key
         if not IDEMPOTENCY_KEY.fullmatch(key):
             raise ValueError(f"The idempotency key is malformed. Use {PATTERNS[IDEMPOTENCY_KEY.pattern]}.")

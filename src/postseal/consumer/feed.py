@@ -328,7 +328,10 @@ class AsyncFeed(_Reader):
         raise StopAsyncIteration
 
     async def batches(self, limit: int = PAGE_ITEMS) -> AsyncIterator[list[Event]]:
-        """Yield lists of 1 to `limit` events, without waiting for a list to fill."""
+        """Yield lists of 1 to `limit` events, without waiting for a list to fill.
+
+        Cancelling a wait ends this generator. Call `batches` again to continue.
+        """
         while batch := await self._next_batch(limit):
             yield batch
 
