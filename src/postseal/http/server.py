@@ -619,9 +619,9 @@ class Connection(asyncio.BufferedProtocol):
         # Send in parts, so that an unread body is not copied into the write buffer.
         body = memoryview(response.body)
         while len(body) > WRITE_PART_BYTES:
-            await send({"type": "http.response.body", "body": body[:WRITE_PART_BYTES], "more_body": True})
+            part, body = body[:WRITE_PART_BYTES], body[WRITE_PART_BYTES:]
+            await send({"type": "http.response.body", "body": part, "more_body": True})
             self._flush()
-            body = body[WRITE_PART_BYTES:]
         await send({"type": "http.response.body", "body": body})
 
     def _reject(self, error: Refused) -> None:
