@@ -147,6 +147,13 @@ def test_a_rate_limit_that_lets_every_fourth_request_pass_does_not_shrink_batche
     assert min(sizes[:-4]) > batches.FIRST_BATCH_BYTES // 2
 
 
+def test_a_pause_after_refusals_does_not_hold_up_a_project_without_failures(device: Device):
+    [uploader] = device._workers.syncer._idle
+    uploader.session.refusals.paused_until_s = time.monotonic() + 600
+    send(device, 1)
+    assert device.sync(retry_for_s=0).acknowledged == 1
+
+
 def test_batches_shrink_on_a_slow_link(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Large batches time out. Small ones have the full timeout, whatever the machine's speed."""
     [connection] = device._workers.syncer._idle

@@ -466,6 +466,42 @@ def test_a_throttled_request_closes_the_idle_connections_of_its_session(monkeypa
         assert [client.connection._socket is None for client in (idle, unrelated)] == [True, False]
 
 
+def test_a_refused_tunnel_closes_the_idle_connections_of_its_session(monkeypatch: pytest.MonkeyPatch):
+    """Regression: behind a proxy that allows two tunnels, a settlement never got a third."""
+    with (
+        calling(responding(answer("200 OK", b"{}"))) as idle,
+        listening(responding(answer("403 X"))) as proxy,
+        closing(HttpClient(idle.session)) as refused,
+    ):
+        idle.post_anonymously("/", {})
+        assert idle.connection._socket is not None
+        monkeypatch.setenv("no_proxy", "other.example")
+        monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy}")
+        idle.session.url = "https://service.test"
+        with pytest.raises(Unreachable, match="proxy"):
+            refused.get("/")
+        assert idle.connection._socket is None
+
+
+@pytest.mark.parametrize("status", [403, 429])
+def test_a_session_pauses_while_a_gateway_refuses_everything(monkeypatch: pytest.MonkeyPatch, status: int):
+    """Regression: the device's own retries kept it above a limit that also counts refused requests."""
+    monkeypatch.setattr(http, "REFUSAL_PAUSE_S", 600.0)
+    requests = list[bytes]()
+
+    def count_requests(calls: int) -> int:
+        requests.clear()
+        for _ in range(calls):
+            with closing(HttpClient(first.session)) as client, pytest.raises(RequestLost, match=str(status)):
+                client.get("/")
+        return len(requests)
+
+    with calling(recording(requests, answer(f"{status} X", LOGIN))) as first:
+        assert count_requests(http.REFUSALS_BEFORE_PAUSE + 5) == http.REFUSALS_BEFORE_PAUSE
+        first.session.refusals.paused_until_s = 0.0
+        assert count_requests(http.REFUSALS_AFTER_PAUSE + 5) == http.REFUSALS_AFTER_PAUSE
+
+
 FOREIGN = "Content-Type: application/json"
 
 

@@ -26,6 +26,7 @@ from postseal.device.responses import (
     LONGEST_PAUSE_S,
     MAX_RESPONSE_BYTES,
     MAX_RETRY_AFTER_S,
+    ForeignResponse,
     HiddenRefusal,
     Response,
     Throttled,
@@ -40,6 +41,10 @@ SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any oth
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
+LIMIT_STATUSES: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
+REFUSALS_BEFORE_PAUSE: Final = 30
+REFUSALS_AFTER_PAUSE: Final = 8  # Enough to split a batch and send a probe, in case a filter is the cause.
+REFUSAL_PAUSE_S: Final = LONGEST_PAUSE_S
 FIRST_PAUSE_S: Final = 0.5
 SHORT_PAUSE_S: Final = 2.0
 FAILOVER_S: Final = 20.0  # A database failover takes about this long, and devices should return promptly after it.
@@ -81,6 +86,33 @@ def upkeep_pause_s(started_s: float) -> float:
     return UPKEEP_PAUSE_S if time.monotonic() - started_s >= SLOW_UPKEEP_S else 0.0
 
 
+class Refusals:
+    """Pauses the retries of a session while a gateway responds only with 403 or 429.
+
+    Some rate limits also count refused requests. The projects, claims and settlements of a device retry separately, so
+    together they would stay above such a limit for ever.
+    """
+
+    def __init__(self) -> None:
+        self.paused_until_s = 0.0
+        self._count = self._status = 0
+
+    def require_no_pause(self) -> None:
+        """Raise the gateway's last refusal again during a pause."""
+        if time.monotonic() < self.paused_until_s:
+            raise responses.foreign_response(self._status)
+
+    def record(self, outcome: Response | Unreachable) -> None:
+        """Count a refusal. A response of the service ends the series."""
+        if isinstance(outcome, Response):
+            self._count, self.paused_until_s = 0, 0.0
+        elif isinstance(outcome, ForeignResponse) and outcome.status in LIMIT_STATUSES:
+            self._count, self._status = self._count + 1, outcome.status
+            if self._count >= REFUSALS_BEFORE_PAUSE:
+                self._count -= REFUSALS_AFTER_PAUSE
+                self.paused_until_s = time.monotonic() + REFUSAL_PAUSE_S
+
+
 @dataclass
 class Session:
     """The URL and credential for requests, in memory. An enrolled device uses `identity.StoredSession`."""
@@ -89,6 +121,7 @@ class Session:
     credential: str | None = field(default=None, repr=False)
     contact_ms: int | None = None
     last_response: LastResponse = field(default_factory=LastResponse)
+    refusals: Refusals = field(default_factory=Refusals)
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
@@ -149,6 +182,7 @@ class HttpClient:
         self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.on_data: Callable[[], object] = lambda: None  # Called for each part of a response.
+        self.is_working = False  # Whether the user's last request worked. If so, the next one ignores `Refusals`.
         self.session, self.connection = session, Connection(group=session)
         self.failover = Failover(self.connection, session.last_response, self.blames_address)
         self._lock = threading.Lock()
@@ -268,13 +302,17 @@ class HttpClient:
         """Repeat the request at the next address, as long as `Failover` blames the address for the failure."""
         outcomes, may_resume = list[Response | Unreachable](), True
         self.failover.start_request()
+        if not self.is_working:
+            self.session.refusals.require_no_pause()
         while True:
             self.connection.was_suspended = self.failover.should_repeat = False
             try:
                 outcome = self._exchange(method, url, path, body, headers, wait_s)
             except Unreachable as error:
                 outcome = error
-            if isinstance(outcome, Throttled):
+            self.session.refusals.record(outcome)
+            self.is_working = isinstance(outcome, Response)
+            if isinstance(outcome, Throttled) or getattr(outcome, "code", "") == "proxy_failed":
                 self._on_throttled()
             may_repeat = self.may_repeat and not self.connection.aborted.is_set()
             # A suspension uses up the deadline and breaks connections, so its failure is no sign of an outage.
@@ -370,7 +408,7 @@ class HttpClient:
                 self._lock.release()
 
     def _on_throttled(self) -> None:
-        """Close the session's idle connections, because the gateway may limit the connections of an address."""
+        """Close the session's idle connections, because a gateway or proxy may limit the connections of an address."""
         if not self._is_long_poll:
             self.session.throttled_s = system.uptime_s()
         for reference in _clients.keyrefs():
