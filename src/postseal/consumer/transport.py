@@ -54,6 +54,7 @@ class _Client(HttpClient):
 
         A refused request has had no effect, so it is safe to repeat.
         """
+        self.may_skip_pause = True  # Each call has its own backoff, and a filter may have refused only earlier calls.
         for _ in range(MAX_ADDRESSES - 1):
             response = super().request(method, path, body, headers, wait_s)
             if not (response.reason in ADDRESS_REFUSALS and self.failover.should_repeat):

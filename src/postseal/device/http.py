@@ -182,7 +182,7 @@ class HttpClient:
         self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.on_data: Callable[[], object] = lambda: None  # Called for each part of a response.
-        self.is_working = False  # Whether the user's last request worked. If so, the next one ignores `Refusals`.
+        self.may_skip_pause = False  # Whether the next request ignores `Refusals`.
         self.session, self.connection = session, Connection(group=session)
         self.failover = Failover(self.connection, session.last_response, self.blames_address)
         self._lock = threading.Lock()
@@ -302,7 +302,7 @@ class HttpClient:
         """Repeat the request at the next address, as long as `Failover` blames the address for the failure."""
         outcomes, may_resume = list[Response | Unreachable](), True
         self.failover.start_request()
-        if not self.is_working:
+        if not self.may_skip_pause:
             self.session.refusals.require_no_pause()
         while True:
             self.connection.was_suspended = self.failover.should_repeat = False
@@ -311,7 +311,7 @@ class HttpClient:
             except Unreachable as error:
                 outcome = error
             self.session.refusals.record(outcome)
-            self.is_working = isinstance(outcome, Response)
+            self.may_skip_pause = isinstance(outcome, Response)
             if isinstance(outcome, Throttled) or getattr(outcome, "code", "") == "proxy_failed":
                 self._on_throttled()
             may_repeat = self.may_repeat and not self.connection.aborted.is_set()

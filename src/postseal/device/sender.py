@@ -274,7 +274,7 @@ class Sender:
 
     def send(self, job: Job, retry_for_s: float, newest: int) -> None:
         """Send at least the events up to number `newest`. Give up after `retry_for_s` without progress."""
-        job.http.is_working = not self.error  # Another project may have used this connection, and be stuck.
+        job.http.may_skip_pause = not self.error  # Another project may have used this connection, and be stuck.
         backoff, pause_s = Backoff(), 0.0  # These apply while only single events are paused.
         while True:
             pause_s = self.pause.until_s - time.monotonic() if self.pause else pause_s

@@ -1,0 +1,39 @@
+"""The pause after a gateway's refusals holds up only the retries of refused requests."""
+
+from contextlib import closing, suppress
+
+import pytest
+from hostile import answer, listening, recording
+
+from postseal.consumer import Commands
+from postseal.device import Device, Unreachable, http
+from postseal.errors import Unavailable
+
+FORBIDDEN, BAD_GATEWAY = answer("403 X", b"<html>"), answer("502 X", b"<html>")
+
+
+@pytest.fixture(autouse=True)
+def long_pause(timing: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "REFUSAL_PAUSE_S", 600.0)
+
+
+def start_pause(device: Device) -> None:
+    """Let a gateway refuse other requests of the device, as it does for a stuck project."""
+    with listening(recording([], FORBIDDEN)) as port, closing(http.HttpClient(device._workers.session)) as other:
+        for _ in range(http.REFUSALS_BEFORE_PAUSE):
+            with suppress(Unreachable):
+                other.probe(f"http://127.0.0.1:{port}", "/", None)
+    assert device._workers.session.refusals.paused_until_s
+
+
+def test_a_consumer_does_not_pause():
+    """Regression: after a filter had refused 30 commands, the client refused the next ones itself."""
+    requests, calls = list[bytes](), http.REFUSALS_BEFORE_PAUSE + 1
+    with (
+        listening(recording(requests, FORBIDDEN)) as port,
+        Commands(f"http://127.0.0.1:{port}", "any", "apollo", retry_for_s=0) as commands,
+    ):
+        for _ in range(calls):
+            with pytest.raises(Unavailable):
+                commands.send("sensor", "log")
+    assert len(requests) == calls
