@@ -4,6 +4,7 @@ from contextlib import closing, suppress
 
 import pytest
 from hostile import answer, listening, recording
+from plane import Plane, send, set_url
 
 from postseal.consumer import Commands
 from postseal.device import Device, Unreachable, http
@@ -37,3 +38,14 @@ def test_a_consumer_does_not_pause():
             with pytest.raises(Unavailable):
                 commands.send("sensor", "log")
     assert len(requests) == calls
+
+
+def test_an_explicit_sync_ends_the_pause(plane: Plane, device: Device):
+    """Regression: it reported the old refusal without a request, even for another URL."""
+    send(device, 1)
+    with listening(recording([], FORBIDDEN)) as port, pytest.raises(Unreachable):
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.sync(retry_for_s=0)
+    set_url(device, plane.url)
+    start_pause(device)
+    assert device.sync(retry_for_s=0).acknowledged == 1

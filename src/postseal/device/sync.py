@@ -125,6 +125,7 @@ class Syncer:
         self._home, self._store, self._keys, self._outbox, self._connect = home, store, keys, outbox, connect
         self._senders: dict[str, Sender] = {}  # By project.
         self._idle = [connect()]  # The connections that no job uses.
+        self._refusals = self._idle[0].session.refusals
         self._kinds_due_s = 0.0
         self.failed_s = -math.inf  # When a request last got no response from the service.
 
@@ -144,6 +145,7 @@ class Syncer:
 
     def end_pauses(self) -> None:
         """Let the next sync try every project at once."""
+        self._refusals.paused_until_s = 0.0
         for sender in self._senders.values():
             if pause := sender.pause:
                 pause.until_s = 0.0
