@@ -49,3 +49,17 @@ def test_an_explicit_sync_ends_the_pause(plane: Plane, device: Device):
     set_url(device, plane.url)
     start_pause(device)
     assert device.sync(retry_for_s=0).acknowledged == 1
+
+
+def test_the_pause_does_not_give_up_a_lost_claim(plane: Plane, device: Device):
+    """Regression: a 403 that no gateway had sent counted as proof of a filter, which cost the command an attempt."""
+    claims = device._workers.receiver._claims
+    with listening(recording([], FORBIDDEN)) as port, pytest.raises(Unreachable):
+        set_url(device, f"http://127.0.0.1:{port}")
+        claims.claim({}, 0)
+    set_url(device, plane.url)
+    start_pause(device)
+    claims.lease_s = -1.0  # The lease has run out.
+    with pytest.raises(Unreachable, match="403"):
+        claims.recover(())
+    assert claims.lost

@@ -28,6 +28,7 @@ from postseal.device.responses import (
     MAX_RETRY_AFTER_S,
     ForeignResponse,
     HiddenRefusal,
+    RateLimited,
     Response,
     Throttled,
 )
@@ -97,10 +98,15 @@ class Refusals:
         self.paused_until_s = 0.0
         self._count = self._status = 0
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether a pause lasts."""
+        return time.monotonic() < self.paused_until_s
+
     def require_no_pause(self) -> None:
-        """Raise the gateway's last refusal again during a pause."""
-        if time.monotonic() < self.paused_until_s:
-            raise responses.foreign_response(self._status)
+        """Raise the last status as a rate limit. A request that was not sent says nothing about its content or key."""
+        if self.is_paused:
+            raise RateLimited(self._status, responses.foreign_response(self._status).advice)
 
     def record(self, outcome: Response | Unreachable) -> None:
         """Count a refusal. A response of the service ends the series."""
@@ -290,7 +296,8 @@ class HttpClient:
                     try:
                         return exchange()
                     except Throttled:
-                        if time.monotonic() - self._started_s > REPEATS_S or aborted.wait(backoff.pause_s(None)):
+                        is_late = time.monotonic() - self._started_s > REPEATS_S
+                        if is_late or self.session.refusals.is_paused or aborted.wait(backoff.pause_s(None)):
                             raise
                 return exchange()
             finally:

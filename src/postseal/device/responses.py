@@ -131,7 +131,7 @@ class Throttled(ForeignResponse):
 
 
 class RateLimited(Throttled):
-    """The status is 429. The number of requests is the likely cause, but a filter can send it too."""
+    """Status 429, or the pause of `http.Refusals`. The number of requests is the likely cause, but a filter may be."""
 
 
 class HiddenRefusal(ForeignResponse):
