@@ -1,5 +1,6 @@
 """The pause after a gateway's refusals holds up only the retries of refused requests."""
 
+import threading
 from contextlib import closing, suppress
 
 import pytest
@@ -63,3 +64,25 @@ def test_the_pause_does_not_give_up_a_lost_claim(plane: Plane, device: Device):
     with pytest.raises(Unreachable, match="403"):
         claims.recover(())
     assert claims.lost
+
+
+@pytest.mark.parametrize("work", ["sending", "receiving"])
+def test_work_that_failed_for_another_reason_does_not_pause(plane: Plane, device: Device, work: str):
+    """Regression: after one outage, it competed with all stuck projects for the few requests between two pauses."""
+
+    def attempt() -> int:
+        if work == "receiving":
+            return device._workers.receiver.receive(print, wait_s=0, stop=threading.Event()).handled
+        for each in device._workers.syncer._senders.values():
+            if each.pause:
+                each.pause.until_s = 0.0
+        return device._workers.syncer.sync(retry_for_s=0, stop=threading.Event(), upkeep=print).acknowledged
+
+    send(device, 1)
+    plane.deliver("sensor")
+    with listening(recording([], BAD_GATEWAY)) as port, pytest.raises(Unreachable):
+        set_url(device, f"http://127.0.0.1:{port}")
+        attempt()
+    set_url(device, plane.url)
+    start_pause(device)
+    assert attempt() == 1

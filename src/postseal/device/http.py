@@ -108,8 +108,8 @@ class Refusals:
         if self.is_paused:
             raise RateLimited(self._status, responses.foreign_response(self._status).advice)
 
-    def record(self, outcome: Response | Unreachable) -> None:
-        """Count a refusal. A response of the service ends the series."""
+    def record(self, outcome: Response | Unreachable) -> bool:
+        """Count a refusal, and return whether it is one. A response of the service ends the series."""
         if isinstance(outcome, Response):
             self._count, self.paused_until_s = 0, 0.0
         elif isinstance(outcome, ForeignResponse) and outcome.status in LIMIT_STATUSES:
@@ -117,6 +117,8 @@ class Refusals:
             if self._count >= REFUSALS_BEFORE_PAUSE:
                 self._count -= REFUSALS_AFTER_PAUSE
                 self.paused_until_s = time.monotonic() + REFUSAL_PAUSE_S
+            return True
+        return False
 
 
 @dataclass
@@ -317,8 +319,7 @@ class HttpClient:
                 outcome = self._exchange(method, url, path, body, headers, wait_s)
             except Unreachable as error:
                 outcome = error
-            self.session.refusals.record(outcome)
-            self.may_skip_pause = isinstance(outcome, Response)
+            self.may_skip_pause = not self.session.refusals.record(outcome)
             if isinstance(outcome, Throttled) or getattr(outcome, "code", "") == "proxy_failed":
                 self._on_throttled()
             may_repeat = self.may_repeat and not self.connection.aborted.is_set()

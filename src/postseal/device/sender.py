@@ -214,6 +214,7 @@ class Sender:
         self.pruned_at: tuple[Stream, int] | None = None  # The stream and `compared_ms` at the last pruning.
         self._reconciled_inode: Inode = None  # After a repair or a restore of the database, events may be missing.
         self._is_reconcile_due = False
+        self._may_skip_pause = True  # No gateway has refused the project's last request.
         self._is_refused = False  # The last reconciliation found no access to the project, or a sequence conflict.
         self._unrecorded = 0  # The last sequence that was sent while the outbox was unwritable.
         self._unlogged_rejections, self._rejections_logged_s = 0, -math.inf
@@ -274,7 +275,7 @@ class Sender:
 
     def send(self, job: Job, retry_for_s: float, newest: int) -> None:
         """Send at least the events up to number `newest`. Give up after `retry_for_s` without progress."""
-        job.http.may_skip_pause = not self.error  # Another project may have used this connection, and be stuck.
+        job.http.may_skip_pause = self._may_skip_pause  # A stuck project may have used this connection.
         backoff, pause_s = Backoff(), 0.0  # These apply while only single events are paused.
         while True:
             pause_s = self.pause.until_s - time.monotonic() if self.pause else pause_s
@@ -287,6 +288,7 @@ class Sender:
                 if not job.stop.is_set():
                     self.pause = Pause(error, self.pause.backoff if self.pause else Backoff())
                     self.pause.restart()
+            self._may_skip_pause = job.http.may_skip_pause
             if not self.error or job.idle_s >= retry_for_s or job.stop.is_set():
                 return
             pause_s = backoff.pause_s(None)
