@@ -86,3 +86,10 @@ def test_work_that_failed_for_another_reason_does_not_pause(plane: Plane, device
     set_url(device, plane.url)
     start_pause(device)
     assert attempt() == 1
+
+
+def test_the_first_try_of_a_settlement_does_not_pause(plane: Plane, device: Device):
+    """Regression: a process that ended during the pause never settled, which cost the command an attempt."""
+    plane.deliver("sensor")
+    device._workers.receiver.receive(lambda _: start_pause(device), wait_s=0, stop=threading.Event(), in_threads=True)
+    assert plane.states("sensor") == ["delivered"]

@@ -611,7 +611,7 @@ class Receiver:
                     if self._call.has_threads and project in self._settlements.unconfirmed:
                         subject = f"settling in {project}"
                         with suppress(IdentityChanged), self._conditions.watch(subject, self._claims.stop):
-                            self._settlements.send_on_own_connection(project)
+                            self._settlements.send_on_own_connection(project, is_retry=is_retry)
                 except DeviceError as error:
                     pause(error)
                 finally:
@@ -619,6 +619,7 @@ class Receiver:
 
         with self._call.lock:  # `_has_room` must count the new thread.
             if project not in self._call.threads:
+                is_retry = project in self._retries
                 _, backoff = self._retries.pop(project, (0, Backoff()))
                 start_timer(0, run)
                 if not self._call.threads:

@@ -88,10 +88,11 @@ class Settlements:
             if left:
                 self.unconfirmed[project] = left
 
-    def send_on_own_connection(self, project: str) -> None:
+    def send_on_own_connection(self, project: str, *, is_retry: bool) -> None:
         """Send on a connection that no other request waits for."""
         has_spare = self._spare_lock.acquire(blocking=False)
         http = self.connections[project] = self.spare if has_spare else HttpClient(self.spare.session)
+        http.may_skip_pause |= not is_retry  # The process may end before a retry.
         try:
             self.send(project, http)
         finally:
