@@ -1,7 +1,8 @@
 """The pause after a gateway's refusals holds up only the retries of refused requests."""
 
 import threading
-from contextlib import closing, suppress
+from collections.abc import Generator
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 from hostile import answer, listening, recording
@@ -17,6 +18,16 @@ FORBIDDEN, BAD_GATEWAY = answer("403 X", b"<html>"), answer("502 X", b"<html>")
 @pytest.fixture(autouse=True)
 def long_pause(timing: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "REFUSAL_PAUSE_S", 600.0)
+
+
+@contextmanager
+def failing(device: Device, plane: Plane, response: bytes) -> Generator[None]:
+    """Expect the block to fail, because a gateway sends this response."""
+    with listening(recording([], response)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            yield
+    set_url(device, plane.url)
 
 
 def start_pause(device: Device) -> None:
@@ -44,10 +55,8 @@ def test_a_consumer_does_not_pause():
 def test_an_explicit_sync_ends_the_pause(plane: Plane, device: Device):
     """Regression: it reported the old refusal without a request, even for another URL."""
     send(device, 1)
-    with listening(recording([], FORBIDDEN)) as port, pytest.raises(Unreachable):
-        set_url(device, f"http://127.0.0.1:{port}")
+    with failing(device, plane, FORBIDDEN):
         device.sync(retry_for_s=0)
-    set_url(device, plane.url)
     start_pause(device)
     assert device.sync(retry_for_s=0).acknowledged == 1
 
@@ -55,10 +64,8 @@ def test_an_explicit_sync_ends_the_pause(plane: Plane, device: Device):
 def test_the_pause_does_not_give_up_a_lost_claim(plane: Plane, device: Device):
     """Regression: a 403 that no gateway had sent counted as proof of a filter, which cost the command an attempt."""
     claims = device._workers.receiver._claims
-    with listening(recording([], FORBIDDEN)) as port, pytest.raises(Unreachable):
-        set_url(device, f"http://127.0.0.1:{port}")
+    with failing(device, plane, FORBIDDEN):
         claims.claim({}, 0)
-    set_url(device, plane.url)
     start_pause(device)
     claims.lease_s = -1.0  # The lease has run out.
     with pytest.raises(Unreachable, match="403"):
@@ -80,10 +87,8 @@ def test_work_that_failed_for_another_reason_does_not_pause(plane: Plane, device
 
     send(device, 1)
     plane.deliver("sensor")
-    with listening(recording([], BAD_GATEWAY)) as port, pytest.raises(Unreachable):
-        set_url(device, f"http://127.0.0.1:{port}")
+    with failing(device, plane, BAD_GATEWAY):
         attempt()
-    set_url(device, plane.url)
     start_pause(device)
     assert attempt() == 1
 
