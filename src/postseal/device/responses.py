@@ -131,7 +131,7 @@ class Throttled(ForeignResponse):
 
 
 class RateLimited(Throttled):
-    """Status 429, or the pause of `http.Refusals`. The number of requests is the likely cause, but a filter may be."""
+    """Status 429, or the pause of `http.Refusals`. The likely cause is the number of requests, and rarely a filter."""
 
 
 class HiddenRefusal(ForeignResponse):
