@@ -16,7 +16,7 @@ from postseal.delivery.destinations import DestinationChange, DestinationName, c
 from postseal.delivery.pending import PendingDeliveries, send_all_now
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.schedule import Due
-from postseal.delivery.worker import Counts
+from postseal.delivery.worker import Counts, Worker
 from postseal.registry.operation import Operator
 from postseal.rules.delivery import AttemptResult, Code, Verdict
 from until import until_async, waits_for_lock
@@ -78,8 +78,8 @@ async def test_a_call_that_changes_nothing_keeps_the_pause(
     assert sql(access, schedule) == before
 
 
-async def test_a_worker_slows_down_after_a_pause_that_another_worker_stored(access: Access, database: Database):
-    """Only the refused worker slowed down, so the others exceeded the limit again after the pause."""
+async def worker_that_saw_a_stored_pause(access: Access, database: Database) -> tuple[Worker, StillClock]:
+    """Deliver 16 of 20 deliveries, then scan during a pause of one hour."""
     make_destination(access, queued=20)
     clock = StillClock()
     one = batch_worker(database, answering(AttemptResult()), clock=clock)
@@ -87,6 +87,12 @@ async def test_a_worker_slows_down_after_a_pause_that_another_worker_stored(acce
     sql(access, "UPDATE destination_health SET paused_until = now() + interval '1 hour'")
     clock.now_s += 10
     await one.run_once()
+    return one, clock
+
+
+async def test_a_worker_slows_down_after_a_pause_that_another_worker_stored(access: Access, database: Database):
+    """Only the refused worker slowed down, so the others exceeded the limit again after the pause."""
+    one, clock = await worker_that_saw_a_stored_pause(access, database)
     sql(access, "UPDATE destination_health SET paused_until = NULL")
     clock.now_s += 3600
     await run_batch(one)
@@ -94,13 +100,7 @@ async def test_a_worker_slows_down_after_a_pause_that_another_worker_stored(acce
 
 
 async def test_send_now_ends_a_pause_that_another_worker_stored(access: Access, database: Database, operator: Operator):
-    make_destination(access, queued=20)
-    clock = StillClock()
-    one = batch_worker(database, answering(AttemptResult()), clock=clock)
-    await run_batch(one)
-    sql(access, "UPDATE destination_health SET paused_until = now() + interval '1 hour'")
-    clock.now_s += 10
-    await one.run_once()
+    one, clock = await worker_that_saw_a_stored_pause(access, database)
     await send_all_now(operator, PendingDeliveries("apollo", "erp"))
     clock.now_s += 10
     assert (await run_batch(one)).delivered == 4
