@@ -47,7 +47,7 @@ has_connection = ContextVar("has_connection", default=False)
 class FairSemaphore:
     """A semaphore that serves callers in turn, so that one credential's flood cannot starve the rest of its tenant.
 
-    Only the first `limit` waiters of each caller join the common queue. Its other waiters queue behind those.
+    Only the first `limit` waiters of each caller join the common queue. Its other waiters queue behind them.
     """
 
     def __init__(self, limit: int) -> None:

@@ -19,7 +19,7 @@ _log = structlog.get_logger("postseal")
 
 
 def start_shared(work: Coroutine[object, object, T]) -> asyncio.Task[T]:
-    """Start a task that may outlive its callers. If it fails and nobody awaits it, asyncio logs no traceback."""
+    """Start a task that may outlive its callers. If it fails and no caller awaits it, asyncio logs no traceback."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task

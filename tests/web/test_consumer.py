@@ -99,7 +99,7 @@ def test_a_subscription_that_starts_now_warns_of_the_skipped_events(project: Pro
 
 
 def test_a_feed_that_was_not_entered_does_not_acknowledge_its_start_position(project: Project):
-    """`after` applies only to a new subscription. Acknowledging it skipped events that nobody had read."""
+    """`after` applies only to a new subscription. Acknowledging it skipped unread events."""
     project.send(project.a, 1, 2, 3)
     read(project, subscription="billing")
     with closing(feed_of(project, subscription="billing", after=2)) as feed:

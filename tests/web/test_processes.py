@@ -104,7 +104,7 @@ async def test_child_that_hangs_while_starting_is_replaced(tmp_path: Path, monke
 
 @pytest.mark.anyio
 async def test_child_imports_nothing_from_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """Whoever can write there could run code as the service, and read its settings."""
+    """A user who can write there could run code as the service, and read its settings."""
     (tmp_path / "uvloop.py").write_text("open('imported', 'w')\nraise SystemExit\n")
     monkeypatch.chdir(tmp_path)
     with bind("127.0.0.1", 0) as listener:

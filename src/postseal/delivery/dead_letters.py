@@ -385,7 +385,7 @@ class Scan:
     until: datetime | None = None
     """Fixed by the first batch, so that the scan does not find a redriven delivery that has failed again."""
     wanted: int = 0
-    """The number of matches so far, with or without a payload, except those that a concurrent call changed first."""
+    """The number of matches so far, with or without a payload. Rows that another call changed first do not count."""
     is_done: bool = False
 
     async def advance(

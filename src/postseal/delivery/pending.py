@@ -202,7 +202,7 @@ class _Backlog(Struct):
 
 
 # The destinations of a page, except for its first, have fewer than MAX_SCANNED deliveries together. The latest failures
-# come last, so that a repeated call reaches the remaining destinations before those that have failed again.
+# come last, so that a repeated call reaches the remaining destinations before a destination that failed again.
 FIND: LiteralString = """
 SELECT d.tenant, d.project, d.destination, d.stream, d.highest, d.mode = 'push' AS is_push,
        (sum(d.highest - h.settled) OVER (ORDER BY {order}))::bigint / %(scanned)s AS page
@@ -359,7 +359,7 @@ async def send_now(connection: Connection, tenant: str, spans: Sequence[Span], *
 
 
 class DueNow(Result):
-    """The number of deliveries that became due. Of those that only waited for a pause, at most 1,000 are counted."""
+    """The number of deliveries that became due. It includes at most 1,000 that only waited for a pause."""
 
     due_now: int
 

@@ -10,7 +10,7 @@ only if too many of its requests wait. A credential takes one of the peer's perm
 Envelopes and claims have their own limits per caller. All other calls share CALLS, weighted by cost.
 
 These limits apply before a signature is verified, so a stolen credential could use up a device's limits. A device
-therefore has LIMIT_SETS separate sets of limits. One set is for its proven peers: those that have sent its valid
+therefore has LIMIT_SETS separate sets of limits. One set is for its proven peers, which have sent its valid
 signature. Any other peer reserves a free set, or shares the last set.
 """
 

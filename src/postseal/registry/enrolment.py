@@ -50,7 +50,7 @@ class Invitation:
     projects: list[str]
     adds_key: bool
     reach: list[str]
-    """The projects for which the inviting operator was authorised: `projects`, and those that the device had then."""
+    """The inviting operator was authorised for these: `projects`, and the device's projects at that time."""
     keyid: str | None
     proof_hash: bytes | None
     credential_id: UUID | None

@@ -526,7 +526,7 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
 
 
 def find_blockers(operator: Operator, key: StoredKey, uses: Sequence[Use] = (), *, on_hold: bool) -> list[Blocker]:
-    """Return the blockers of a removal, except those that `find_retained` returns."""
+    """Return the blockers of a removal. `find_retained` checks retained envelopes separately."""
     last_used_at = max((use.last_at for use in uses), default=None) if key.device else key.ended_at
     on_hold = on_hold and (key.device is None or bool(uses))  # An unused device key verifies no retained payload.
     window, now = timedelta(seconds=operator.settings.key_window_s), key.read_at

@@ -137,7 +137,7 @@ CREATE TABLE credentials (
     created_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     expires_at    timestamptz NOT NULL,
     revoked_at    timestamptz,
-    -- Links the credential from an enrolment to those from repeats of that request, renewals and recoveries.
+    -- Links the credential from an enrolment to its successors: repeats, renewals and recoveries.
     chain         uuid NOT NULL DEFAULT gen_random_uuid(),
     -- Orders the credentials of a device. `created_at` cannot, because the clock may have been wrong.
     generation    bigint NOT NULL DEFAULT 1,
@@ -496,7 +496,7 @@ GRANT SELECT (tenant) ON holds TO {prefix}_ingest, {prefix}_delivery;
 -- Destinations
 
 -- A database loses commits when an asynchronous standby takes over or a backup is restored. Receivers remember the lost
--- sequences, so those must not be assigned again. The service therefore adds a row whenever commits may have been lost,
+-- sequences, which must not be assigned again. The service therefore adds a row whenever commits may have been lost,
 -- with the identity of the current server (compare PostgreSQL's timelines). It also writes the first row. Other tables
 -- must refer to a timeline by its number, not its time: `postseal tenant move` can translate only numbers.
 CREATE TABLE timelines (

@@ -149,7 +149,7 @@ class DeploymentKey:
         return _FORMAT_VERSION + self._aead.encrypt(secret.key, _associated_data(tenant, stream, secret.scheme))
 
     def open_all(self, tenant: str, stream: int, encrypted: Iterable[tuple[str, bytes]]) -> list[Secret]:
-        """Decrypt (scheme, ciphertext) pairs, skipping those that fail. Raises SecretUnusable if all fail."""
+        """Decrypt (scheme, ciphertext) pairs, and skip a pair that fails. Raises SecretUnusable if all fail."""
         pairs, decrypted = list(encrypted), list[Secret]()
         for scheme, ciphertext in pairs:
             if ciphertext.startswith(_FORMAT_VERSION):
