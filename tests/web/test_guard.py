@@ -199,6 +199,7 @@ def test_head_within_limits_is_accepted(site: Site) -> None:
 
 HEAD = f"POST /v1/envelopes HTTP/1.1\r\nhost: x\r\ncontent-type: {ENVELOPE}\r\n".encode()
 CHUNKED = HEAD + b"transfer-encoding: chunked\r\n"
+H2C = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"
 
 
 @pytest.mark.parametrize(
@@ -239,7 +240,9 @@ CHUNKED = HEAD + b"transfer-encoding: chunked\r\n"
         HEAD + b"content-length: " + b"0" * 4300 + b"2\r\n\r\n{}",  # More digits than `int` accepts.
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
-        HEAD + b"connection: upgrade\r\nupgrade: h2c\r\ncontent-length: 2\r\n\r\n{}",
+        CHUNKED + H2C + b"content-length: 2\r\n\r\n0\r\n\r\n",
+        HEAD + H2C + b"transfer-encoding: chunked, identity\r\n\r\n0\r\n\r\n",
+        HEAD + b"connection: upgrade\r\nupgrade : h2c\r\ncontent-length: 2\r\n\r\n{}",
     ],
     ids=lambda raw: f"{zlib.crc32(raw):x}",
 )
@@ -249,6 +252,29 @@ def test_malformed_or_ambiguous_request_is_rejected(site: Site, raw: bytes) -> N
         answer = client.answer()
         assert (answer.status, answer.reason) in {(400, "request_invalid"), (431, "request_invalid")}
         assert client.is_closed()
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+def test_upgrade_header_is_ignored(site: Site, *, is_chunked: bool) -> None:
+    """Java's HttpClient and `curl --http2` offer h2c on every plain connection."""
+    device = enrol(site.access, f"h2c-{is_chunked:d}")
+    body, head = device.envelope(1), H2C + f"authorization: Bearer {device.token.reveal()}\r\n".encode()
+    chunked = CHUNKED + head + b"\r\n%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
+    sized = HEAD + head + b"content-length: %d\r\n\r\n%b" % (len(body), body)
+    with site.client() as client:
+        client.send((chunked if is_chunked else sized) + get("/healthz", connection="upgrade", upgrade="websocket"))
+        assert [client.answer().status for _ in range(2)] == [201, 200]
+
+
+def test_upgrade_header_is_renamed_only_in_the_head_at_any_read_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A parser that sees the header takes the body for the next request."""
+    monkeypatch.setattr(server, "STEPS_PER_ROUND", 1000)
+    body = b"GET / HTTP/1.1\r\nhost: x\r\n" + H2C + b"\r\n"
+    framing, raw = server._Framing(), HEAD + H2C + b"content-length: %d\r\n\r\n%b" % (len(body), body)
+    for size in range(1, len(raw) + 1):
+        forwarded = b"".join(framing.scan(raw[start : start + size]) for start in range(0, len(raw), size))
+        assert (forwarded, framing.is_complete, framing.error) == (raw.replace(b"Upgrade:", b"Upgrad_:", 1), True, None)
+        framing.reset()
 
 
 @pytest.mark.parametrize("end", [b"0\r\nx: y\r\n\r\n", b"2;" + b"e" * (20 * MAX_HEAD_BYTES)], ids=len)
@@ -333,7 +359,7 @@ def test_request_boundary_does_not_depend_on_read_size(raw: bytes, monkeypatch: 
     monkeypatch.setattr(server, "STEPS_PER_ROUND", 1000)
     framing, stream = server._Framing(), raw + get("/next")
     for size in range(1, len(stream) + 1):
-        assert sum(framing.scan(stream[start : start + size]) for start in range(0, len(stream), size)) == len(raw)
+        assert b"".join(framing.scan(stream[start : start + size]) for start in range(0, len(stream), size)) == raw
         assert framing.is_complete
         framing.reset()
 

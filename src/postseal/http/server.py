@@ -77,6 +77,7 @@ DISCARD_PAUSE_S = 0.05
 _CONNECTION = "postseal.connection"
 _REQUEST_LINE = re.compile(rb"(?:\r\n)?([a-z_-]+) ([!-~]+) http/1\.([01])\r\n")
 _CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*([0-9]+)")
+_END_OF_UPGRADE = re.compile(rb"(\nupgrad)e", re.IGNORECASE)
 _log = structlog.get_logger()
 
 
@@ -347,31 +348,30 @@ class _Framing:
     def on_message_complete(self) -> None:
         self.is_complete = True
 
-    def scan(self, data: bytes) -> int:
-        """Return how many bytes of `data` were scanned. Stops at the end of the request or round, or sets `error`."""
-        offset = 0
+    def scan(self, data: bytes) -> bytes:
+        """Return the scanned start of `data` for uvicorn. Stops at the end of the request or round, or sets `error`."""
+        offset, parts = 0, list[bytes]()
         try:
             while offset < len(data) and not self.is_complete and self.steps < STEPS_PER_ROUND:
                 self.steps += 1
-                offset += self._scan_data(data, offset) if self._data_bytes else self._scan_lines(data, offset)
-        except httptools.HttpParserUpgrade:
-            self.error = InvalidRequest("Protocol upgrades are not supported. Set the client to HTTP/1.1.")
-        except (httptools.HttpParserError, ValueError):
+                parts.append(self._scan_data(data, offset) if self._data_bytes else self._scan_lines(data, offset))
+                offset += len(parts[-1])
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade, ValueError):
             self.error = InvalidRequest("The request is not valid HTTP.")
         except InvalidRequest as error:
             self.error = error
-        return offset
+        return b"".join(parts)
 
-    def _scan_data(self, data: bytes, offset: int) -> int:
+    def _scan_data(self, data: bytes, offset: int) -> bytes:
         part = data[offset : offset + self._data_bytes]
         self._parser.feed_data(part)
         self._data_bytes -= len(part)
         self.body_bytes += len(part)
         if self._is_last_part and not self._data_bytes and not self.is_complete:
             raise InvalidRequest("Trailers are not supported.")  # uvicorn would treat them as headers.
-        return len(part)
+        return part
 
-    def _scan_lines(self, data: bytes, offset: int) -> int:
+    def _scan_lines(self, data: bytes, offset: int) -> bytes:
         window = self._pending + data[offset : offset + (STEPS_PER_ROUND - self.steps + 1) * HEAD_BYTES_PER_STEP]
         end = b"\r\n" if self.has_head else b"\r\n\r\n"
         found = window.find(end, max(0, len(self._pending) - len(end)))  # Earlier input is not searched again.
@@ -381,13 +381,16 @@ class _Framing:
         self._lines += 0 if self.has_head else part.count(b"\n")
         if self._overhead_bytes + len(text) > MAX_HEAD_BYTES or self._lines > MAX_HEADERS + 2:
             raise InvalidRequest("The request headers are too large.", 431)
+        # A server may ignore Upgrade (RFC 9110), but httptools would skip the body. So both parsers see `Upgrad_`.
+        earlier = self._pending[-len(b"\nupgrad") :]
+        part = _END_OF_UPGRADE.sub(rb"\1_", earlier + part)[len(earlier) :]
         self._parser.feed_data(part)
         self._pending = b"" if end else text
         if end and self.has_head:
             self._start_chunk(text)
         elif end:
             self._start_body(text.lower() + end)
-        return len(part)
+        return part
 
     def _start_body(self, head: bytes) -> None:
         line, length = _REQUEST_LINE.match(head), _CONTENT_LENGTH.search(head)
@@ -541,7 +544,7 @@ class Connection(asyncio.BufferedProtocol):
             self._parse()
 
     def _forward(self) -> None:
-        size = self._framing.scan(self._buffer)
+        data = self._framing.scan(self._buffer)
         if self._framing.error:
             self._is_discarding = True
             if self._handler and not (self._handler[1].caller or self._has_body_reader):
@@ -561,7 +564,7 @@ class Connection(asyncio.BufferedProtocol):
             self._guard.idle_since.move_to_end(self)
             self._cancel_timer()
             self._timer = self._loop.call_at(self._deadline, self.close)
-        data, self._buffer = self._buffer[:size], self._buffer[size:]
+        self._buffer = self._buffer[len(data) :]
         self._http.data_received(data)
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
