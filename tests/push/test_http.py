@@ -57,9 +57,9 @@ GARBAGE = [
     b"HTTP/1.1 000 Huh\r\nContent-Length: 0\r\n\r\n" + NO_CONTENT,
     b"HTTP/1.1 099 Huh\r\nContent-Length: 0\r\n\r\n" + NO_CONTENT,
     b"HTTP/1.1 2000 Huh\r\n\r\n",
-    b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nContent-Length: 6\r\n\r\nhello",
-    b"HTTP/1.1 200 OK\r\nContent-Length: 5, 55\r\n\r\nhello",
-    b"HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\n",
+    b"HTTP/1.1 200 OK\r\nX Y: z\r\nHTTP/1.1 500 Error\r\n\r\n",
+    b"HTTP/1.1 100 Continue\nX Y: z\n\nSSH-2.0-OpenSSH_9.2\r\n",
+    b"HTTP/1.1 101 Switching Protocols\n\n" + NO_CONTENT,
     b"HTTP/1.1 200 OK\r\nbad header\r\n\r\n",
     b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n",
 ]
@@ -193,6 +193,16 @@ async def test_interim_responses_are_skipped_and_heads_are_bounded():
     for head in (hint * 1000, response(200, "X: " + "a" * 65_536), b"HTTP/1.1 200 OK\r\nX: " + b"a" * 65_536):
         assert await attempt(head) == AttemptResult(Code.ANSWER_TOO_LARGE)
     assert await attempt(response(200, "X: a", *[" folded"] * 5_000)) == AttemptResult(Code.ANSWER_TOO_LARGE)
+
+
+async def test_an_irregular_head_gives_the_same_response_at_any_read_size():
+    raw = b"HTTP/1.1 103 \nRetry-After: 9\n\nHTTP/1.1 429\r\nX Y: z\r\nRetry-After : 5\r\n\r\n"
+    for size in range(1, len(raw) + 1):
+        reader = _ResponseReader()
+        for start in range(0, len(raw), size):
+            assert not reader.head.done()
+            reader.feed(raw[start : start + size])
+        assert reader.head.result() == connections.Response(429, {"x y": "z", "retry-after": "5"})
 
 
 async def test_long_header_values_are_cut_before_they_are_parsed():

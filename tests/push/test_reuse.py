@@ -58,6 +58,10 @@ async def test_connection_is_reused_only_after_a_short_body(size: int, expected:
         response(200, "Transfer-Encoding: chunked", body=b"0\r\n\r\n"),
         b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\ncontent-length:2 \r\n\r\nok",
         b"HTTP/1.1 200 OK\r\nContent-Length: 2, 2\r\n\r\nok",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nContent-Length: 6\r\n\r\nhello",
+        b"HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nX-Gr\xc3\xb6\xc3\x9fe: 1\r\n\r\n",
+        *(response(200, f"{name}: 1") for name in ("Request Id", "X-Id ", "X(Id)", "")),
     ],
 )
 async def test_irregular_response_counts_but_its_connection_is_not_reused(script: bytes):

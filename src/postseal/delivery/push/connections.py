@@ -60,7 +60,7 @@ PROXY_MAX_STALE_S = 600.0
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
-_CONTENT_LENGTH = re.compile(rb"\r?\ncontent-length:[ \t]*+(\d{1,9})(?:, ?\1)*+[ \t]*+(?=\r?\n)", re.IGNORECASE)
+_STATUS_LINE = re.compile(rb"[\r\n]*HTTP/\d\.\d (\d{3})(?!\S)")
 _REFUSALS = (b"HTTP/1.1 4", b"HTTP/1.1 5", b"HTTP/1.0 4", b"HTTP/1.0 5")
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
     403: "If it allows names only, set egress_proxy_resolves.",
@@ -303,43 +303,49 @@ class _ResponseReader:
         self._has_alternative = has_alternative
         self.head: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self.size = self._header_size = self._parts = 0
+        self._status: int | None = None  # Of the head that is being read leniently.
         self.is_complete = self.keep_alive = self.is_lenient = False
         self._received = bytearray()
         self._headers: dict[str, str] = {}
         self._parser = httptools.HttpResponseParser(self)
 
     def feed(self, data: bytes) -> None:
-        # The lenient parser gets only enough for a head, because folded header lines take it quadratic time.
-        head_part = data[: max(0, MAX_HEAD_BYTES + 1 - self.size)]
-        self._received += head_part
+        self._received += data[: max(0, MAX_HEAD_BYTES + 1 - self.size)]
         self.size += len(data)
         try:
-            self._parser.feed_data(head_part if self.is_lenient else data)
+            if not self.is_lenient:
+                self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
             if self._header_size > MAX_HEAD_BYTES or self._parts > MAX_PARTS:
                 raise ResponseTooLarge from None
-            if self.is_lenient or self.head.done():
+            if self.head.done() or not _STATUS_LINE.match(self._received):
                 raise OSError("The response is not valid HTTP.") from None
-            self._restart_leniently()
-            return
+            self.is_lenient, self._headers, self._header_size, self._parts = True, {}, 0, 0
+        if self.is_lenient:
+            self._read_leniently()
         if self.size > MAX_HEAD_BYTES + (MAX_BODY_BYTES if self.head.done() else 0):
             raise ResponseTooLarge
         if self.is_complete:
             self.end()
 
-    def _restart_leniently(self) -> None:
-        """Parse again, and accept bare line feeds, folded headers, a repeated length, and a length beside chunks."""
-        received, self._received = bytes(self._received), bytearray()
-        if length := _CONTENT_LENGTH.search(received):  # The parser has no leniency for a repeated value.
-            rest = _CONTENT_LENGTH.sub(lambda each: b"" if each[1] == length[1] else each[0], received[length.end() :])
-            received = received[: length.end(1)] + rest
-        self.size = self._header_size = self._parts = 0
-        self.is_lenient, self._headers = True, {}
-        self._parser = httptools.HttpResponseParser(self)
-        self._parser.set_dangerous_leniencies(
-            lenient_headers=True, lenient_optional_cr_before_lf=True, lenient_chunked_length=True
-        )
-        self.feed(received)
+    def _read_leniently(self) -> None:
+        """Read the complete lines of a head that httptools has refused. Only the status must be unambiguous."""
+        while not self.head.done() and (end := self._received.find(b"\n")) >= 0:
+            line = bytes(self._received[:end]).removesuffix(b"\r")
+            del self._received[: end + 1]
+            name, colon, value = line.partition(b":")
+            if self._status is None and (status := _STATUS_LINE.match(line)):
+                self._count_part()
+                self._status = int(status[1])
+            elif self._status is not None and not line:
+                self._end_head(self._status)
+                self._status = None
+            elif not line or line.startswith((b" ", b"\t")):  # The continuation of a folded header is dropped.
+                self._count_part()
+            elif self._status is not None and colon:
+                self.on_header(name.strip(), value.strip())
+            else:
+                raise OSError("The response is not valid HTTP.")
 
     def end(self, error: Exception | None = None) -> None:
         vars(self).pop("_parser", None)  # Breaks a reference cycle: the service rarely runs the garbage collector.
@@ -371,7 +377,9 @@ class _ResponseReader:
         self._headers[key] = text[:MAX_VALUE_BYTES]
 
     def on_headers_complete(self) -> None:
-        status = self._parser.get_status_code()
+        self._end_head(self._parser.get_status_code())
+
+    def _end_head(self, status: int) -> None:
         if status < HTTPStatus.CONTINUE or status == HTTPStatus.SWITCHING_PROTOCOLS:
             raise OSError("The status is neither interim nor final.")
         if status >= HTTPStatus.OK:
