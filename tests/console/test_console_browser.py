@@ -127,7 +127,7 @@ def test_close_gaps_and_follow_the_feed(page: Page, tenant: Tenant):
     expect(page.locator("dd .count")).to_have_text("3\N{EN DASH}4")
     act(page, "Close gaps", floor="4", reason="The disk was lost")
     expect(page.locator("dd .count")).to_have_count(0)
-    act(page, "Retry all")
+    act(page, "Retry all in apollo")
     act(page, "Send command", kind="test.note", data='{"note": "hello"}')
     expect(page.locator(".timeline")).to_contain_text("Command #2")
     follow(page, "Events")

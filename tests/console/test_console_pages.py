@@ -290,3 +290,35 @@ def test_a_key_folder_that_cannot_be_written_is_named(site: ConsoleSite, tenant:
     folder.touch()  # File modes would not stop root.
     reply = site.sign_in().post(tenant.base + "operations/signing_keys.rotate_signing_key")
     assert (reply.status, str(folder) in reply.text, "signing_keys_dir" in reply.text) == (409, True, True)
+
+
+def test_a_device_shows_its_newest_keys(site: ConsoleSite, tenant: Tenant):
+    """The page showed the oldest 100 keys, which left out the active key."""
+    tenant.sql(
+        "INSERT INTO keys (tenant, keyid, device, public_key, state, registered_at)"
+        " SELECT %s, lpad(n::text, 42, '0') || 'A', 'pump', sha256(n::text::bytea), 'revoked', 'epoch'"
+        " FROM generate_series(1, 100) AS n"
+    )
+    page = site.sign_in().get(tenant.base + "devices/pump")
+    keyids = page.find(r'<code class="wrap">([\w-]{43})<')
+    assert (keyids[0], len(keyids)) == (tenant.pump.keyid, visit.PAGE_ROWS)
+    assert page.find(r'href="([^"]+)">View all') == [tenant.base + "audit/keys?device=pump"]
+
+
+def test_each_project_with_rejected_events_has_its_own_retry_all(site: ConsoleSite, tenant: Tenant):
+    """One button stood above the events of all projects, but retried only the events of the current project."""
+    event = {"number": 1, "project": "gemini", "kind": "a.b", "reason": "no", "detail": ""}
+    tenant.sql(
+        "INSERT INTO presence (tenant, device, project, rejected, rejected_events)"
+        " VALUES (%s, 'pump', 'gemini', 1, %s)",
+        json.dumps([event]),
+    )
+    page = site.sign_in().get(tenant.base + "devices/pump")
+    assert page.find(r'\?project=(\w+)&amp;device=pump" data-dialog>Retry all in \1<') == ["apollo", "gemini"]
+
+
+def test_a_used_up_fleet_code_can_be_revoked(site: ConsoleSite, tenant: Tenant):
+    """Its devices can still repeat their enrolment."""
+    tenant.run("fleet_codes.create_fleet_code", fleet="fans", projects=["apollo"], max_devices=1, expires_in_s=3600)
+    tenant.sql("UPDATE fleet_codes SET enrolled = 1 WHERE tenant = %s")
+    assert site.sign_in().get(tenant.base + "enrolment").find(r"revoke_fleet_code\?fleet=(\w+)") == ["fans"]

@@ -21,6 +21,10 @@ from postseal.registry.streams import StreamName, show_stream
 TIMELINE_ROWS: Final = 6
 """The limit applies to each type of entry separately, so that frequent events do not displace rare changes."""
 PREVIOUS: LiteralString = "SELECT max(device) AS device FROM devices WHERE tenant = %(tenant)s AND device < %(search)s"
+KEY_BEFORE_NEWEST: LiteralString = """
+SELECT keyid FROM keys WHERE tenant = %(tenant)s AND device = %(device)s
+ORDER BY registered_at DESC, keyid DESC OFFSET %(newest)s LIMIT 1
+"""
 
 
 class DeviceQuery(Request):
@@ -33,6 +37,10 @@ class DeviceQuery(Request):
 
 class _Previous(Struct):
     device: str | None
+
+
+class _Key(Struct):
+    keyid: str
 
 
 async def list_page(visit: Visit, query: DeviceQuery) -> Page:
@@ -54,15 +62,17 @@ async def enrolment_page(visit: Visit, query: FleetCodeQuery) -> Page:
 
 
 async def device_page(visit: Visit, name: DeviceName) -> Page | Response:
-    """Show a device's status, stream, keys and timeline."""
+    """Show a device's status, stream, newest keys and timeline."""
     device = await visit.run(health.show_device, name)
     if visit.project not in device.projects:
         return redirect(f"/{visit.operator.tenant}/{device.projects[0]}/devices/{name.device}")
+    older = await visit.fetch(_Key, KEY_BEFORE_NEWEST, name, newest=PAGE_ROWS)
     return Page(
         "device.html",
         device=device,
         stream=await visit.run(show_stream, StreamName(visit.project, name.device)),
-        keys=(await visit.run(list_keys, KeysQuery(name.device))).items,
+        keys=(await visit.run(list_keys, KeysQuery(name.device, older[0].keyid if older else None))).items,
+        has_older_keys=bool(older),
         rejected=(await visit.run(list_rejected_events, RejectedEventQuery(name.device))).items
         if device.rejected_events
         else [],
