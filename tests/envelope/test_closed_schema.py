@@ -307,6 +307,15 @@ def test_a_nonportable_pattern_is_rejected(pattern: str):
     assert message.startswith(f"kind schema {FILE}, at #/properties/x/pattern: ")
 
 
+@pytest.mark.parametrize("name", ["if", "then", "allOf", "properties"])
+def test_the_pointer_to_an_invalid_pattern_keeps_members_that_are_named_like_keywords(name: str):
+    items = {"anyOf": [COUNT, {"type": "string", "maxLength": 8, "pattern": "[z-a]"}]}
+    array = {"type": "array", "maxItems": 2, "uniqueItems": True, "items": items}
+    assert f"#/properties/x/properties/{name}/items/anyOf/1/pattern: " in refusal(
+        schema_with(EMPTY | {"properties": {name: array}})
+    )
+
+
 @pytest.mark.parametrize(
     ("pattern", "good", "bad"),
     [

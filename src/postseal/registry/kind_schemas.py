@@ -9,7 +9,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from functools import cache
-from itertools import islice, pairwise
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -353,9 +353,7 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
     try:
         validator = Draft202012Validator(_fail_early(anonymous), pattern_options=options, keywords=own, offline=True)
     except ValidationError as error:
-        steps = pairwise(("", *error.instance_path))  # Leave out the parts that `_fail_early` has added.
-        path = tuple(part for parent, part in steps if part not in ("if", "then", "allOf") and parent != "allOf")
-        raise SchemaError(path, "the pattern is invalid or too large") from None
+        raise SchemaError(tuple(_original_path(error.instance_path)), "the pattern is invalid or too large") from None
 
     def fault(data: object) -> str | None:
         try:
@@ -410,6 +408,18 @@ def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
     if schema.pop("uniqueItems", False):  # Only valid items are compared.
         schema = {"allOf": [schema, {"uniqueItems": True}]}
     return {"if": limits, "then": schema, "else": limits} if limits else schema
+
+
+def _original_path(path: list[str | int]) -> Iterator[str | int]:
+    """Leave out the parts of a path that `_fail_early` has added."""
+    parts = iter(path)
+    for keyword in parts:
+        if keyword in ("properties", "$defs"):
+            yield from (keyword, next(parts))  # A member can have the name of a keyword.
+        elif keyword == "allOf":
+            next(parts)
+        elif keyword not in ("if", "then"):
+            yield keyword
 
 
 class _Range:
