@@ -245,6 +245,17 @@ def test_bulk_changes_advance_past_dead_letters_that_they_leave(
     assert [letter.sequence for letter in listed(access)] == [1, 2, 3]
 
 
+@pytest.mark.parametrize("destination", [None, "orders"])
+def test_a_bulk_change_by_code_examines_no_other_dead_letters(
+    access: Access, monkeypatch: pytest.MonkeyPatch, destination: str | None
+):
+    monkeypatch.setattr("postseal.delivery.dead_letters.MAX_SCANNED", 2)
+    orders = new_recipient(access)
+    orders.kill(2)
+    orders.kill(2, code=Code.STATUS_4XX)
+    assert redriven(access, DeadFilter(destination, "status_4xx")) == 2
+
+
 @pytest.mark.parametrize("scanned", [1, 2, 3, 100])
 def test_a_bulk_redrive_counts_the_matches_that_it_skips(access: Access, monkeypatch: pytest.MonkeyPatch, scanned: int):
     monkeypatch.setattr("postseal.delivery.dead_letters.MAX_SCANNED", scanned)

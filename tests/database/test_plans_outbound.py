@@ -226,6 +226,8 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("newest dead letter", NEWEST, [(DEAD[0], {"tenant", "project"})]),
     ("scan", SCAN["project"], [DEAD, PAYLOAD]),
     ("scan of one", SCAN["destination"], [NAME, DEAD_OF_ONE, PAYLOAD]),
+    ("scan by code", SCAN["code"], [(DEAD_BY_CODE, {*DEAD[1], "code"}), PAYLOAD]),
+    ("scan of one by code", SCAN["both"], [NAME, (DEAD_BY_BOTH, {*DEAD_OF_ONE[1], "code"}), PAYLOAD]),
     ("scan of the queue", LAST_SCANNED, [QUEUE]),
     ("scan of intents", SCAN_INTENTS, [INTENT]),
     ("found", FOUND, [("deliveries_pkey", BEHIND), *FOUND_IN]),

@@ -11,7 +11,6 @@ from typing import Annotated, Any, Literal, LiteralString
 from uuid import UUID
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from postseal.database import arrays
 from postseal.database.transaction import Connection
@@ -354,15 +353,12 @@ LOCK_LISTED: LiteralString = _LOCK.replace("{found}", _LISTED + _HAS_PAYLOAD)
 REDRIVE_LISTED: LiteralString = _REDRIVE.replace("{found}", _LISTED + _HAS_PAYLOAD)
 
 # The last row that was examined is returned even if it does not match, because the next batch starts there.
-# `wanted` counts the rows so far that pass the filters, with or without a payload.
 SCAN = _filtered(
     """
-SELECT settled_at, stream, sequence, matches, wanted FROM (
+SELECT settled_at, stream, sequence, matches, ordinal FROM (
     SELECT s.settled_at, s.stream, s.sequence,
            row_number() OVER so_far AS ordinal, lead(false, 1, true) OVER so_far AS is_last,
-           count(*) FILTER (WHERE %(code)s::text IS NULL OR s.code = %(code)s) OVER so_far AS wanted,
-           (%(code)s::text IS NULL OR s.code = %(code)s)
-           AND (NOT %(needs_payload)s::boolean OR true {has_payload}) AS matches
+           NOT %(needs_payload)s::boolean OR true {has_payload} AS matches
     {from}
     WINDOW so_far AS (ORDER BY s.settled_at, s.stream, s.sequence ROWS UNBOUNDED PRECEDING)
     ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(scanned)s
@@ -401,8 +397,7 @@ class Scan:
         # `since` advances with the position, because the planner may start the index scan at either of them.
         values |= {"since": time, "settled_at": time, "stream": stream, "sequence": sequence, "until": self.until}
         values |= {"rows": min(limit, MAX_CHANGED)}
-        scan = SCAN["destination" if filters.destination else "project"]
-        rows = await (await execute_indexed(connection, scan, values)).fetchall()
+        rows = await (await execute_indexed(connection, SCAN[filters.index], values)).fetchall()
         self.is_done = not rows
         if rows:
             self.after = rows[-1][:3]
@@ -610,8 +605,7 @@ async def _change_all(
         return changed
 
     total = wanted = 0
-    # The projects are found without the code filter, which `Scan` applies in bounded batches.
-    for tenant, project in await operator.transact(_find_projects, replace(filters, code=None)):
+    for tenant, project in await operator.transact(_find_projects, filters):
         scan, left = Scan(), MAX_COUNTED
         with operator.skip_if_fenced(tenant):
             while left and not scan.is_done:
