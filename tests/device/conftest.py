@@ -12,6 +12,7 @@ import pytest
 from plane import Opened, Plane, open_pools, running_plane
 
 from certificates import make_authority
+from fleet import as_owner
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.device import Device, background, batches, claims, client, http, sender, sync, system
@@ -83,6 +84,16 @@ def home(plane: Plane, projects: tuple[str, ...], tmp_path: Path) -> Path:
 def device(home: Path, opened: Opened) -> Device:
     """The device named `sensor`."""
     return opened(home)
+
+
+@pytest.fixture
+def restored(plane: Plane, home: Path) -> Iterator[None]:
+    """Record a restore after the enrolment. Other tests share the database, and must not see it."""
+    with as_owner(plane.access) as owner:
+        owner.execute("INSERT INTO timelines SELECT 1000, server FROM timelines ORDER BY timeline DESC LIMIT 1")
+    yield
+    with as_owner(plane.access) as owner:
+        owner.execute("DELETE FROM timelines WHERE timeline = 1000")
 
 
 @pytest.fixture

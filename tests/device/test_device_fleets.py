@@ -14,7 +14,6 @@ from unittest.mock import Mock
 import pytest
 from plane import PROJECT, Opened, Plane, pending, running_plane, send
 
-from fleet import as_owner
 from outgoing import new_destination
 from postseal.cli import own_device
 from postseal.database.access import Access
@@ -386,16 +385,6 @@ def test_an_operator_of_one_project_cannot_end_the_recovery_of_a_shared_device(s
         plane.operate(revoke_as_narrow_operator, CredentialName(narrow))
     plane.enrol(tmp_path, "sensor", adds_key=True)  # The device leaves the other project.
     plane.operate(revoke_as_narrow_operator, CredentialName(narrow))
-
-
-@pytest.fixture
-def restored(plane: Plane, home: Path) -> Iterator[None]:
-    """Record a restore after the enrolment. Other tests share the database, and must not see it."""
-    with as_owner(plane.access) as owner:
-        owner.execute("INSERT INTO timelines SELECT 1000, server FROM timelines ORDER BY timeline DESC LIMIT 1")
-    yield
-    with as_owner(plane.access) as owner:
-        owner.execute("DELETE FROM timelines WHERE timeline = 1000")
 
 
 @pytest.mark.usefixtures("restored")

@@ -77,11 +77,24 @@ def test_a_gateway_that_blocks_the_recovery_is_named(plane: Plane, device: Devic
     assert "/streams" not in str(raised.value)
 
 
-def test_the_previous_credential_is_used_if_the_service_accepts_only_that(plane: Plane, device: Device):
+@pytest.mark.usefixtures("restored")
+def test_a_credential_that_a_restore_has_lost_is_recovered(plane: Plane, device: Device):
     use_unknown_credential(device, keeps_previous=True)
     send(device, 1)
     with gateway(plane, device):
         assert device.sync(retry_for_s=0).acknowledged == 1
+
+
+def test_a_gateway_that_refuses_some_requests_does_not_bring_back_the_previous_credential(plane: Plane, device: Device):
+    device._store.write("UPDATE device SET credential_renews_ms = 0")
+    device.sync()
+    before = device.status().identity
+    current = before.credential.encode()
+    with gateway(plane, device, lambda request: 401 if current in request else None), suppress(Unreachable):
+        device.receive(print)
+    after = device.status().identity
+    assert (after.credential, after.credential_renews_ms) == (before.credential, before.credential_renews_ms)
+    assert "pass the service's error responses through" in str(device.status().conditions)
 
 
 @pytest.mark.parametrize("refusals", [1, 2, 3, 1_000])

@@ -310,7 +310,7 @@ class StoredSession(Session):
     def switch_credential(self, refused: str) -> None:
         """Fall back to the previous credential and renew it early. A restored service may know only that one.
 
-        A faulty gateway causes refusals too, so the renewal waits until MIN_RENEWAL_INTERVAL_MS after the last one.
+        A gateway may drop the credential, so the renewal waits until MIN_RENEWAL_INTERVAL_MS after the last one.
         Its time is stored negated, so that further refusals do not move it.
         On an unwritable disk, only this session switches, and each later contact tries the write again.
         """
@@ -327,15 +327,12 @@ class StoredSession(Session):
             self._refused = refused
 
     def check_credential(self, http: HttpClient, doubted: str) -> None:
-        """Switch to the previous credential if the service accepts only that one, or else try a recovery.
+        """Try a recovery, which the service grants only after an expiry or a restore.
 
+        The previous credential is not tried: its success would not show that the service refuses the current one.
         This happens at most once in RENEWAL_RETRY_S. A failure is not raised, because the 401 has the better advice.
         """
         url, current = self.endpoint()
-
-        def is_accepted(credential: str) -> bool:
-            response = http.probe(url, "/v1/device/kinds", credential)
-            return bool(response and response.read(Kinds))
 
         def is_recovery_reachable() -> bool:
             with suppress(ForeignResponse):  # The service responds with 405, and never asks for a credential here.
@@ -345,15 +342,9 @@ class StoredSession(Session):
         if time.monotonic() < self._check_at_s or current != doubted:
             return
         self._check_at_s = time.monotonic() + RENEWAL_RETRY_S
-        rows = self._store.query("SELECT credential_before FROM device WHERE credential_before <> ?", doubted)
         with suppress(Unreachable, NotEnrolled):
-            can_switch = any(is_accepted(previous) for [previous] in rows)
             # A gateway may refuse every request, or may have stopped doing so a moment ago.
-            if not (can_switch or is_recovery_reachable()) or is_accepted(doubted):
-                return
-            if can_switch:
-                self.switch_credential(doubted)
-            else:
+            if is_recovery_reachable() and http.probe(url, "/v1/device/kinds", doubted) is None:
                 self.recover_credential(http)
 
     def recover_credential(self, http: HttpClient) -> None:
