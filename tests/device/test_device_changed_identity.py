@@ -10,10 +10,12 @@ from typing import Any
 import pytest
 from plane import PROJECT, Opened, Plane, beat, send
 
-from postseal.device import Device, Event, repair
+from postseal.device import Device, Event, client, enrolment, repair
 from postseal.device.home import Home
+from postseal.device.receive import ReceiveReport
 from postseal.device.results import Result, Results
-from postseal.errors import HomeUnusable, NotEnrolled
+from postseal.errors import HomeUnusable, NotEnrolled, Unreachable
+from postseal.wire.identity import FLEET_CODE_PREFIX
 
 
 def overwrite(file: Path, offset: int, content: bytes) -> None:
@@ -143,3 +145,35 @@ def test_a_waiting_result_does_not_reach_another_tenant(
     (home / "results").write_bytes(outdated)
     device.sync()
     assert (device.status().streams[0].next, results.waiting()) == (1, [])
+
+
+def test_a_change_after_a_failed_claim_leaves_the_error_of_the_claim(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the upload that follows raised the internal IdentityChanged."""
+
+    def fail(_handler: object, *, report: ReceiveReport, **_: object) -> None:
+        report.handled = 1
+        plane.enrol(home, "renamed")
+        send(device, 1)
+        raise Unreachable("cut off")
+
+    monkeypatch.setattr(device, "_receive", fail)
+    monkeypatch.setattr(client, "UPLOAD_WAIT_S", 600.0)
+    with pytest.raises(Unreachable, match="cut off"):
+        device.receive(print)
+    assert plane.numbers("renamed") == [1]
+
+
+def test_a_change_during_the_check_of_a_fleet_code_does_not_fail_it(
+    plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch
+):
+    def rename_first(*arguments: Any) -> Any:
+        monkeypatch.setattr(enrolment, "_ask_within", ask)
+        plane.enrol(home, "renamed")
+        return ask(*arguments)
+
+    ask = enrolment._ask_within
+    monkeypatch.setattr(enrolment, "_ask_within", rename_first)
+    enrolment.enrol(Home(home), url=plane.url, tenant=plane.tenant, device="", code=f"{FLEET_CODE_PREFIX}code")
+    assert Device.inspect(home).identity.device == "renamed"

@@ -232,7 +232,11 @@ class Device:
             if (pending := {each.project for each in self.outbox.streams() if each.pending}) and not is_late.is_set():
                 timer = start_timer(UPLOAD_WAIT_S, is_late.set)
                 try:
-                    self._workers.syncer.sync(retry_for_s=0.0, stop=is_late, upkeep=lambda: None, needed=pending)
+                    self._with_workers(
+                        lambda workers: workers.syncer.sync(
+                            retry_for_s=0.0, stop=is_late, upkeep=lambda: None, needed=pending
+                        )
+                    )
                 finally:
                     timer.cancel()
 

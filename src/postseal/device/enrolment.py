@@ -17,7 +17,7 @@ import msgspec
 
 from postseal.device.database import create
 from postseal.device.events import readdress
-from postseal.device.home import Home, read_file, stamp, translate_disk_errors
+from postseal.device.home import Home, IdentityChanged, read_file, stamp, translate_disk_errors
 from postseal.device.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     EARLIER_KEYS,
@@ -280,7 +280,7 @@ def _is_enrolled(
     session = StoredSession(store, KeyStore(home), identity)
     try:
         _ask_within(CHECK_WAIT_S if is_brief else None, session, lambda http: http.get("/v1/device/kinds"))
-    except NotEnrolled:
+    except (NotEnrolled, IdentityChanged):  # After a change by another process, `enrol` asks again.
         return False
     except Unreachable as error:
         _log.warning("this home is enrolled, but the service did not confirm that: %s", error.problem)
