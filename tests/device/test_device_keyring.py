@@ -13,10 +13,11 @@ from keyrings.alt.file import PlaintextKeyring
 from plane import Plane, require_once, send
 
 from postseal.cli import own_device
-from postseal.device import Device, HomeUnusable
+from postseal.device import Device, HomeUnusable, enrolment
 from postseal.device.home import Home
 from postseal.device.identity import KEYRING_SERVICE
 from postseal.device.store import Store
+from postseal.wire.identity import FLEET_CODE_PREFIX
 
 
 @pytest.fixture
@@ -99,3 +100,34 @@ def test_an_init_that_fails_after_its_commit_keeps_the_keyring(
             own_device._enrol(home, args, code)
     own_device._enrol(home, args, code)
     assert not Device.inspect(home.root).conditions
+
+
+def init(plane: Plane, home: Home, code: str, *, uses_keyring: bool) -> None:
+    words = ["init", plane.tenant, "sensor", "--url", plane.url, *["--keyring"] * uses_keyring]
+    own_device._enrol(home, own_device.parser().parse_args(words), code)
+
+
+@pytest.mark.usefixtures("ring")
+@pytest.mark.parametrize(("uses_keyring", "advice"), [(True, "with --keyring"), (False, "without --keyring")])
+def test_a_repeated_init_that_changes_the_option_is_told_to_keep_it(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uses_keyring: bool, advice: str
+):
+    """Regression: the error said that the key was lost, and advised a restore."""
+    home, code = Home(tmp_path / "home"), plane.invite("sensor")
+    with monkeypatch.context() as patched:
+        patched.setattr(enrolment, "fetch_keyset", Mock(side_effect=HomeUnusable("cut off")))
+        with pytest.raises(HomeUnusable, match="cut off"):
+            init(plane, home, code, uses_keyring=uses_keyring)
+    with pytest.raises(HomeUnusable, match=advice):
+        init(plane, home, code, uses_keyring=not uses_keyring)
+    init(plane, home, code, uses_keyring=uses_keyring)
+    assert (home.keyring.exists(), Device.inspect(home.root).conditions) == (uses_keyring, [])
+
+
+@pytest.mark.usefixtures("ring")
+def test_a_boot_script_that_adds_the_option_still_starts_the_application(
+    plane: Plane, home: Path, capsys: pytest.CaptureFixture[str]
+):
+    init(plane, Home(home), f"{FLEET_CODE_PREFIX}code", uses_keyring=True)
+    assert "are in files" in capsys.readouterr().err
+    assert Device.inspect(home).conditions == []

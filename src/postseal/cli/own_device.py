@@ -238,11 +238,15 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     if missing := [name for name in required if not target[name]]:
         args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE")
     home.create()
-    if enables_keyring := args.keyring and not home.keyring.exists():
-        if old:
-            raise DeviceError("the keys of this device are in files", "Choose another --home to use the keyring.")
-        os.close(open_private(home.keyring))
     is_repeat = old is not None and is_fleet_code and not args.restored
+    if enables_keyring := args.keyring and not home.keyring.exists():
+        refusal = DeviceError("the keys of this device are in files", "Choose another --home to use the keyring.")
+        if not old:
+            os.close(open_private(home.keyring))
+        elif is_repeat:
+            say(str(refusal))
+        else:
+            raise refusal
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
     except DeviceError as error:

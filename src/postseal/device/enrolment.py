@@ -24,6 +24,7 @@ from postseal.device.identity import (
     KEY_PROBLEMS,
     Identity,
     KeyStore,
+    KeyUnreadable,
     Renewer,
     SigningKey,
     StoredSession,
@@ -42,7 +43,7 @@ from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
 from postseal.device.trust import fetch_keyset
-from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, Reason, Unreachable
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
@@ -394,7 +395,16 @@ def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
     """Return the same key for each attempt with a code. After a lost response, the service accepts only that key."""
     code_hash, attempts = hashlib.sha256(code.encode()).hexdigest(), _read_attempts(home)
     if code_hash in attempts:
-        return keys.find(attempts[code_hash])
+        try:
+            return keys.find(attempts[code_hash])
+        except KeyUnreadable:
+            raise
+        except KeyUnusable as error:
+            option = "without --keyring" if home.keyring.exists() else "with --keyring"
+            advice = (
+                f"If the first attempt with this code ran {option}, run it that way again. Otherwise use a new code."
+            )
+            raise KeyUnusable(error.problem, advice) from None
     key = keys.generate()
     replace_private(home.attempts, msgspec.json.encode(attempts | {code_hash: key.keyid}))
     return key
