@@ -4,8 +4,10 @@ The values of outcomes and reasons are part of the protocol (section 5).
 No message contains a credential, code, key, signature or payload.
 """
 
+import math
 import re
 from enum import StrEnum
+from types import UnionType
 from typing import Final
 
 from msgspec import Struct
@@ -261,6 +263,20 @@ class RequestLost(Unreachable):
 
 class Busy(Unreachable):
     """Another process of this device is running the same operation."""
+
+
+def require_type(expected: type | UnionType, description: str, **arguments: object) -> None:
+    """Raise ValueError for an argument of another type, which would otherwise fail later and far from its cause."""
+    for name, value in arguments.items():
+        if not isinstance(value, expected):
+            raise ValueError(f"{name} must be {description}, not {type(value).__name__}.")  # noqa: TRY004 - the clients document ValueError
+
+
+def require_seconds(**arguments: object) -> None:
+    """Raise ValueError for an argument that is not a number. A deadline of NaN would never pass."""
+    for name, value in arguments.items():
+        if not isinstance(value, int | float) or math.isnan(value):
+            raise ValueError(f"{name} must be a number of seconds, not {value!r}.")
 
 
 # msgspec reports Python types and regular expressions. Callers get JSON types and descriptions instead.

@@ -11,7 +11,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, fields
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar, cast
 from weakref import finalize
 
 import msgspec
@@ -33,7 +33,19 @@ from postseal.device.sender import BLOCKED, SyncReport, rejected_condition
 from postseal.device.store import RESERVE_BYTES, Store
 from postseal.device.system import start_timer
 from postseal.device.workers import Workers
-from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
+from postseal.errors import (
+    NEXT_RUN_RETRIES,
+    RETRIES,
+    DeviceError,
+    EventInvalid,
+    HomeUnusable,
+    NotEnrolled,
+    OutboxFull,
+    Reason,
+    Unreachable,
+    require_seconds,
+    require_type,
+)
 from postseal.private_files import close_to_group
 
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
@@ -76,6 +88,8 @@ class Device:
 
         With a URL in `nats` or POSTSEAL_DEVICE_NATS, events go through that broker. An unusable URL raises DeviceError.
         """
+        require_type(int | float, "a number", max_pending=max_pending)
+        require_type(str | None, "a URL", nats=nats)
         self._home = Home(home)
         if self._home.is_new():
             raise NotEnrolled(f"{self._home.root}: {NO_DEVICE}")
@@ -133,9 +147,11 @@ class Device:
 
     def send_all(self, events: Iterable[Event]) -> list[Sent]:
         """Store several events atomically. This is much faster than calling `send` for each, and has its errors."""
-        conditions = self._home.conditions
+        conditions, events = self._home.conditions, list(events)
+        if not all(isinstance(cast("object", event), Event) for event in events):
+            raise EventInvalid("send_all takes Event objects, such as Event(kind, data)")
         try:
-            sent = self.outbox.add(list(events))
+            sent = self.outbox.add(events)
         except (HomeUnusable, OutboxFull) as error:
             conditions.report("outbox", error.code, f"events cannot be stored: {error.problem}", error.advice)
             if error.code == "outcome_unknown":
@@ -159,6 +175,7 @@ class Device:
         The report counts only the events that this call has sent.
         If the device is known to be retired or its key is refused, `blocked` also has the projects without events.
         """
+        require_seconds(retry_for_s=retry_for_s)
         with suppress(HomeUnusable, OutboxFull):  # The sync reports these.
             read_identity(self._store)  # Raises NotEnrolled. A sync would not, if the home has no projects.
         try:
@@ -200,6 +217,8 @@ class Device:
         the upload are handled meanwhile. A result that cannot be sent stays in the outbox, and `status` shows why.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
+        _require_handlers(handler)
+        require_seconds(wait_s=wait_s)
         report, stop, upload = ReceiveReport(), threading.Event(), partial(self._upload_briefly, threading.Event())
         # The results of earlier calls are uploaded during the claim, because a time limit may end every call there.
         earlier, wait_s = self._find_unsent(), math.ceil(min(max(wait_s, 0), MAX_WAIT_S))
@@ -302,6 +321,8 @@ class Device:
         Forked children get no threads.
         Raises DeviceError if the process cannot start a thread or open a file.
         """
+        if handler is not None:
+            _require_handlers(handler)
         try:
             load_lazy_modules()  # A child that is forked during a thread's import deadlocks on it.
         except OSError as error:
@@ -365,6 +386,13 @@ class Device:
         with self._home.pause_syncing():  # A device has a limited number of keys, so the lock comes first.
             self.rotate_key()
             self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))
+
+
+def _require_handlers(handler: Handlers) -> None:
+    """Fail before a claim, which would cost each command an attempt."""
+    is_mapping = isinstance(cast("object", handler), Mapping)
+    if not (callable(handler) or (is_mapping and all(map(callable, handler.values())))):
+        raise ValueError("handler must be a function, or a dict from kinds to functions.")
 
 
 def load_lazy_modules() -> None:

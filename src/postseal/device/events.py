@@ -130,12 +130,15 @@ class EventWriter:
 
     def add(self, event: Event, max_pending: int) -> Sent:
         """Store an event under the next sequence, unless it is a repeat. See `Device.send` for the errors."""
+        for name in ("kind", "idempotency_key", "project"):
+            if not isinstance(value := getattr(event, name), str | None):
+                raise EventInvalid(f"an event's {name} must be a string, not {type(value).__name__}")
         select = "SELECT project, pending + rejected FROM streams WHERE open ORDER BY project"
         counts: dict[str, int] = dict(self._database.execute(select).fetchall())
         project = next(iter(counts)) if event.project is None and len(counts) == 1 else event.project
         if project is None or project not in counts:
             raise EventInvalid(f"specify one of this device's projects: {', '.join(counts) or 'it has none'}")
-        if (key := event.idempotency_key) is not None and not IDEMPOTENCY_KEY.fullmatch(str(key)):
+        if (key := event.idempotency_key) is not None and not IDEMPOTENCY_KEY.fullmatch(key):
             raise EventInvalid(f"idempotency_key must have {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
         if not isinstance(cast("object", event.data), Mapping):
             raise EventInvalid(f"an event's data must be a dict, not {type(event.data).__name__}")
@@ -159,9 +162,8 @@ class EventWriter:
                 self._next_sequence(project)
 
     def _find_duplicate(self, project: str, event: Event) -> Sent | None:
-        key = event.idempotency_key
-        if not isinstance(key, str):
-            return None  # `_encode` reports a key of another type.
+        if (key := event.idempotency_key) is None:
+            return None
         select = "SELECT sequence, state, reason, payload FROM events WHERE project = ? AND idempotency_key = ?"
         if (row := self.row(select, project, key)) is None:
             return None

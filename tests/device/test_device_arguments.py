@@ -1,0 +1,39 @@
+"""An argument of a wrong type is named before the call has any effect."""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from plane import beat
+
+from postseal.device import Device, EventInvalid
+
+
+@pytest.mark.parametrize("argument", ["kind", "data", "idempotency_key", "project"])
+def test_an_event_with_a_wrong_type_is_invalid(device: Device, argument: str):
+    for value in ([], {1}, 5, b"a", object()):
+        arguments: dict[str, Any] = {"kind": "heartbeat", "data": beat(1), argument: value}
+        with pytest.raises(EventInvalid, match=argument):
+            device.send(**arguments)
+    assert device.status().streams[0].pending == 0
+
+
+def test_other_arguments_with_a_wrong_type_are_named(device: Any):
+    """Regression: a handler that was not a function cost each command an attempt."""
+    wrong: Any = 5j
+    calls: list[tuple[str, Callable[[], object]]] = [
+        ("max_pending", lambda: Device(device._home.root, max_pending=wrong)),
+        ("nats", lambda: Device(device._home.root, nats=wrong)),
+        ("retry_for_s", lambda: device.sync(retry_for_s=None)),
+        ("retry_for_s", lambda: device.sync(retry_for_s=math.nan)),
+        ("wait_s", lambda: device.receive(print, wait_s="1")),
+        ("handler", lambda: device.receive(None)),
+        ("handler", lambda: device.receive({"job.run": "run"})),
+        ("handler", lambda: device.connected([print])),
+    ]
+    for argument, call in calls:
+        with pytest.raises(ValueError, match=f"{argument} must be"):
+            call()
+    with pytest.raises(EventInvalid, match="Event objects"):
+        device.send_all([("heartbeat", beat(1))])
