@@ -17,6 +17,7 @@ from plane import PROJECT, Opened, Plane, require_once, running_plane, send, set
 
 from databases import copied
 from fleet import as_owner
+from postseal.cli import own_device
 from postseal.database.access import Access
 from postseal.device import Command, Device, DeviceError, background, batches, http, outbox, sender, sync
 from postseal.device import home as home_module
@@ -752,3 +753,25 @@ def test_a_sync_lets_a_waiting_change_go_first(plane: Plane, home: Path, device:
         changed.result()
     wait.assert_called_once_with(home_module.GIVE_WAY_S)
     assert device.status().identity.keyid != keyid
+
+
+def test_a_refused_recovery_is_no_longer_advised(
+    plane: Plane, home: Path, tmp_path: Path, opened: Opened, capsys: pytest.CaptureFixture[str]
+):
+    backup = shutil.copytree(home, tmp_path / "backup")
+    with Device(home) as device:
+        send(device, 1)
+        device.sync()
+        device.rotate_key()
+    restored = opened(backup)
+    restored.sync()
+    assert "--recover" in str(restored.status().conditions)
+    with pytest.raises(NotEnrolled):
+        restored.recover()
+    restored.sync()
+    assert {each.advice for each in restored.status().conditions} == {http.NEW_CODE}
+    with patch("signal.signal"), pytest.raises(SystemExit):
+        own_device._sync(own_device.parser().parse_args(["sync", "--home", str(backup)]))
+    assert http.NEW_CODE in capsys.readouterr().err
+    plane.enrol(backup, "sensor", adds_key=True)
+    assert (restored.sync().blocked, restored.status().conditions) == ({}, [])

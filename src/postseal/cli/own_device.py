@@ -307,8 +307,9 @@ def _sync(args: Namespace) -> None:
     problems = [each for each in conditions if each.subject == "key" or (each.subject, each.code) == STUCK_SYNC]
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
     _print(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
+    known = {(each.subject, each.code): str(each) for each in conditions}  # The status has the most current advice.
     for project, reason in report.blocked.items():
-        say(". ".join(explain_blocked(project, reason)))
+        say(known.get((f"project {project}", reason)) or ". ".join(explain_blocked(project, reason)))
     if report.rejected:
         problems.append(rejected_condition(report.rejected))
     # A stuck receiver cannot log its own problem, so the sync prints it without failing.

@@ -384,7 +384,13 @@ class Device:
     def recover(self) -> None:
         """After a restore or a clone, rotate the key and resume the streams. Raises Unreachable and NotEnrolled."""
         with self._home.pause_syncing():  # A device has a limited number of keys, so the lock comes first.
-            self.rotate_key()
+            try:
+                self.rotate_key()
+            except NotEnrolled as error:
+                if NEW_CODE in error.advice:  # Another attempt cannot help.
+                    self._home.conditions.report("recovery", error.code, f"recovery: {error.problem}", error.advice)
+                raise
+            self._home.conditions.clear("recovery")
             self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))
 
 
@@ -416,6 +422,8 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
     prefix, _, project = condition.subject.rpartition(" ")
     if prefix == "project":  # Dropping events can end a block.
         return any(stream.blocked for stream in streams if stream.project == project)
+    if condition.subject == "recovery":
+        return any(stream.blocked == Reason.SEQUENCE_CONFLICT for stream in streams)
     if prefix == "program in":
         return FileLock(home.program_lock(project)).is_held()
     if (condition.subject, condition.code) == ("outbox", "outbox_full"):  # Only the application knows its limit.
@@ -449,6 +457,9 @@ def _status(
     refused = {each.subject for each in conditions if each.code in REFUSALS}
     if refused - {"reporting"} or (sending and not refused):  # An outage or a refusal needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
+    if refusal := next((each for each in conditions if each.subject == "recovery" or each.code in REFUSALS), None):
+        advise = partial(msgspec.structs.replace, advice=refusal.advice)  # The service would refuse `init --recover`.
+        conditions = [advise(each) if each.code == Reason.SEQUENCE_CONFLICT else each for each in conditions]
     if sending:
         conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]
     if failure and failure.code not in {condition.code for condition in conditions}:

@@ -356,7 +356,7 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
     if store.query("SELECT 1 FROM streams WHERE blocked = ? AND pending > 0", Reason.SEQUENCE_CONFLICT):
         raise DeviceError(
             f"{problem}: it was cloned, or restored from a backup",
-            f"Run `postseal device init --recover` first, unless the device is retired or its key revoked. {advice}",
+            f"Run `postseal device init --recover` first, unless the service refuses that. {advice}",
         )
     if rows := store.query("SELECT project FROM streams WHERE blocked = ?", RESTORED):
         cause, fix = explain_blocked(rows[0][0], RESTORED)
