@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
+from datetime import datetime, timedelta, tzinfo
 from typing import Any
 from uuid import uuid4
 
@@ -330,3 +331,58 @@ def test_a_command_with_a_number_that_json_lacks_is_refused(number: str):
 def test_a_url_with_the_api_version_is_explained(client: Any, path: str):
     with pytest.raises(ValueError, match="Remove /v1"):
         client(f"http://127.0.0.1:1{path}", "credential", project="apollo")
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        *({name: None} for name in ("url", "credential", "project", "after", "on_missing", "retry_for_s")),
+        *({name: 5} for name in ("subscription", "check", "device", "kind", "partition")),
+        {"after": "5"},
+        {"partition": (1.0, 2.0)},
+        {"allow_http": "false"},
+    ],
+    ids=str,
+)
+def test_a_feed_names_an_argument_of_a_wrong_type(wrong: dict[str, Any]):
+    """Some of these failed only at the first outage, or at the first missing event."""
+    with pytest.raises(ValueError, match=f"{next(iter(wrong))} must be"):
+        Feed(**{"url": "http://127.0.0.1:1", "credential": "credential", "project": "apollo"} | wrong)
+
+
+@pytest.mark.parametrize(
+    ("argument", "call"),
+    [
+        ("wait_s", lambda commands, _: commands.call("a", "valve.set", wait_s=None)),
+        ("wait_s", lambda commands, _: commands.result("id", wait_s="1")),
+        ("data", lambda commands, _: commands.send("a", "valve.set", "{}")),
+        ("expires_in", lambda commands, _: commands.send("a", "valve.set", expires_in="1")),
+        ("idempotency_key", lambda commands, _: commands.send("a", "valve.set", idempotency_key=uuid4())),
+        ("devices", lambda commands, _: commands.send_many(None, "valve.set")),
+        ("command", lambda commands, _: commands.cancel(["id"])),
+        ("broadcast", lambda commands, _: commands.results("id")),
+        ("broadcast", lambda commands, _: commands.cancel_all("id")),
+        ("event", lambda _, feed: feed.ack(5)),
+        ("limit", lambda _, feed: next(feed.batches("5"))),
+    ],
+)
+def test_an_argument_of_a_wrong_type_is_named_before_any_request(argument: str, call: Callable[[Any, Any], object]):
+    """`call` had already stored its command when its wait failed."""
+    commands = Commands("http://127.0.0.1:1", "credential", "apollo", retry_for_s=0)
+    feed = Feed("http://127.0.0.1:1", "credential", project="apollo", subscription="billing", retry_for_s=0)
+    with commands, closing(feed), pytest.raises(ValueError, match=f"{argument} must be"):
+        call(commands, feed)
+
+
+def test_a_command_is_encoded_once():
+    class Offset(tzinfo):
+        calls = 0
+
+        def utcoffset(self, _: object) -> timedelta:
+            self.calls += 1
+            return timedelta()
+
+    offset, commands = Offset(), Commands("http://127.0.0.1:1", "credential", "apollo", retry_for_s=0)
+    with commands, pytest.raises(Unavailable):
+        commands.send("a", "valve.set", {"at": datetime(2026, 1, 1, tzinfo=offset)})
+    assert offset.calls == 1

@@ -7,19 +7,19 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
-from uuid import uuid4
+from uuid import UUID, uuid4
 
-from msgspec import Struct, to_builtins
+from msgspec import Raw, Struct, to_builtins
 from msgspec.json import encode
 
 from postseal.consumer.transport import Transport, cancellation, run_in_thread
 from postseal.device.failover import LastResponse
-from postseal.errors import PATTERNS, PostsealError, Reason, Refused, Unavailable
+from postseal.errors import PATTERNS, PostsealError, Reason, Refused, Unavailable, require_seconds, require_type
+from postseal.wire.envelope import MAX_ENQUEUE_BYTES
 from postseal.wire.payload import IDEMPOTENCY_KEY
 
 MAX_WAIT_S: Final = 25
 PAGE_ITEMS: Final = 100
-MAX_REQUEST_BYTES: Final = 1 << 20
 MIN_POLL_S: Final = 1.0  # A busy service ends long polls immediately.
 
 P = ParamSpec("P")
@@ -128,7 +128,7 @@ class Commands:
     All methods raise Refused if a retry cannot help or the device's queue is full (`destination_full`).
     They raise Unavailable after retrying for `retry_for_s` seconds.
     That time begins at the first failure, so a request that hangs is retried.
-    A malformed idempotency key raises ValueError, and so does NaN or infinity in `data`.
+    A malformed argument raises ValueError, and so does NaN or infinity in `data`.
 
     Example:
         with Commands(url, credential, project="apollo") as commands:
@@ -139,6 +139,7 @@ class Commands:
     def __init__(
         self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False
     ) -> None:
+        require_type(str, "a string", project=project)
         self._connect = partial(
             Transport, url, credential, project, LastResponse(), retry_for_s=retry_for_s, allow_http=allow_http
         )
@@ -162,6 +163,7 @@ class Commands:
         self, device: str, kind: str, data: Data = None, *, wait_s: float = 30.0, **options: Unpack[CommandOptions]
     ) -> dict[str, Any] | None:
         """Send a command and return the value of the device's handler. See `result` for the errors."""
+        require_seconds(wait_s=wait_s)  # Fail before the command is stored.
         if (key := options.get("idempotency_key")) is None:
             key = options["idempotency_key"] = str(uuid4())
         command = self.send(device, kind, data, **options)
@@ -184,6 +186,7 @@ class Commands:
         self, devices: Iterable[str], kind: str, data: Data = None, **options: Unpack[CommandOptions]
     ) -> Broadcast:
         """Send a command to each of these devices in one request."""
+        require_type(Iterable, "a list of names", devices=devices)
         names = [devices] if isinstance(devices, str) else list(devices)
         return self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
 
@@ -205,6 +208,7 @@ class Commands:
 
     def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
         """Return a command's status once it is done, or after `wait_s` seconds."""
+        require_seconds(wait_s=wait_s)
         deadline_s = time.monotonic() + wait_s
         while True:
             began_s = time.monotonic()
@@ -220,9 +224,10 @@ class Commands:
         Up to 1,000 devices for which the service refused the command have the state `refused`, a `code` and an empty
         `command`. After a timeout, devices whose command is not signed yet are missing.
         """
+        require_seconds(wait_s=wait_s)
         deadline_s = time.monotonic() + wait_s
         while True:
-            progress = self._request("GET", f"/broadcasts/{broadcast.broadcast}", _Progress)
+            progress = self._request("GET", _path_of_broadcast(broadcast), _Progress)
             statuses = {status.device: status for status in self._list(broadcast)}
             for each in progress.refused:
                 statuses[each.device] = CommandStatus(
@@ -252,7 +257,7 @@ class Commands:
 
     def cancel_all(self, broadcast: Broadcast) -> None:
         """Cancel a broadcast for all devices that have not handled it. A command in flight may still run."""
-        self._request("POST", f"/broadcasts/{broadcast.broadcast}/cancel", Struct)
+        self._request("POST", f"{_path_of_broadcast(broadcast)}/cancel", Struct)
 
     def _post(
         self,
@@ -265,23 +270,28 @@ class Commands:
         replace_key: str | None = None,
         idempotency_key: str | None = None,
     ) -> T:
+        require_type(Mapping | None, "a dict", data=data)
+        require_type(str | None, "a string", idempotency_key=idempotency_key)
         document = members | {"data": dict(data or {})}
-        try:
-            json.dumps(to_builtins(document["data"], enc_hook=repr), allow_nan=False)  # msgspec would send null.
-        except ValueError:
-            raise ValueError("NaN and infinity are not JSON numbers. Leave the member out of the data.") from None
         if expires_in is not None:
+            require_seconds(expires_in=expires_in)
             document["expiresInS"] = math.ceil(expires_in)
         if replace_key is not None:
             document["replaceKey"] = replace_key
-        if len(encode(document)) > MAX_REQUEST_BYTES:  # A gateway's 413 would be retried as an outage.
+        body = encode(document)
+        if b"null" in body:  # msgspec also writes null for NaN and infinity.
+            try:
+                json.dumps(to_builtins(document["data"], enc_hook=repr), allow_nan=False)
+            except ValueError:
+                raise ValueError("NaN and infinity are not JSON numbers. Leave the member out of the data.") from None
+        if len(body) > MAX_ENQUEUE_BYTES:  # A gateway's 413 would be retried as an outage.
             raise Refused(Reason.BODY_TOO_LARGE, "The request exceeds 1 MiB. Send less data, or name fewer devices.")
         key = str(uuid4()) if idempotency_key is None else idempotency_key
         if not IDEMPOTENCY_KEY.fullmatch(key):
             raise ValueError(f"The idempotency key is malformed. Use {PATTERNS[IDEMPOTENCY_KEY.pattern]}.")
         advice = f"The command may be stored: repeat it only with idempotency_key={key!r}, or it may run twice."
         return self._request(
-            "POST", path, schema, document=document, headers={"Idempotency-Key": key}, if_unknown=advice
+            "POST", path, schema, document=Raw(body), headers={"Idempotency-Key": key}, if_unknown=advice
         )
 
     def _request(self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
@@ -300,9 +310,15 @@ class Commands:
 
 
 def _path_of(command: str) -> str:
+    require_type(str | UUID, "the id that `send` returns", command=command)
     if not command:
         raise ValueError("The command's id is empty. A refused command has no id: see its `code`.")
     return f"/commands/{command}"
+
+
+def _path_of_broadcast(broadcast: Broadcast) -> str:
+    require_type(Broadcast, "the result of `send_many` or `send_all`", broadcast=broadcast)
+    return f"/broadcasts/{broadcast.broadcast}"
 
 
 def _in_thread(

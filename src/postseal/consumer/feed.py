@@ -9,10 +9,10 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Final, Literal, Self
+from typing import Final, Literal, Self, cast
 from uuid import uuid4
 
 from msgspec import Struct
@@ -21,7 +21,7 @@ from postseal.consumer.events import Cursor, Event, Missing, Verifier
 from postseal.consumer.transport import Transport, log, require_names, run_in_thread
 from postseal.device.failover import LastResponse
 from postseal.device.http import upkeep_pause_s
-from postseal.errors import REPEATED_PAGE, Refused, Unavailable
+from postseal.errors import REPEATED_PAGE, Refused, Unavailable, require_type
 
 PAGE_ITEMS: Final = 1_000
 LONG_POLL_S: Final = 30
@@ -94,6 +94,14 @@ class _Reader:
             allow_http: Allow an http:// URL beyond localhost.
 
         """
+        require_type(str, "a string", project=project)
+        require_type(str | None, "a string", subscription=subscription, check=check, device=device, kind=kind)
+        if after != "now":
+            require_type(int, 'a position or "now"', after=after)
+        if not callable(on_missing):
+            raise ValueError("on_missing must be a function.")  # noqa: TRY004 - like the other arguments
+        if not (isinstance(cast("object", partition), Sequence) and list(map(type, partition)) == [int, int]):
+            raise ValueError("partition must be a pair of whole numbers, such as (1, 4).")
         require_names(subscription=subscription, device=device)
         if not 1 <= partition[0] <= partition[1]:
             raise ValueError("Partitions count from 1. Pass partition=(i, n) with 1 <= i <= n.")
@@ -127,6 +135,7 @@ class _Reader:
         """
         if not self._subscription_path:
             raise ValueError("Only a subscription takes acknowledgements. Pass subscription, or store event.position.")
+        require_type(Cursor, "an event of this feed", event=event)
         if event.position > self._yielded_position:
             raise ValueError("This feed has not yielded the event. Acknowledge it on the feed that it came from.")
         if event.position > self._handled.position:
@@ -166,6 +175,7 @@ class _Reader:
 
     def _take(self, limit: int) -> list[Event]:
         """Take buffered events up to the next missing item. An empty list means: call `_exchange` first."""
+        require_type(int, "a whole number", limit=limit)
         if limit < 1:
             raise ValueError("A batch cannot be empty. Pass a limit of at least 1.")
         if self._reader_pid and self._reader_pid != os.getpid():  # Both processes would handle each event.

@@ -22,7 +22,17 @@ from postseal.device.failover import MAX_ADDRESSES, LastResponse
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.logs import get_logger
 from postseal.device.responses import Response
-from postseal.errors import INVALID_JSON, RETRIES, Reason, Refused, RequestLost, Unavailable, Unreachable
+from postseal.errors import (
+    INVALID_JSON,
+    RETRIES,
+    Reason,
+    Refused,
+    RequestLost,
+    Unavailable,
+    Unreachable,
+    require_seconds,
+    require_type,
+)
 from postseal.wire.payload import ID
 
 T = TypeVar("T")
@@ -93,6 +103,9 @@ class Transport:
         retry_for_s: float,
         allow_http: bool,
     ) -> None:
+        require_type(str, "a string", url=url, credential=credential)
+        require_type(bool, "True or False", allow_http=allow_http)
+        require_seconds(retry_for_s=retry_for_s)
         if not is_allowed_url(url, allow_http=allow_http):
             raise ValueError("Use an https:// URL without a login. For http:// beyond localhost, pass allow_http=True.")
         if urlsplit(url).path.rstrip("/").endswith("/v1"):

@@ -52,10 +52,16 @@ from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentit
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
-from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, canonical_json, wrap
+from postseal.wire.envelope import (
+    ENVELOPE_MEDIA_TYPE,
+    MAX_ENQUEUE_BYTES,
+    MAX_ENVELOPE_BYTES,
+    MAX_INTEGER,
+    canonical_json,
+    wrap,
+)
 from postseal.wire.payload import LATEST_MS, describe_excess, describe_reserved
 
-MAX_BATCH_BYTES = 1024 * 1024
 SMALL_BATCH_BYTES = 64 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
@@ -168,7 +174,7 @@ class SenderEndpoints:
         broadcast = "/v1/projects/{project}/broadcasts"
         command = "/v1/projects/{project}/commands"
         bodies: list[Body[Any]] = [
-            Body(Content(JSON, (NewDelivery, NewDeliveries)), _decode_deliveries, MAX_BATCH_BYTES),
+            Body(Content(JSON, (NewDelivery, NewDeliveries)), _decode_deliveries, MAX_ENQUEUE_BYTES),
             Body(Content(ENVELOPE_MEDIA_TYPE, ENVELOPE_SCHEMA), bytes, MAX_ENVELOPE_BYTES),
         ]
         return [
@@ -190,7 +196,7 @@ class SenderEndpoints:
                 senders,
                 {200: AcceptedBroadcast, 202: AcceptedBroadcast},
                 headers=EnqueueHeaders,
-                bodies=[json_body(NewBroadcast, MAX_BATCH_BYTES)],
+                bodies=[json_body(NewBroadcast, MAX_ENQUEUE_BYTES)],
                 reasons=(Reason.IDEMPOTENCY_KEY_MISSING, *broadcasts.REASONS),
             ),
             router.route("GET", broadcast + "/{broadcast}", self.show_broadcast, senders, {200: Broadcast}),
@@ -201,7 +207,7 @@ class SenderEndpoints:
                 senders,
                 {200: SentCommand, 201: SentCommand},
                 headers=EnqueueHeaders,
-                bodies=[json_body(NewCommand, MAX_BATCH_BYTES)],
+                bodies=[json_body(NewCommand, MAX_ENQUEUE_BYTES)],
                 reasons=(Reason.IDEMPOTENCY_KEY_MISSING, *commands.SEND_REASONS),
             ),
             router.route("GET", command + "/{command}", self.show_command, senders, {200: Command}, query=CommandWait),

@@ -26,6 +26,7 @@ ENVELOPE_MEDIA_TYPE = "application/vnd.controlplane.envelope.v1+json"
 PAYLOAD_TYPE = "application/vnd.controlplane.event.v1+json"
 MAX_PAYLOAD_BYTES = 256 * 1024  # The protocol's limit. The setting `max_payload_bytes` can be lower.
 MAX_ENVELOPE_BYTES = 2 * MAX_PAYLOAD_BYTES  # Callers enforce this before `unwrap`.
+MAX_ENQUEUE_BYTES = 1024 * 1024  # The body of a request that enqueues deliveries or commands.
 MAX_INTEGER = 2**53 - 1
 KEYID = re.compile("[A-Za-z0-9_-]{43}")
 
