@@ -386,3 +386,20 @@ def test_a_command_is_encoded_once():
     with commands, pytest.raises(Unavailable):
         commands.send("a", "valve.set", {"at": datetime(2026, 1, 1, tzinfo=offset)})
     assert offset.calls == 1
+
+
+def test_a_reader_keeps_the_trace_contexts_of_only_one_page(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Regression: `feed tail --follow` uses one reader, whose memory grew with each traced event."""
+    project.send(project.a, 1, 2)
+    project.sql(f"UPDATE payloads SET traceparent = '00-{'1' * 32}-{'1' * 16}-01' WHERE tenant = %s")  # noqa: S608
+    read_page, kept = FeedReader.read, list[list[int]]()
+
+    async def read_twice(self: FeedReader, *_: Any) -> Any:
+        await read_page(self, 0, "", 1)
+        page = await read_page(self, 1, "", 1)
+        kept.append(list(self.traceparents))
+        return page
+
+    monkeypatch.setattr(FeedReader, "read", read_twice)
+    project.get("events")
+    assert kept == [[2]]

@@ -184,10 +184,11 @@ class FeedReader:
         self.permits = 0.0
         """The cost of applying the selection, in permits of the rate limit."""
         self.traceparents: dict[int, str] = {}
-        """By position: the trace context of the commit of each traced event that was read."""
+        """By position: the trace context of the commit of each traced event of the latest `read`."""
 
     async def read(self, after: int, check: str = "", limit: int = DEFAULT_LIMIT) -> FeedPage:
         """Return up to `limit` items that follow `after`. With a selection, a page before the head can be empty."""
+        self.traceparents.clear()
         selection = self._selection
         candidates = MAX_EVENTS if selection.kind else limit
         scanned = MAX_RANGES if selection.device else min(MAX_RANGES, candidates * selection.partitions)
