@@ -66,10 +66,13 @@ def test_a_mistyped_data_directory_is_not_created(cli: Cli, tmp_path: Path, comm
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_plan_does_not_migrate_the_embedded_database(
+def test_plans_dry_runs_and_lists_do_not_migrate_the_embedded_database(
     cli: Cli, run_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put_made_home(home := run_folder / "planned")
     more = [*migrations(), Migration(len(migrations()) + 1, "more.sql", "")]
     monkeypatch.setattr("postseal.database.migrate.migrations", lambda: more)
     assert cli("migrate", "--plan", "--data-dir", home).text == "would apply more.sql\n"
+    for command in ("recover --dry-run", "sweep --dry-run", "tenant list", "feed tail acme apollo"):
+        assert "run `postseal migrate`" in cli(*command.split(), "--data-dir", home).why
+    assert cli("migrate", "--data-dir", home).text == "applied more.sql\n"

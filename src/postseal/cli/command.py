@@ -41,10 +41,16 @@ class Session:
             return f"os:{uid}"
 
     @contextmanager
-    def access(self, *, migrates: bool = True, creates: bool = False) -> Generator[Access]:
-        """Open the database, and release it afterwards even if a signal stops the command."""
+    def access(self, *, migrates: bool = False, creates: bool = False, as_owner: bool = False) -> Generator[Access]:
+        """Open the database, and release it afterwards even if a signal stops the command.
+
+        Few commands pass `migrates`, because a migration cannot be undone and an older release may still be serving.
+        """
         log = structlog.get_logger()
-        with defer_signals(), open_access(self.settings, log=log, migrates=migrates, creates=creates) as access:
+        with (
+            defer_signals(),
+            open_access(self.settings, log=log, migrates=migrates, creates=creates, as_owner=as_owner) as access,
+        ):
             yield access
 
     def print(self, document: Record) -> None:

@@ -325,7 +325,8 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
                 say(f"warning: {warning}")
             return pager.result
 
-    with session.access(creates=operation.command.startswith("tenant create")) as access:
+    may_be_first = operation.command.startswith("tenant create")
+    with session.access(migrates=may_be_first, creates=may_be_first) as access:
         access.check()
         return run_until_signal(run(access))
 

@@ -59,7 +59,7 @@ def backup_database(
     from postseal.registry.signing_keys import folder_of
 
     settings, archive = session.settings, to.expanduser().absolute()
-    with session.access(migrates=False) as access:  # a backup taken before an upgrade must keep the old schema
+    with session.access(as_owner=True) as access:
         manifest = back_up(access, archive)
     excluded = {
         "deploymentKeyFile": str(deployment_key_file(settings)),
@@ -102,7 +102,7 @@ def restore_database(
     # `restore` migrates only an unused database.
     with (
         explaining_interruption(partial(say, RESTORE_INTERRUPTED)),
-        session.access(migrates=False, creates=True) as access,
+        session.access(as_owner=True, creates=True) as access,
     ):
         restored = restore(access, archive, session.account, sha256=sha256, allow_violations=allow_violations)
     manifest, report = restored.manifest, restored.report
@@ -138,7 +138,7 @@ def archive_events(
     from postseal.recovery.archive import archive, open_storage
 
     storage, age = open_storage(to), timedelta(days=older_than_days)
-    with session.access(migrates=False) as access:
+    with session.access(as_owner=True) as access:
         archived = run_until_signal(archive(access, storage, age, session.account, only=tenant))
     session.print(record(archived))
     if archived.locked:
@@ -162,7 +162,7 @@ def verify_database(
     from postseal.recovery.verify import verify
 
     storage = None if archive is None else open_storage(archive)
-    with session.access(migrates=False) as access, _progress_bar() as progress:
+    with session.access(as_owner=True) as access, _progress_bar() as progress:
         report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress))
         if storage and Invariant.SCHEMA not in report.counts:
             run_until_signal(verify_parts(access.owner, storage, report, progress))
@@ -299,13 +299,13 @@ def migrate(
 ) -> None:
     """Apply pending migrations and restore missing grants, as the database's owner.
 
-    An embedded database migrates automatically.
+    `serve`, `worker`, `sweep` and `tenant create` also migrate an embedded database.
     """
     from postseal.delivery.destination_secrets import deployment_key_file
     from postseal.recovery.cells import number_cell
 
     key_file = deployment_key_file(session.settings)
-    with session.access(migrates=not plan, creates=not plan) as access:
+    with session.access(creates=not plan, as_owner=True) as access:
         if plan:
             with connect_at_startup(access.owner) as connection:
                 migrations = pending(connection)

@@ -89,7 +89,7 @@ def serve(
                     "console_started", url=addresses["consoleUrl"], advice="sign in with `postseal console login`"
                 )
         announce = partial(_announce, session, addresses, f"postseal listens on {url}")
-        access = stack.enter_context(session.access(creates=True))
+        access = stack.enter_context(session.access(migrates=True, creates=True))
         access.check()
         if processes == 1:
             uvloop.run(run(settings, access, listener, announce, console=console))
@@ -133,7 +133,7 @@ def worker(
         worker = delivery.worker
         _log.info("worker_stopped", batches=worker.batches, **asdict(worker.totals))
 
-    with session.access() as access, tracing.enabled():
+    with session.access(migrates=True) as access, tracing.enabled():
         access.check()
         if once:
             try:
@@ -179,7 +179,7 @@ def sweep(
                 await shutdown.requested.wait()
         _log.info("sweep_stopped", **asdict(sweeper.counts))
 
-    with session.access() as access:
+    with session.access(migrates=True) as access:
         access.check()
         if once:
             counts = run_until_signal(run_once(access), uvloop.run)

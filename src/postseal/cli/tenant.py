@@ -87,12 +87,12 @@ def move_tenant(
             "Only the target can confirm that it does not serve the tenant. Name it with --to. If it is down, and this "
             "cell has had no failover or restore since the move began, use --force."
         )
-    with explaining_interruption(lambda: say(MOVE_INTERRUPTED)), session.access(migrates=False) as here:
+    with explaining_interruption(lambda: say(MOVE_INTERRUPTED)), session.access(as_owner=True) as here:
         if to is None:
             cell = _run_move(resume_here(here))
         else:
             settings = load_settings({}, to)  # The environment describes the source.
-            with Session(settings, session.as_json).access(migrates=False) as there:
+            with Session(settings, session.as_json).access(as_owner=True) as there:
                 cell = _run_move(run(here, there, settings))
     session.print({"tenant": tenant, "cell": cell})
 
@@ -129,7 +129,7 @@ def delete_tenant(
         raise BadParameter("Give --reason as one line of text.")
     if not yes:
         confirm(f"Delete all data of tenant {tenant}, including unread events? This cannot be undone.")
-    with session.access(migrates=False) as access:
+    with session.access(as_owner=True) as access:
         logins = run_until_signal(run(access))
     if logins:
         say(f"Drop these database logins, unless another tenant uses them: {', '.join(logins)}.")

@@ -81,12 +81,17 @@ class Access:
 
 @contextmanager
 def open_access(
-    settings: Settings, *, log: FilteringBoundLogger, migrates: bool = True, creates: bool = True
+    settings: Settings,
+    *,
+    log: FilteringBoundLogger,
+    migrates: bool = True,
+    creates: bool = True,
+    as_owner: bool = False,
 ) -> Generator[Access]:
     """Open the configured database until the block ends. Raises StartupError.
 
     An embedded database is started or joined, monitored, and migrated unless `migrates` is False. It must already
-    exist if `creates` is False.
+    exist if `creates` is False. `as_owner` says that an external database's URL has the owner's login.
     """
     home = home_of(settings)
     if os.geteuid() == 0:
@@ -94,8 +99,7 @@ def open_access(
     if settings.database_url is not None:
         passfile = Path(settings.roles_file) if settings.roles_file else home / "roles.pgpass"
         access = Access(conninfo_for(settings.database_url), passfile, settings.role_prefix)
-        # Only commands that pass `migrates=False` are sure to have the owner's login.
-        with Reaper(access, log).running(as_owner=not migrates):
+        with Reaper(access, log).running(as_owner=as_owner):
             yield access
         return
     if not creates and not Home(home).has_database():
