@@ -273,6 +273,11 @@ def _copy_binaries(binaries: Binaries, home: Home) -> Binaries:
             for path in staging.rglob("*"):
                 if not path.is_symlink():
                     path.chmod(0o755 if path.stat().st_mode & 0o100 else 0o644)
+                    descriptor = os.open(path, os.O_RDONLY)
+                    try:
+                        os.fsync(descriptor)  # Later starts trust any copy that has its final name.
+                    finally:
+                        os.close(descriptor)
             (staging / "pgsql").rename(copy)
     return Binaries(copy / binaries.bin.relative_to(top), binaries.major, binaries.version)
 
