@@ -1,8 +1,11 @@
 """Loading settings from the environment."""
 
+from pathlib import Path
+
 import pytest
 
-from postseal.settings import load_settings
+from postseal.errors import StartupError
+from postseal.settings import PATHS, load_settings
 
 
 @pytest.mark.parametrize("name", ["trusted_proxies", "allowed_cidrs", "denied_cidrs"])
@@ -10,3 +13,13 @@ def test_lists_are_comma_separated(name: str):
     """POSTSEAL_DENIED_CIDRS used to be refused because it was not split."""
     settings = load_settings({f"POSTSEAL_{name.upper()}": "10.0.0.0/8, fd00::/8"})
     assert getattr(settings, name) == ("10.0.0.0/8", "fd00::/8")
+
+
+@pytest.mark.parametrize("name", [*sorted(PATHS), "database_url", "host", "console_host"])
+def test_an_empty_setting_is_refused(name: str, tmp_path: Path):
+    """An unset shell variable would select the default folder, libpq's default database, or every address."""
+    (file := tmp_path / "postseal.toml").write_text(f'{name} = ""')
+    with pytest.raises(StartupError, match=f"setting {name} is empty"):
+        load_settings({}, file)
+    with pytest.raises(StartupError, match=f"setting {name} is empty"):
+        load_settings({}, overrides={name: ""})

@@ -190,6 +190,9 @@ def load_settings(
         file = Path(named)
     values = (_from_file(file) if file else {}) | _from_environment(environment)
     values |= {name: value for name, value in (overrides or {}).items() if value is not None}
+    for name in Settings.__struct_fields__:
+        if values.get(name) == "":  # An unset shell variable must not select another database, folder or address.
+            raise StartupError(f"setting {name} is empty: give it a value, or omit it")
     values |= {name: _expand_home(name, values[name]) for name in PATHS & values.keys()}
     try:
         settings = msgspec.convert(values, Settings, strict=False)

@@ -318,3 +318,19 @@ def test_a_full_disk_is_reported_with_a_remedy(capsys: pytest.CaptureFixture[str
     with pytest.raises(SystemExit), one_line_errors():
         raise OSError(errno.ENOSPC, "No space left on device")
     assert "Free some space" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "backup --data-dir /dev/null --to",
+        "restore --data-dir /dev/null --from",
+        "serve --data-dir /dev/null --host",
+        "echo --keys none --kinds",
+        "echo --keys none --host",
+    ],
+)
+def test_an_empty_option_names_neither_the_working_directory_nor_every_address(cli: Cli, command: str) -> None:
+    ran = cli(*command.split(), "")
+    assert ran.code == 2
+    assert f"'{command.rsplit(maxsplit=1)[-1]}': The value is empty" in ran.err

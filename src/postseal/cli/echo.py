@@ -8,6 +8,7 @@ from typing import Annotated
 from typer import BadParameter, Option, Typer
 
 from postseal.cli.output import echo, fail, one_line_errors, print_json
+from postseal.cli.program import parse_folder, parse_text
 from postseal.delivery.push.secrets import Verifier
 from postseal.receiver import Echo, EnvelopeKeys, Result, fetch_key_set, listen
 from postseal.registry.kind_schemas import load_kinds
@@ -27,10 +28,12 @@ def receive(
     ],
     secret: Annotated[Path | None, Option(metavar="FILE", help="File with the whsec_ secret; or ECHO_SECRET.")] = None,
     public_key: Annotated[str | None, Option(metavar="whpk_…", help="The destination's public key.")] = None,
-    host: Annotated[str, Option(metavar="ADDRESS", help="Address to listen on.")] = "127.0.0.1",
+    host: Annotated[str, Option(metavar="ADDRESS", parser=parse_text, help="Address to listen on.")] = "127.0.0.1",
     port: Annotated[int, Option(min=0, max=65_535, help="Port to listen on; 0 picks a free port.")] = 0,
     audience: Annotated[str | None, Option(metavar="DESTINATION", help="Accept only this destination.")] = None,
-    kinds: Annotated[Path | None, Option(metavar="FOLDER", help="Schemas of custom payload kinds.")] = None,
+    kinds: Annotated[
+        Path | None, Option(metavar="FOLDER", parser=parse_folder, help="Schemas of custom payload kinds.")
+    ] = None,
     fail_first: Annotated[int, Option(min=0, max=100, help="Fail this many attempts of each delivery.")] = 0,
     as_json: Annotated[bool, Option("--json", help="Print one JSON object per line.")] = False,
 ) -> None:

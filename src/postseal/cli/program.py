@@ -5,9 +5,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Annotated, Any
 
-from typer import Option, Typer
+from typer import BadParameter, Option, Typer
 from typer.core import TyperGroup
 
 from postseal.cli import ON_DEVICE
@@ -77,6 +78,18 @@ class _Group(TyperGroup):
             )
         with formatter.section("Commands on the device"):
             formatter.write_dl(list(ON_DEVICE.items()))
+
+
+def parse_text(text: str) -> str:
+    """Refuse the empty value of an unset shell variable. As a host, it would mean every address."""
+    if not text:
+        raise BadParameter("The value is empty. Check the shell variable that supplies it.")
+    return text
+
+
+def parse_folder(text: str) -> Path:
+    """Like `parse_text`. An empty path would mean the working directory."""
+    return Path(parse_text(text))
 
 
 def program(arguments: Sequence[str]) -> Typer:

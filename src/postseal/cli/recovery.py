@@ -25,6 +25,7 @@ from postseal.cli.output import (
     say,
     text,
 )
+from postseal.cli.program import parse_folder
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, restore_grants
@@ -51,7 +52,9 @@ app = Typer()
 
 @command(app, "backup")
 def backup_database(
-    session: Session, *, to: Annotated[Path, Option(metavar="FOLDER", help="New folder for the archive.")]
+    session: Session,
+    *,
+    to: Annotated[Path, Option(metavar="FOLDER", parser=parse_folder, help="New folder for the archive.")],
 ) -> None:
     """Write an archive of the database while the service runs. Key and password files are not included."""
     from postseal.delivery.destination_secrets import deployment_key_file
@@ -89,7 +92,9 @@ def backup_database(
 def restore_database(
     session: Session,
     *,
-    archive: Annotated[Path, Option("--from", metavar="FOLDER", help="The archive that `backup` wrote.")],
+    archive: Annotated[
+        Path, Option("--from", metavar="FOLDER", parser=parse_folder, help="The archive that `backup` wrote.")
+    ],
     sha256: Annotated[str | None, Option(help="The SHA-256 that `backup` printed. Refuse any other archive.")] = None,
     allow_violations: Annotated[
         bool, Option("--allow-violations", help="Restore even if `verify` finds violations. The exit code is then 3.")

@@ -19,6 +19,7 @@ from typer import BadParameter, Option, Typer, progressbar
 from postseal import logs, tracing
 from postseal.cli.command import Session, command
 from postseal.cli.output import echo, fail, print_json, print_table, record
+from postseal.cli.program import parse_text
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS, home_of
 from postseal.database.pool import Part
@@ -40,7 +41,7 @@ _log = structlog.get_logger()
 def serve(
     session: Session,
     *,
-    host: Annotated[str | None, Option(metavar="ADDRESS", help="Address to listen on.")] = None,
+    host: Annotated[str | None, Option(metavar="ADDRESS", parser=parse_text, help="Address to listen on.")] = None,
     port: Annotated[int | None, Option(min=0, max=MAX_PORT, help="Port to listen on; 0 takes a free one.")] = None,
     processes: Annotated[int, Option(min=1, max=MAX_PROCESSES, help="Number of server processes.")] = 1,
     nats: Annotated[str | None, Option(metavar="URL", help="Also receive and deliver through NATS.")] = None,
