@@ -17,6 +17,7 @@ from postseal.registry.operation import Operator, Request
 from postseal.registry.signing_keys import list_signing, list_verifying
 from postseal.rules.keys import MAX_KEYS, BlockerKind, KeyState
 from postseal.settings import Settings
+from postseal.wire.keyset import MAX_SET_KEYS
 
 pytestmark = pytest.mark.anyio
 
@@ -197,13 +198,31 @@ async def test_signing_keys_per_tenant_are_limited(operator: Operator, access: A
     execute(
         access,
         "INSERT INTO signing_keys (tenant, keyid, public_key, state)"
-        " SELECT 'acme', lpad(n::text, 43, 'k'), sha256(n::text::bytea), 'revoked'"
+        " SELECT 'acme', lpad(n::text, 43, 'k'), sha256(n::text::bytea), 'verify-only'"
         " FROM generate_series(2, %s) AS n",
         MAX_KEYS,
     )
     with pytest.raises(AdminError, match=f"has {MAX_KEYS} signing keys") as refused:
         await rotate(operator)
     assert refused.value.reason is Reason.CONFLICT
+
+
+async def test_revoked_keys_never_keep_a_tenant_from_signing(operator: Operator, access: Access) -> None:
+    """Their removal takes months, or waits for a legal hold. The key set omits the earliest revocations."""
+    oldest = await add(operator)
+    execute(
+        access,
+        "INSERT INTO signing_keys (tenant, keyid, public_key, state)"
+        " SELECT 'acme', lpad(n::text, 43, 'k'), sha256(n::text::bytea), 'revoked' FROM generate_series(1, %s) AS n",
+        MAX_SET_KEYS,
+    )
+    following = await add(operator, KeyState.NEXT)
+    execute(access, "UPDATE signing_keys SET changed_at = changed_at - interval '1 day'")
+    age(access, following)
+    await keys.revoke_key(operator, KeyName(oldest))
+    published = [(key.keyid, key.state) for key in (await read(operator, signing_keys.read_keyset)).keys]
+    assert (len(published), published[0], published[-1]) == (MAX_SET_KEYS, (oldest, "revoked"), (following, "next"))
+    assert (await rotate(operator)).keyid == following
 
 
 async def test_next_key_is_published_before_it_signs(operator: Operator) -> None:

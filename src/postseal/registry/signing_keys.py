@@ -313,7 +313,8 @@ INSERT INTO signing_keys (tenant, keyid, public_key, state)
 VALUES (%(tenant)s, %(keyid)s, %(public_key)s, %(state)s)
 ON CONFLICT DO NOTHING
 """
-COUNT: LiteralString = "SELECT 1 FROM signing_keys WHERE tenant = %(tenant)s AND state <> 'removed'"
+# Revoked keys do not count. Their removal can take months, and the tenant may need a new key at once.
+COUNT: LiteralString = "SELECT 1 FROM signing_keys WHERE tenant = %(tenant)s AND state NOT IN ('revoked', 'removed')"
 
 
 @dataclass(frozen=True, slots=True)
@@ -357,7 +358,7 @@ async def rotate(operator: Operator, public_key: bytes, *, overlap_s: int) -> Ro
 async def _insert(operator: Operator, public_key: bytes, state: KeyState) -> str:
     tenant, keyid = operator.tenant, keys.checked_keyid(public_key)
     if await operator.execute(COUNT) >= MAX_KEYS:
-        raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has {MAX_KEYS} signing keys: remove unused ones")
+        raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has {MAX_KEYS} signing keys: remove or revoke an old key")
     if await operator.execute(SELECT + keys.BY_ID, keyid=keyid):
         raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has or had this key: generate a new one")
     if not await operator.execute(INSERT, keyid=keyid, public_key=public_key, state=state):
@@ -371,19 +372,21 @@ def _no_active_key(tenant: str) -> AdminError:
 
 
 # One statement, so that the version matches the keys. It reads the stored state, not STATE_NOW, because the content
-# of a version must not change with time.
+# of a version must not change with time. A full set omits the earliest revocations: clients distrust an absent key too.
 READ_KEYSET: LiteralString = """
 SELECT coalesce(s.version, 0), k.keyid, k.public_key, k.state, k.accept_until
-FROM signing_keys k
+FROM (
+    SELECT * FROM signing_keys WHERE tenant = %(tenant)s AND state <> 'removed'
+    ORDER BY state = 'revoked', changed_at DESC, keyid LIMIT %(max_keys)s
+) AS k
 LEFT JOIN keysets s ON s.tenant = k.tenant
-WHERE k.tenant = %(tenant)s AND k.state <> 'removed'
 ORDER BY k.registered_at, k.keyid
 """
 
 
 async def read_keyset(connection: Connection, tenant: str) -> Keyset:
     """Read a tenant's key set, including revoked keys. An empty set has version 0."""
-    rows = await (await connection.execute(READ_KEYSET, {"tenant": tenant})).fetchall()
+    rows = await (await connection.execute(READ_KEYSET, {"tenant": tenant, "max_keys": keyset.MAX_SET_KEYS})).fetchall()
     members = [
         KeysetKey(keyid, to_base64url(public_key), state, UNSET if until is None else milliseconds(until))
         for _, keyid, public_key, state, until in rows

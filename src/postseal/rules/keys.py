@@ -32,7 +32,7 @@ _TRANSITIONS: dict[KeyState, frozenset[KeyState]] = {
 }
 
 MAX_KEYS = 32
-"""Limits a device's usable keys (a proof is tried with each) and a tenant's unremoved keys (served as one set)."""
+"""Limits a device's usable keys (a proof is tried with each) and a tenant's trusted keys (each signs the key set)."""
 
 MAX_USE_LAG = timedelta(minutes=2)
 """The maximum lag of a key's recorded last use: one minute between updates, plus the commit deadlines."""
