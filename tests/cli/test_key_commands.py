@@ -135,3 +135,18 @@ def test_revoking_the_active_signing_key_warns_and_names_the_fix(commands: Cli) 
     assert commands("key", "revoke", "acme", rotated["nextKeyid"]).err == ""
     assert "`postseal key create acme`" in commands("key", "revoke", "acme", rotated["keyid"]).err
     assert commands("key", "create", "acme").code == 0
+
+
+@pytest.mark.parametrize("verb", ["revoke", "retire"])
+@pytest.mark.parametrize(("added_by", "advice"), [("register", "device rotate-key"), ("rotate", "--add-key")])
+def test_ending_the_newest_key_says_how_to_keep_the_device_working(
+    commands: Cli, access: Access, verb: str, added_by: str, advice: str
+) -> None:
+    """Only the newest key recovers an expired credential, and only an active key can add another."""
+    own, (public_key, keyid) = enrol(access, "d1").keyid, new_key()
+    assert commands("key", added_by, "acme", "d1", "--public-key", public_key).code == 0
+    ran = commands("key", verb, "acme", keyid)
+    assert ran.code == 0
+    assert advice in ran.err
+    assert commands("key", "register", "acme", "d1", "--public-key", new_key()[0]).code == 0
+    assert commands("key", verb, "acme", own).err == ""

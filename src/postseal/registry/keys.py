@@ -445,6 +445,26 @@ async def _transition(operator: Operator, key: StoredKey, verb: str, to: KeyStat
     else:
         await operator.execute(SET_STATE, keyid=key.keyid, state=to)
         await operator.audit(f"key.{verb}", device=key.device, **detail)
+        await _warn_if_unrecoverable(operator, key.device)
+
+
+LIST_STATES: LiteralString = """
+SELECT {state} FROM keys k WHERE k.tenant = %s AND k.device = %s ORDER BY k.generation DESC
+""".replace("{state}", STATE_NOW)
+
+
+async def _warn_if_unrecoverable(operator: Operator, device: str) -> None:
+    """Only the newest key recovers a credential. After that key ends, the device may work for months and then stop."""
+    cursor = await operator.connection.execute(LIST_STATES, (operator.tenant, device))
+    newest, *older = (state for (state,) in await cursor.fetchall())
+    if newest == KeyState.ACTIVE:
+        return
+    if KeyState.ACTIVE in older:
+        advice = "run `postseal device rotate-key` on the device"
+        operator.warnings.add(f"device {device!r} cannot recover an expired credential until you {advice}")
+    elif KeyState.RETIRING in older:
+        advice = "enrol it again with `postseal device invite --add-key`"
+        operator.warnings.add(f"device {device!r} has no active key, and stops when the overlap ends: {advice}")
 
 
 class RemovalBlocker(Result):
