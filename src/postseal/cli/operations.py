@@ -154,8 +154,8 @@ def _call(
     operation = usage.operation
     # Text output and questions can also use the options.
     inputs = {"tenant": given.get("tenant")} | document_of(request)
-    arguments = {  # An ID may have been given as a whole credential, which must not be printed.
-        field.json_name: getattr(request, name) if field.parse and field.metavar == "ID" else given[name]
+    arguments = {
+        field.json_name: getattr(request, name) if field.is_text_secret else given[name]
         for name, field in usage.arguments.items()
         if name in given
     }

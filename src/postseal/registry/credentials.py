@@ -228,7 +228,7 @@ def _normalise_id(text: str) -> str:
 class CredentialName(Request):
     """One credential."""
 
-    credential: Annotated[Uuid, doc("The credential's id.", metavar="ID", parse=_normalise_id)]
+    credential: Annotated[Uuid, doc("The credential's id.", metavar="ID", parse=_normalise_id, is_text_secret=True)]
 
 
 # A renewal locks the device too, so any renewal in progress finishes before REVOKE reads the chain.

@@ -80,6 +80,8 @@ class Field:
     """The name of the value in the command's usage, if it is not the field's name in capitals."""
     parse: Callable[[str], Any] | None = None
     """Converts command-line text to the value, for example by reading a file. Raises ValueError."""
+    is_text_secret: bool = False
+    """The command-line text may contain a secret, so the command prints only the result of `parse`."""
     check: Callable[[Any], None] | None = None
     """A constraint that `Meta` cannot express. Raises ValueError."""
 
