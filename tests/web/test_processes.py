@@ -18,6 +18,7 @@ from family import Family, running_family
 from postseal.cli import supervisor
 from postseal.cli.supervisor import METRICS_PREFIX, Supervisor, _remove_stale_metrics
 from postseal.database.access import Access
+from postseal.errors import StartupError
 from postseal.http.server import _FairAcceptor, bind
 from postseal.settings import Settings
 from until import until, until_async
@@ -127,6 +128,18 @@ def test_only_stale_metrics_folders_are_removed(tmp_path: Path) -> None:
         (folder / "counter.db").touch()
     _remove_stale_metrics(tmp_path)
     assert sorted(tmp_path.iterdir()) == sorted([living, strange, other_namespace])
+
+
+@pytest.mark.anyio
+async def test_no_child_starts_with_another_users_metrics_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """After a cleanup of temporary files, any user can create a folder with the same name."""
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    monkeypatch.setattr(sys, "executable", shutil.which("true"))
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(Settings(), listener, 1)
+        parent._metrics_folder = str(tmp_path)
+        with pytest.raises(StartupError, match="Another user has replaced the metrics folder"):
+            await parent._start(0)
 
 
 def test_burst_of_connections_is_shared_between_acceptors() -> None:

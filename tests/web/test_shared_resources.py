@@ -6,7 +6,7 @@ import subprocess
 import sys
 import tracemalloc
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
@@ -324,3 +324,13 @@ async def test_a_backlog_for_connections_does_not_keep_its_tenant_busy(clock: Cl
 
     *_, ended_s = await asyncio.gather(*(limits.metered(read(), lambda: tenant) for _ in range(100)), arrive_later())
     assert ended_s < 1.0
+
+
+@pytest.mark.anyio
+async def test_a_paused_timeout_runs_again_after_an_error() -> None:
+    """A caller that handles the error would otherwise wait without a limit."""
+    async with asyncio.timeout(3_600) as timeout:
+        with suppress(ConnectionError), limits.paused(timeout):
+            assert timeout.when() is None
+            raise ConnectionError
+        assert timeout.when() is not None
