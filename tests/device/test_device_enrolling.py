@@ -18,7 +18,7 @@ from postseal.device.home import Home
 from postseal.device.http import THROTTLED_REPEATS, HttpClient, Session
 from postseal.device.report import Reporter
 from postseal.device.responses import Response
-from postseal.errors import Reason
+from postseal.errors import Busy, Reason
 from postseal.limits import Quota
 from postseal.registry.authentication import Authenticator, RateLimited
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
@@ -134,13 +134,13 @@ def test_pending_events_move_to_the_new_device_name(plane: Plane, home: Path, op
 def test_no_event_is_sent_under_both_names(plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):
     """Sending pauses during the rename, because a lost response would cause a duplicate."""
     old, ask = opened(home), enrolment._redeem
-    monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("postseal.device.sync.MIN_LOCK_WAIT_S", 0.0)
 
     def ask_late(*arguments: object, **options: object) -> object:
         send(old, 1)
         with monkeypatch.context() as patched:
             patched.setattr(HttpClient, "send", lose)
-            with pytest.raises(Unreachable):
+            with pytest.raises(Busy):
                 old.sync(retry_for_s=0)
         return ask(*arguments, **options)  # pyright: ignore[reportArgumentType]
 
