@@ -483,6 +483,28 @@ def test_a_refused_tunnel_closes_the_idle_connections_of_its_session(monkeypatch
         assert idle.connection._socket is None
 
 
+@pytest.mark.parametrize("path", ["/v1/deliveries/settle", http.CLAIM_PATH])
+def test_two_clients_share_a_proxy_that_allows_one_tunnel(
+    two_addresses: SSLContext, monkeypatch: pytest.MonkeyPatch, path: str
+):
+    """Regression: a refusal closed the idle tunnel, but the next claim opened it again before the retry."""
+
+    def proxy(connection: socket.socket) -> None:
+        read_request(connection)
+        if sum(client.connection._socket is not None for client in clients) > 1:
+            connection.sendall(answer("403 X", LOGIN))
+            return
+        connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+        with two_addresses.wrap_socket(connection.dup(), server_side=True) as secured:
+            responding(answer("200 OK", b"{}"))(secured)
+
+    clients = [HttpClient(session) for session in [Session("https://two.example")] * 2]
+    with listening(proxy) as port, closing(clients[0]), closing(clients[1]):
+        monkeypatch.setenv("no_proxy", "other.example")
+        monkeypatch.setenv("https_proxy", f"127.0.0.1:{port}")
+        assert [client.post(path, {}).body for client in clients * 2] == [b"{}"] * 4
+
+
 @pytest.mark.parametrize("status", [403, 429])
 def test_a_session_pauses_while_a_gateway_refuses_everything(monkeypatch: pytest.MonkeyPatch, status: int):
     """Regression: the device's own retries kept it above a limit that also counts refused requests."""
@@ -661,7 +683,7 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
                 monkeypatch.setenv("no_proxy", exempt)
                 with closing(client_of(port, "https")) as direct:
                     assert direct.get("/").read(dict[str, int]) == {}
-    assert len(requests) == 2
+    assert len(requests) == 2 + http.THROTTLED_REPEATS
     assert SECRET.encode() not in b"".join(requests)
 
 

@@ -297,7 +297,9 @@ class HttpClient:
                 for _ in range(repeats):
                     try:
                         return exchange()
-                    except Throttled:
+                    except Unreachable as error:
+                        if not _may_be_limit(error):
+                            raise
                         is_late = time.monotonic() - self._started_s > REPEATS_S
                         if is_late or self.session.refusals.is_paused or aborted.wait(backoff.pause_s(None)):
                             raise
@@ -320,7 +322,7 @@ class HttpClient:
             except Unreachable as error:
                 outcome = error
             self.may_skip_pause = not self.session.refusals.record(outcome)
-            if isinstance(outcome, Throttled) or getattr(outcome, "code", "") == "proxy_failed":
+            if _may_be_limit(outcome):
                 self._on_throttled()
             may_repeat = self.may_repeat and not self.connection.aborted.is_set()
             # A suspension uses up the deadline and breaks connections, so its failure is no sign of an outage.
@@ -380,7 +382,7 @@ class HttpClient:
             )
             responses.check_nonce(response.headers, echo, nonce)
         except BaseException as error:
-            self.failed_s, self._is_throttled = time.monotonic(), isinstance(error, Throttled)
+            self.failed_s, self._is_throttled = time.monotonic(), _may_be_limit(error)
             # This disconnects also after a signal, because the next request would read this request's response.
             self.failover.on_failure(error, was_connected=opened is not None)
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
@@ -443,6 +445,11 @@ class HttpClient:
 
 _clients: Final = WeakKeyDictionary[HttpClient, None]()  # A WeakSet cannot be listed while another thread adds to it.
 system.register_at_fork(after_in_child=HttpClient.after_fork)
+
+
+def _may_be_limit(outcome: object) -> bool:
+    """Whether the request counts as throttled. A proxy at its connection limit may refuse a tunnel in any way."""
+    return isinstance(outcome, Throttled) or getattr(outcome, "code", "") == "proxy_failed"
 
 
 def is_allowed_url(url: str, *, allow_http: bool = False) -> bool:
