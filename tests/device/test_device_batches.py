@@ -28,6 +28,8 @@ from postseal.device import (
     sync,
 )
 from postseal.device.responses import LONGEST_PAUSE_S, Response
+from postseal.errors import OutboxFull
+from postseal.ingest import commit
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -580,6 +582,58 @@ def test_two_events_that_a_firewall_refuses_stop_no_others(plane: Plane, device:
 
     with through(device, plane, intercept), device.connected():
         until(lambda: list(plane.retained("sensor")) == [3, 4, 5])
+
+
+@pytest.mark.parametrize(
+    ("good", "last_key", "window"),
+    [(5, None, 1_024), (1_100, None, 1_024), (1_100, "smallest", 1_024), (300, None, 100)],
+    ids=["few", "backlog", "probe beyond the window", "small window"],
+)
+def test_events_pass_a_long_series_that_a_firewall_refuses(
+    plane: Plane,
+    home: Path,
+    opened: Opened,
+    monkeypatch: pytest.MonkeyPatch,
+    good: int,
+    last_key: str | None,
+    window: int,
+):
+    """Regression: each attempt probed only the next event of the series."""
+    decide = commit.decide
+    monkeypatch.setattr(commit, "decide", lambda cursor, **facts: decide(cursor, **facts | {"window": window}))
+    device = opened(home)
+    device.send_all([*[Event("heartbeat", beat(7))] * 40, *[Event("heartbeat", beat(10))] * (good - 1)])
+    send(device, 10, idempotency_key=last_key)
+
+    def intercept(body: bytes) -> bytes | None:
+        is_refused = any(b'"uptimeMs":7}' in unwrap(line).payload for line in body.split())
+        return answer("403 Forbidden", PAGE) if is_refused else None
+
+    with through(device, plane, intercept):
+        sync_repeatedly(opened(home), 1)
+        sync_repeatedly(opened(home), 1 if window > batches.PROBE_WINDOW else 5)
+    assert len(plane.retained("sensor")) >= min(good, (window - 40) // 4 if window < 1_024 else 960)
+
+
+def test_an_unwritable_outbox_skips_no_backlog_after_an_outage(plane: Plane, device: Device):
+    """Its upload continues after the last event that arrived, so the newest event must not be the probe."""
+    send(device, *range(1, 10))
+    syncer, losses = device._workers.syncer, [b""] * 3
+    [(project, _)] = syncer._streams()
+    project.batcher._max_bytes = 1
+    with through(device, plane, lambda _: losses.pop() if losses else None):
+        syncer._send_unrecorded(OutboxFull("the disk is full"), 600, threading.Event())
+    assert plane.retained("sensor").keys() >= {*range(4, 10)}
+
+
+def test_the_message_names_the_first_of_several_oversized_events(plane: Plane, device: Device):
+    device.send_all([Event("acme.note", {"text": "x" * 2_000})] * 4)
+    with through(device, plane, refusing(2_000, answer("413 X", PAGE))) as sizes:
+        for _ in range(2):
+            sync_repeatedly(device, 1)
+            [condition] = device.status().conditions
+            assert condition.text.startswith("sending: event 1 of apollo: a proxy refuses")
+            assert f"the event has {sizes[-1]:,} bytes" in condition.text
 
 
 def test_a_steady_flow_holds_up_nothing(plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):

@@ -104,6 +104,8 @@ class Batcher:
     A batch that times out or is lost repeatedly is resent in smaller parts. If a single event is lost, the smallest
     other event is sent as a probe. If the probe arrives, the first event is paused with backoff and others continue.
     Otherwise no further event is paused, because the cause may be an outage.
+    A filter may also refuse a long series of events, so each lost probe reverses the direction. In reverse, the newest
+    small events within the service's window go first, as probes and while an event is paused.
     A large event cannot be split, so it gets more time after a timeout. The events that are pending then go first.
 
     A short-lived process has time for only a few timeouts, so the outbox remembers the `stuck` events: events that
@@ -119,11 +121,13 @@ class Batcher:
         self.stuck: dict[int, int] = {}  # By event number, the losses that count towards MIN_LOSSES so far.
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
+        self.reversed: list[int] = []  # The numbers of the events that may go in reverse, newest first.
         self.had_more_time = False  # Whether the last lost request had extra time, from `upload_s` or for its progress.
         self._outbox = outbox
         self._tried_probes = set[int]()  # The first lost probe of each process, by event number.
         self._stored: dict[int, int] = {}  # The outbox's copy of `stuck` and `_tried_probes`.
         self._lost_probes = 0
+        self._window = PROBE_WINDOW  # An estimate of the service's window, which is slightly larger by default.
         self._attempt = -1  # The number of the current attempt, from 0.
         self._has_delivered = False  # Whether a batch has arrived since an event was last paused.
         self._repeats = 0  # Since the last batch that arrived.
@@ -152,6 +156,8 @@ class Batcher:
         self._stored = {number: losses for number, _, _, losses in rows}
         self.stuck = {number: losses for number, losses in self._stored.items() if losses != TRIED_PROBE}
         self._tried_probes = self._stored.keys() - self.stuck.keys()
+        if not self._attempt and len(self._tried_probes) % 2:  # Short-lived processes alternate too.
+            self._reverse()
         for number, sequence, size_bytes, _ in (row for row in rows if row[0] in self.stuck):
             problem = f"event {sequence} of {self.project}: an earlier attempt to send it failed"
             advice = f"{RETRIES} check this machine's network.{self._advise_on_size(size_bytes, is_slow=True)}"
@@ -165,9 +171,13 @@ class Batcher:
 
     def next(self, after: int = 0) -> list[PendingEvent]:
         """Return the next batch of events above sequence `after`."""
-        limit = (PROBE_WINDOW if self.is_probing else BATCH_EVENTS) + len(self.paused)
+        limit = (PROBE_WINDOW if self.is_probing or self.reversed else BATCH_EVENTS) + len(self.paused)
         sizes = self._outbox.pending_sizes(self.project, limit, after)
         self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Drop settled events.
+        failed = {*self._losses, *self._tried_probes, *self.paused}
+        self.reversed = [number for number in self.reversed if number in sizes and number not in failed]
+        if self.reversed and (self.is_probing or self.paused):
+            return self._load_batch(self.reversed[:1] if self.is_probing else self.reversed, sizes)
         if self.beyond_window and self.paused and not self.is_probing:
             # The whole stream waits for these events. They take turns, so that their times until a rejection overlap.
             return self._outbox.load([[*self.paused][self._attempt % len(self.paused)]])
@@ -191,13 +201,30 @@ class Batcher:
         due = self._defer_slow(due, slow)
         if due and due[0] in self.paused:
             return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
+        return self._load_batch(due, sizes)
+
+    def _load_batch(self, due: list[int], sizes: dict[int, int]) -> list[PendingEvent]:
+        """Return the first of these events that fit into a batch, in the order of their sequences."""
         batch, size_bytes = list[int](), 0
         for number in due[:BATCH_EVENTS]:
             size_bytes += sizes[number] + 1
             if batch and (size_bytes > self._max_bytes or number in self.paused):
                 break
             batch.append(number)
-        return self._outbox.load(batch)
+        return sorted(self._outbox.load(batch), key=lambda event: event.sequence)
+
+    def _reverse(self) -> None:
+        sizes = self._outbox.pending_sizes(self.project, self._window)
+        beyond = self._outbox.pending_sizes(self.project, self._window, self.read_stream().contiguous + self._window)
+        self.reversed = [each for each in reversed(sizes) if each not in beyond and sizes[each] <= FIRST_BATCH_BYTES]
+
+    def on_beyond_window(self, events: Sequence[PendingEvent]) -> None:
+        """Record which events of the last batch were beyond the window. A probe may have skipped events within it."""
+        self.beyond_window = min(events, key=lambda event: len(event.envelope)).number if events else 0
+        if events and self.paused:
+            if (distance := events[0].sequence - self.read_stream().contiguous) <= self._window:
+                self._window = max(distance // 2, 1)
+            self._reverse()
 
     def _defer_slow(self, due: list[int], slow: list[int]) -> list[int]:
         """Send the current backlog before the `slow` events. Newer events wait, or the slow ones might never go."""
@@ -288,20 +315,28 @@ class Batcher:
             self._worked_bytes = 0
 
     def _suspect(self, event: PendingEvent, elapsed_s: float, error: RequestLost) -> None:
-        if not isinstance(error, TooLarge):
+        if isinstance(error, TooLarge):
+            problem = f"{error.problem}, and the event has {len(event.envelope):,} bytes"
+            self.failure = error = TooLarge(problem, advice=error.advice, code=error.code)
+        else:
             advice = error.advice + self._advise_on_size(len(event.envelope), is_slow=elapsed_s >= FAST_BATCH_S)
             self.failure = error = RequestLost(error.problem, error.retry_after_s, advice, code=error.code)
         self._losses[event.number] += 1
+        problem = f"event {event.sequence} of {event.project}: {error.problem}"
+        named = RequestLost(problem, None, error.advice, code=error.code)
         if self.is_probing:
             self._threshold_bytes, self._ceiling_until_s = MAX_BATCH_BYTES, 0.0  # The size was not the cause.
             self.is_probing = False
             if not self._lost_probes:
                 self._tried_probes.add(event.number)
             self._lost_probes += 1
+            if self.reversed:
+                self.reversed = []
+            else:
+                self._reverse()
+            first = next((pause.error for pause in self.suspects.values()), named)  # Unlike the probe, it is constant.
             self.suspects = {number: self.paused[number] for number in self.suspects if number in self.paused}
-            raise error
-        problem = f"event {event.sequence} of {event.project}: {error.problem}"
-        named = Unreachable(problem, None, error.advice, code=error.code)
+            raise first if isinstance(error, TooLarge) else error  # An outage is no fault of an event.
         if pause := self.paused.get(event.number):
             pause.error = named
         self.suspects[event.number], self.is_probing = Pause(named, Backoff()), True

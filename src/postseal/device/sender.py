@@ -333,6 +333,7 @@ class Sender:
         self.batcher.stuck = {}  # Stuck events go after the backlog, and `_unrecorded` would then skip them.
         while True:
             self.batcher.suspects, self.batcher.failure, self.unrecorded_error = {}, None, None
+            self.batcher.reversed = []  # `_unrecorded` would skip the older events.
             try:
                 return self._attempt_unrecorded(job)
             except DeviceError as error:
@@ -479,7 +480,7 @@ class Sender:
         verdicts, now_ms = result
         beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
         is_newly_full = bool(beyond) and not batcher.beyond_window
-        batcher.beyond_window = min(beyond, key=lambda event: len(event.envelope)).number if beyond else 0
+        batcher.on_beyond_window(beyond)
         refusals = [verdict.refusal() for verdict in verdicts]
         reasons = [None if refused is None else refused.reason for refused in refusals]
         contiguous, highest = max(each.contiguous_through for each in verdicts), max(each.highest for each in verdicts)
