@@ -16,6 +16,9 @@ def test_every_named_module_exists() -> None:
 
 def test_every_step_of_an_envelope_names_a_function() -> None:
     steps = re.findall(r"^\| `(\w+)/(\w+)\.py` \| `([\w.]+)`", PAGE, re.MULTILINE)
+    calls = re.findall(r"`([\w.]+)` in `(\w+)/(\w+)\.py`", PAGE)
     assert steps
+    assert calls
+    steps += [(package, module, function) for function, package, module in calls]
     for package, module, function in steps:
         assert callable(resolve_name(f"postseal.{package}.{module}:{function}"))
