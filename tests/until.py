@@ -1,6 +1,7 @@
 """Wait for another process or task, with a timeout."""
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable, Iterator
 from itertools import count
@@ -54,3 +55,12 @@ def waits_for_lock(access: Access) -> bool:
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
         ).fetchone()
     return row is not None and row[0] > 0
+
+
+def read_until_closed(listener: socket.socket) -> None:
+    """Accept a connection, and wait until the client has closed it."""
+    listener.settimeout(WAIT_LIMIT_S)
+    with listener.accept()[0] as connection:
+        connection.settimeout(WAIT_LIMIT_S)
+        while connection.recv(1024):
+            pass

@@ -29,7 +29,7 @@ from postseal.database.pool import Connection, Database, Part, Shares, connect
 from postseal.errors import Unavailable
 from postseal.registry.authentication import TokenVerifier
 from postseal.wire.identity import generate_credential
-from until import until, until_async
+from until import read_until_closed, until, until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -608,3 +608,11 @@ async def test_the_log_keeps_the_cause_of_a_failure(single: Database) -> None:
     assert (lost["kind"], bool(lost["why"])) == ("step", True)
     assert "database_failed" in unavailable["why"]
     assert (divided["sqlstate"], divided["why"]) == ("22012", None)
+
+
+async def test_a_login_that_times_out_closes_its_socket():
+    """Regression: the socket stayed open until a garbage collection, and the server kept a connection slot for it."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        with pytest.raises(session.NotConnected, match="timeout") as _kept:
+            await session.Session.connect(f"host=127.0.0.1 port={silent.getsockname()[1]} connect_timeout=2")
+        read_until_closed(silent)

@@ -2,6 +2,8 @@
 
 import asyncio
 import gc
+import select
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -18,7 +20,7 @@ from postseal.recovery import watchdog
 from postseal.recovery.backup import back_up
 from postseal.recovery.cells import open_cell
 from postseal.recovery.verify import verify
-from until import WAIT_LIMIT_S, until, until_async
+from until import WAIT_LIMIT_S, read_until_closed, until, until_async
 
 
 async def read_queue(access: Access) -> None:
@@ -124,3 +126,15 @@ async def test_a_slow_commit_is_reported_and_goes_on(access: Access, monkeypatch
         await inserting
         owner.execute("DROP TABLE slow")
     assert [entry["event"] for entry in logged] == ["commit_waiting"]
+
+
+@pytest.mark.anyio
+async def test_a_cancelled_probe_closes_its_socket(monkeypatch: pytest.MonkeyPatch):
+    """Regression: the unfinished login blocked DROP DATABASE on the whole server for a minute."""
+    monkeypatch.setattr(watchdog, "PROBE_EVERY_S", 0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        probing = asyncio.create_task(watchdog._wait_for_silence(f"host=127.0.0.1 port={silent.getsockname()[1]}"))
+        await until_async(lambda: bool(select.select([silent], [], [], 0)[0]))
+        probing.cancel()
+        await asyncio.wait([probing])
+        read_until_closed(silent)

@@ -8,8 +8,9 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+import traceback
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, ClassVar, Final, LiteralString, NamedTuple, Self, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
@@ -125,6 +126,20 @@ def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str
         f"`ALTER ROLE {parameters.get('user')} VALID UNTIL 'infinity'`. "
         "Otherwise copy the current roles file here, or run `postseal migrate --new-passwords`"
     )
+
+
+@contextmanager
+def closing_failed_login() -> Generator[None]:
+    """Close the socket of a login that is cancelled or times out in the block.
+
+    psycopg leaves that to the garbage collector. The server would keep the login for up to a minute, in which it uses
+    a connection slot and blocks DROP DATABASE. Only the traceback's frames refer to the socket.
+    """
+    try:
+        yield
+    except BaseException as error:
+        traceback.clear_frames(error.__traceback__)
+        raise
 
 
 def require_target(conninfo: str, info: psycopg.ConnectionInfo, set_up: TupleRow) -> None:
@@ -308,7 +323,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     @asynccontextmanager
     async def _opened(cls, endpoint: Endpoint, conninfo: str) -> AsyncGenerator[Self]:
         """Open a connection that does no work, and does not change which host is tried first."""
-        connection = await super().connect(_conninfo_of(endpoint, conninfo), autocommit=True)
+        with closing_failed_login():
+            connection = await super().connect(_conninfo_of(endpoint, conninfo), autocommit=True)
         try:
             yield connection
         finally:
@@ -359,7 +375,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
 
     @classmethod
     async def _connect_endpoint(cls, endpoint: Endpoint, conninfo: str, options: dict[str, Any]) -> Self:
-        connection = await super().connect(_conninfo_of(endpoint, conninfo), **options)
+        with closing_failed_login():
+            connection = await super().connect(_conninfo_of(endpoint, conninfo), **options)
         try:
             arrays.register(connection)
             await connection._set_up(conninfo)  # noqa: SLF001 - the same class

@@ -19,6 +19,7 @@ from psycopg.conninfo import make_conninfo
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import FROZEN_AFTER_S
+from postseal.database.session import closing_failed_login
 from postseal.database.transaction import Connection
 from postseal.errors import PostsealError
 from postseal.process import exit_if_signalled
@@ -119,10 +120,7 @@ async def watched(connection: Connection, conninfo: str) -> AsyncGenerator[Conne
 
 
 def _guard(conninfo: str, pid: int, stop: threading.Event) -> None:
-    """Keep GUARD running on a second connection until `stop` is set. The command also works without that connection.
-
-    This does not use asyncio, because a cancelled login would stay open and block DROP DATABASE for a minute.
-    """
+    """Keep GUARD running on a second connection until `stop` is set. The command also works without that connection."""
     statement = sql.SQL(GUARD).format(pid=pid, after_s=FROZEN_AFTER_S, every_s=GUARD_EVERY_S)
     while not stop.is_set():
         with suppress(psycopg.Error, OSError), closing(psycopg.connect(conninfo, autocommit=True)) as connection:
@@ -142,7 +140,7 @@ async def _wait_for_silence(conninfo: str) -> None:
         while task and not task.cancelling():  # Connecting can lose a cancellation before Python 3.12.
             await asyncio.sleep(PROBE_EVERY_S)
             async with asyncio.timeout(SILENT_S):
-                with suppress(psycopg.Error, OSError):
+                with suppress(psycopg.Error, OSError), closing_failed_login():
                     await (await psycopg.AsyncConnection.connect(conninfo)).close()
 
 
