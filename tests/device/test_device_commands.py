@@ -645,7 +645,8 @@ def test_command_replaced_in_flight_may_finish_but_is_not_retried(
             assert state == "succeeded"
 
     send(commands, replace_key="config")
-    if device.receive(handle).deferred:
+    device.receive(handle)
+    if states(plane)[-1] == "pending":
         device.receive(handle, wait_s=30)
     assert states(plane) == [state, "succeeded"]
 

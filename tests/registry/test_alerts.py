@@ -404,6 +404,7 @@ async def test_logging_a_change_waits_for_the_tenants_turn(watched: Watched, mon
 async def test_a_busy_tenant_logs_and_pushes_without_a_turn(watched: Watched, monkeypatch: pytest.MonkeyPatch):
     """Two tenants that paused during their turns delayed the alerts of all others."""
     monkeypatch.setattr(alerts, "CONCURRENT_TURNS", 1)
+    monkeypatch.setattr(alerts, "HEAD_START_S", 600)  # The search for the next tenant takes a turn too.
     new_destination(watched.access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
     monkeypatch.setattr("postseal.registry.operation.ROWS_PER_STEP", 1)
