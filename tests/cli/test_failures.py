@@ -334,3 +334,20 @@ def test_an_empty_option_names_neither_the_working_directory_nor_every_address(c
     ran = cli(*command.split(), "")
     assert ran.code == 2
     assert f"'{command.rsplit(maxsplit=1)[-1]}': The value is empty" in ran.err
+
+
+@pytest.mark.parametrize("embedded", ["--config", "--to"])
+def test_a_move_does_not_silently_lose_libpq_variables(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, embedded: str
+) -> None:
+    """Opening the embedded cell removes them, so the external cell was reached without its TLS mode."""
+    monkeypatch.setenv("PGSSLMODE", "verify-full")
+    monkeypatch.setenv("PGPASSWORD", CANARY)
+    monkeypatch.delenv("POSTSEAL_DATABASE_URL", raising=False)
+    files = {option: tmp_path / option for option in ("--config", "--to")}
+    for option, file in files.items():
+        url = "" if option == embedded else 'database_url = "postgresql://127.0.0.1:1/d"'
+        file.write_text(f'data_dir = "{tmp_path}/data"\n{url}')
+    why = cli("tenant", "move", "acme", "--config", files["--config"], "--to", files["--to"]).why
+    assert "PGPASSWORD, PGSSLMODE" in why
+    assert CANARY not in why

@@ -9,7 +9,6 @@ import psycopg
 import pytest
 import structlog
 from holders import own_folder
-from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from fleet import as_owner
@@ -24,10 +23,13 @@ from postseal.registry.signing_keys import folder_of
 from postseal.settings import PATHS, Settings, load_settings
 
 LOG = structlog.wrap_logger(structlog.ReturnLogger())
-OF_ANOTHER_SERVER = {option.envvar.decode(): "other" for option in pq.Conninfo.get_defaults() if option.envvar} | {
-    "PGCONNECT_TIMEOUT": "10",
-    "PGMINPROTOCOLVERSION": "3.0",
-    "PGMAXPROTOCOLVERSION": "latest",
+OF_ANOTHER_SERVER = {
+    "PGPASSWORD": "made-up-secret",
+    "PGHOSTADDR": "127.0.0.1",
+    "PGSERVICE": "nowhere",
+    "PGOPTIONS": "-c search_path=nowhere",
+    "PGCHANNELBINDING": "require",
+    "PGTZ": "Nowhere/At_All",
 }
 
 
@@ -56,21 +58,16 @@ def test_tilde_is_expanded_in_the_data_directory(settings: Settings, folder: Pat
     assert found == (home, home / "signing", home / "deployment.key")
 
 
-@pytest.mark.parametrize("omitted", ["PGSERVICE", "PGHOSTADDR"])
-def test_the_embedded_database_ignores_libpq_variables_and_keeps_them(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, omitted: str
-):
-    """`tenant move` also connects to an external database, whose TLS mode and password they may hold."""
-    (services := tmp_path / "services").write_text("[other]\nhostaddr=127.0.0.1\nrequirepeer=no-such-user\n")
-    monkeypatch.setenv("PGSERVICEFILE", str(services))
-    variables = {name: value for name, value in OF_ANOTHER_SERVER.items() if name != omitted}
-    for name, value in variables.items():
+def test_the_embedded_database_ignores_libpq_variables(settings: Settings, monkeypatch: pytest.MonkeyPatch):
+    """Covers the owner and the service roles. Variables with similar names are preserved."""
+    for name, value in (OF_ANOTHER_SERVER | {"PGP_KEY": "kept"}).items():
         monkeypatch.setenv(name, value)
     with open_access(settings, log=LOG) as access:
         access.check()
         with psycopg.connect(access.owner) as owner:
             assert owner.execute("SHOW search_path").fetchone() == ('"$user", public',)
-        assert {name: os.getenv(name) for name in variables} == variables
+    assert not OF_ANOTHER_SERVER.keys() & os.environ.keys()
+    assert os.environ["PGP_KEY"] == "kept"
 
 
 def test_the_embedded_database_recreates_a_lost_roles_file(settings: Settings):

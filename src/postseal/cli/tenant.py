@@ -13,7 +13,8 @@ from typer import BadParameter, Option, Typer
 from postseal.cli.command import Session, TenantName, command
 from postseal.cli.output import confirm, say
 from postseal.database.access import Access
-from postseal.errors import Unavailable
+from postseal.database.embedded import find_libpq_variables
+from postseal.errors import StartupError, Unavailable
 from postseal.process import explaining_interruption, run_until_signal
 from postseal.settings import Settings, load_settings
 
@@ -87,11 +88,18 @@ def move_tenant(
             "Only the target can confirm that it does not serve the tenant. Name it with --to. If it is down, and this "
             "cell has had no failover or restore since the move began, use --force."
         )
+    settings = load_settings({}, to) if to else None  # The environment describes the source.
+    # Opening an embedded database removes libpq's variables. The external cell would lose its password or TLS mode.
+    is_mixed = settings and (settings.database_url is None) != (session.settings.database_url is None)
+    if is_mixed and (names := ", ".join(find_libpq_variables())):
+        raise StartupError(
+            f"A move from or to an embedded database cannot use {names}. Unset each variable, "
+            "and put the values that the external database needs into its database_url."
+        )
     with explaining_interruption(lambda: say(MOVE_INTERRUPTED)), session.access(as_owner=True) as here:
-        if to is None:
+        if settings is None:
             cell = _run_move(resume_here(here))
         else:
-            settings = load_settings({}, to)  # The environment describes the source.
             with Session(settings, session.as_json).access(as_owner=True) as there:
                 cell = _run_move(run(here, there, settings))
     session.print({"tenant": tenant, "cell": cell})

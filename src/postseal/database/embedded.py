@@ -63,11 +63,6 @@ MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
 FIND_DATABASE = "SELECT FROM pg_database WHERE datname = 'postseal'"
-NOT_EMPTY = {"require_auth": "scram-sha-256", "sslcertmode": "allow"}  # libpq reports no default for these
-NOT_OVERRIDDEN = {
-    *("service", "min_protocol_version", "max_protocol_version"),  # libpq refuses an empty value
-    *("application_name", "connect_timeout", "target_session_attrs"),  # we have our own defaults
-}
 
 BUFFERS_VARIABLE = "POSTSEAL_PG_BUFFERS_MB"
 FOLDER_VARIABLE = "POSTSEAL_PG_BIN"
@@ -110,8 +105,9 @@ class Home:
         self.run = root / "run"  # the socket's directory
         self.passfile = root / "pgpass"
         self.log_file = root / "log" / "postgres.log"
-        own = {"host": str(self.run), "port": str(PORT), "user": "postgres", "dbname": "postseal"}
-        self.dsn = make_conninfo("", **_override_environment() | own | {"passfile": str(self.passfile)})
+        self.dsn = make_conninfo(
+            host=str(self.run), port=PORT, user="postgres", dbname="postseal", passfile=str(self.passfile)
+        )
 
     def has_database(self) -> bool:
         """Return whether a database exists here, or a process has begun to create it."""
@@ -131,16 +127,6 @@ class Home:
             yield descriptor
         finally:
             os.close(descriptor)
-
-
-def _override_environment() -> dict[str, str]:
-    """Return libpq's built-in default for each parameter that a variable such as PGPASSWORD, or a service file, sets.
-
-    These describe another server. They must stay in the environment, because this process may also connect there.
-    """
-    changed = (option for option in pq.Conninfo.get_defaults() if option.envvar and option.val != option.compiled)
-    defaults = {option.keyword.decode(): (option.compiled or b"").decode() for option in changed}
-    return {name: NOT_EMPTY.get(name, value) for name, value in defaults.items() if name not in NOT_OVERRIDDEN}
 
 
 def try_lock(descriptor: int, mode: int = fcntl.LOCK_EX) -> bool:
@@ -542,11 +528,21 @@ class EmbeddedServer:
         return is_stopped
 
 
+def find_libpq_variables() -> list[str]:
+    """Return the names of the environment variables that set a connection parameter."""
+    return sorted(
+        os.environ.keys() & {option.envvar.decode() for option in pq.Conninfo.get_defaults() if option.envvar}
+    )
+
+
 def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
     """Join the server in `folder`, or start it, and wait until it accepts connections.
 
-    Raises StartupError, after stopping the server if it is unused.
+    Removes libpq's variables, such as PGPASSWORD, from this process's environment. They describe another server, and
+    a connection string cannot override all of them. Raises StartupError, after stopping the server if it is unused.
     """
+    for name in (*find_libpq_variables(), "PGTZ", "PGDATESTYLE", "PGGEQO"):
+        os.environ.pop(name, None)
     try:
         home = open_home(folder)
         with ExitStack() as undo:
@@ -565,7 +561,7 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
 
 
 def _connect(home: Home) -> psycopg.Connection:
-    return psycopg.connect(home.dsn, dbname="postgres", connect_timeout=10, target_session_attrs="any", autocommit=True)
+    return psycopg.connect(home.dsn, dbname="postgres", connect_timeout=10, autocommit=True)
 
 
 def _is_ready(home: Home) -> bool:

@@ -484,7 +484,7 @@ def _hosts(conninfo: str) -> list[Endpoint]:
     """List the servers named in the connection string or the environment."""
     parameters = conninfo_to_dict(conninfo)
     hosts, ports, addresses = (
-        str(parameters.get(name, os.environ.get(variable, ""))).split(",")
+        str(parameters.get(name) or os.environ.get(variable, "")).split(",")
         for name, variable in (("host", "PGHOST"), ("port", "PGPORT"), ("hostaddr", "PGHOSTADDR"))
     )
     count = max(len(hosts), len(addresses))
