@@ -7,6 +7,7 @@ No message contains a credential, code, key, signature or payload.
 import math
 import re
 from enum import StrEnum
+from numbers import Real
 from types import UnionType
 from typing import Final
 
@@ -275,7 +276,7 @@ def require_type(expected: type | UnionType, description: str, **arguments: obje
 def require_seconds(**arguments: object) -> None:
     """Raise ValueError for an argument that is not a number. A deadline of NaN would never pass."""
     for name, value in arguments.items():
-        if not isinstance(value, int | float) or math.isnan(value):
+        if not isinstance(value, Real) or math.isnan(value):
             raise ValueError(f"{name} must be a number of seconds, not {value!r}.")
 
 

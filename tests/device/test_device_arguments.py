@@ -2,12 +2,14 @@
 
 import math
 from collections.abc import Callable
+from fractions import Fraction
 from typing import Any
 
 import pytest
 from plane import beat
 
-from postseal.device import Device, EventInvalid
+from postseal.cli import own_device
+from postseal.device import Device, EventInvalid, HomeUnusable
 
 
 @pytest.mark.parametrize("argument", ["kind", "data", "idempotency_key", "project"])
@@ -37,3 +39,24 @@ def test_other_arguments_with_a_wrong_type_are_named(device: Any):
             call()
     with pytest.raises(EventInvalid, match="Event objects"):
         device.send_all([("heartbeat", beat(1))])
+
+
+def test_a_number_of_another_class_is_accepted(device: Device):
+    """NumPy's numbers are registered as `numbers.Real` too, and most are neither `int` nor `float`."""
+    number: Any = Fraction(5)
+    with Device(device._home.root, max_pending=number) as other:
+        other.send("heartbeat", beat(1))
+        assert other.sync(retry_for_s=number).pending == 0
+
+
+def test_an_empty_home_is_not_the_working_directory(
+    device: Device, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    monkeypatch.chdir(device._home.root)
+    for open_home in (Device, Device.inspect):
+        with pytest.raises(HomeUnusable, match="path is empty"):
+            open_home("")
+    monkeypatch.setattr(own_device, "_configure_log", print)
+    with pytest.raises(SystemExit):
+        own_device.run(["status", "--home", ""])
+    assert "path is empty" in capsys.readouterr().err

@@ -3,11 +3,15 @@
 import asyncio
 import itertools
 import logging
+import math
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import datetime, timedelta, tzinfo
+from decimal import Decimal
+from enum import IntEnum
+from fractions import Fraction
 from typing import Any
 from uuid import uuid4
 
@@ -372,6 +376,24 @@ def test_an_argument_of_a_wrong_type_is_named_before_any_request(argument: str, 
     feed = Feed("http://127.0.0.1:1", "credential", project="apollo", subscription="billing", retry_for_s=0)
     with commands, closing(feed), pytest.raises(ValueError, match=f"{argument} must be"):
         call(commands, feed)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda commands, _: commands.send("a", "valve.set", expires_in=Decimal("1.5")),  # psycopg's `numeric`
+        lambda commands, _: commands.send("a", "valve.set", [("open", True)]),  # A pydantic model iterates like this.
+        lambda commands, _: commands.status("id", wait_s=Fraction(1)),  # Like NumPy's numbers, neither int nor float.
+        lambda _, feed: next(feed().batches(math.inf)),
+        lambda _, feed: next(iter(feed(allow_http=1))),
+        lambda _, feed: next(iter(feed(allow_http=None))),
+        lambda _, feed: next(iter(feed(partition=list(IntEnum("Part", "ONE TWO"))))),
+    ],
+)
+def test_a_usable_argument_of_another_type_is_accepted(call: Callable[[Any, Any], object]):
+    arguments: Any = {"url": "http://127.0.0.1:1", "credential": "credential", "project": "apollo", "retry_for_s": 0}
+    with ExitStack() as stack, pytest.raises(Unavailable):
+        call(stack.enter_context(Commands(**arguments)), lambda **more: stack.enter_context(Feed(**arguments, **more)))
 
 
 def test_a_command_is_encoded_once():

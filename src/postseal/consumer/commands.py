@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial, wraps
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
+from typing import Any, Concatenate, Final, ParamSpec, Self, SupportsFloat, TypedDict, TypeVar, Unpack
 from uuid import UUID, uuid4
 
 from msgspec import Raw, Struct, to_builtins
@@ -270,11 +270,13 @@ class Commands:
         replace_key: str | None = None,
         idempotency_key: str | None = None,
     ) -> T:
-        require_type(Mapping | None, "a dict", data=data)
         require_type(str | None, "a string", idempotency_key=idempotency_key)
-        document = members | {"data": dict(data or {})}
+        try:
+            document = members | {"data": dict(data or {})}
+        except (TypeError, ValueError):
+            raise ValueError(f"data must be a dict, not {type(data).__name__}.") from None
         if expires_in is not None:
-            require_seconds(expires_in=expires_in)
+            require_type(SupportsFloat, "a number of seconds", expires_in=expires_in)
             document["expiresInS"] = math.ceil(expires_in)
         if replace_key is not None:
             document["replaceKey"] = replace_key

@@ -9,9 +9,10 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing
 from functools import partial
+from numbers import Integral, Real
 from typing import Final, Literal, Self, cast
 from uuid import uuid4
 
@@ -97,11 +98,14 @@ class _Reader:
         require_type(str, "a string", project=project)
         require_type(str | None, "a string", subscription=subscription, check=check, device=device, kind=kind)
         if after != "now":
-            require_type(int, 'a position or "now"', after=after)
+            require_type(Integral, 'a position or "now"', after=after)
         if not callable(on_missing):
             raise ValueError("on_missing must be a function.")  # noqa: TRY004 - like the other arguments
-        if not (isinstance(cast("object", partition), Sequence) and list(map(type, partition)) == [int, int]):
-            raise ValueError("partition must be a pair of whole numbers, such as (1, 4).")
+        match cast("object", partition):
+            case (Integral(), Integral()):
+                pass
+            case _:
+                raise ValueError("partition must be a pair of whole numbers, such as (1, 4).")
         require_names(subscription=subscription, device=device)
         if not 1 <= partition[0] <= partition[1]:
             raise ValueError("Partitions count from 1. Pass partition=(i, n) with 1 <= i <= n.")
@@ -175,7 +179,7 @@ class _Reader:
 
     def _take(self, limit: int) -> list[Event]:
         """Take buffered events up to the next missing item. An empty list means: call `_exchange` first."""
-        require_type(int, "a whole number", limit=limit)
+        require_type(Real, "a number", limit=limit)
         if limit < 1:
             raise ValueError("A batch cannot be empty. Pass a limit of at least 1.")
         if self._reader_pid and self._reader_pid != os.getpid():  # Both processes would handle each event.

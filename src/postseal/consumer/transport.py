@@ -104,7 +104,7 @@ class Transport:
         allow_http: bool,
     ) -> None:
         require_type(str, "a string", url=url, credential=credential)
-        require_type(bool, "True or False", allow_http=allow_http)
+        require_type(int | None, "True or False", allow_http=allow_http)  # The text "false" would allow it.
         require_seconds(retry_for_s=retry_for_s)
         if not is_allowed_url(url, allow_http=allow_http):
             raise ValueError("Use an https:// URL without a login. For http:// beyond localhost, pass allow_http=True.")

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, fields
 from functools import partial
+from numbers import Real
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar, cast
 from weakref import finalize
@@ -88,7 +89,7 @@ class Device:
 
         With a URL in `nats` or POSTSEAL_DEVICE_NATS, events go through that broker. An unusable URL raises DeviceError.
         """
-        require_type(int | float, "a number", max_pending=max_pending)
+        require_type(Real, "a number", max_pending=max_pending)
         require_type(str | None, "a URL", nats=nats)
         self._home = Home(home)
         if self._home.is_new():

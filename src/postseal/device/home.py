@@ -203,6 +203,8 @@ class Home:
     """The private directory of one device. It may not exist yet."""
 
     def __init__(self, folder: Path | str | None = None, environment: Mapping[str, str] = os.environ) -> None:
+        if folder == "":  # An unset variable must not select the working directory.
+            raise HomeUnusable("the home's path is empty", "Name a folder, or omit the path to use the default home.")
         if folder is None:
             folder = environment.get(HOME_VARIABLE) or system.state_folder(environment) / "postseal" / "device"
         try:
