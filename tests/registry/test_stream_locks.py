@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 from effects import execute, trail
 
-from fleet import Device, as_owner, enrol, locked_stream
+from fleet import Device, as_owner, enrol, issue, locked_stream
 from postseal.database.access import Access
 from postseal.delivery.retirement import retire_device
 from postseal.errors import AdminError, Outcome, Reason
+from postseal.feed.subscriptions import NewSubscription, create_subscription
 from postseal.registry import keys
 from postseal.registry.devices import DeviceName
 from postseal.registry.keys import KeyName, KeysQuery
@@ -68,6 +69,30 @@ async def test_a_change_locks_all_streams_in_order_and_takes_effect_immediately(
         assert (await service.inbox.receive(device.inbound(device.envelope(2)))).reason is reason
         assert (await service.inbox.receive(device.inbound(body))).outcome is Outcome.DUPLICATE
     assert execute(access, "SELECT DISTINCT retired FROM streams") == [(change is retire_device,)]
+
+
+@pytest.mark.parametrize(
+    ("change", "arguments"),
+    [
+        (retire_device, DeviceName("d1")),
+        (raise_floor, NewFloor("apollo", "d1", floor=2, reason="lost")),
+        (create_subscription, NewSubscription("apollo", "billing")),
+    ],
+)
+async def test_an_operation_that_waits_for_its_credential_does_not_block_ingest(
+    operator: Operator, access: Access, change: Callable[..., Any], arguments: object
+) -> None:
+    """Regression: the operation held the feed's lock until another call with the same credential had committed."""
+    set_cursor(access, enrol(access, "d1"), contiguous=1, highest=4, above=0b100)
+    execute(access, "INSERT INTO feeds (tenant, project, head) VALUES ('acme', 'apollo', 0)")
+    operator.credential_id = str(issue(access, "acme", None, ["apollo"], "operator").credential_id)
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("SELECT FROM credentials FOR NO KEY UPDATE")
+        changing = asyncio.create_task(change(operator, arguments))
+        await until_async(lambda: waits_for_lock(access))
+        free_feeds = execute(access, "SELECT project FROM feeds FOR NO KEY UPDATE SKIP LOCKED")
+    await changing
+    assert free_feeds == [("apollo",)]
 
 
 async def test_key_state_transitions_are_one_way(operator: Operator, access: Access) -> None:

@@ -13,11 +13,10 @@ from uuid import uuid4
 import pytest
 from feed_project import TASK, Project, summarise
 from served import Site, running_site
-from wire import Answer, get, post_batch
+from wire import get, post_batch
 
 from fleet import as_owner, enrol, payload_of
 from postseal.database import arrays
-from postseal.database.pool import Connection, Database, Part
 from postseal.delivery.sweep import composed_sweep
 from postseal.feed import polls, subscriptions
 from postseal.feed.events import CLOUDEVENTS, FeedPage, FeedReader
@@ -28,7 +27,7 @@ from postseal.registry import feed
 from postseal.registry.authentication import CALLS, Authenticator
 from postseal.settings import Settings
 from postseal.wire.envelope import unwrap
-from until import until, until_async, waits_for_lock
+from until import until, waits_for_lock
 
 
 @pytest.fixture
@@ -302,20 +301,3 @@ def test_invalid_requests_are_refused(project: Project, monkeypatch: pytest.Monk
     assert project.get("events?after=1").reason == project.call(**{"from": 1}).reason == "position_lost"
     monkeypatch.setattr(subscriptions, "MAX_SUBSCRIPTIONS", 1)
     assert [project.call(name=name).status for name in ("one", "two", "one")] == [201, 409, 200]
-
-
-@pytest.mark.anyio
-async def test_concurrent_creations_respect_the_limit(project: Project, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(subscriptions, "MAX_SUBSCRIPTIONS", 1)
-    access, key = project.site.access, feed.FeedKey(project.a.tenant, "apollo")
-
-    async def create_both(connection: Connection) -> asyncio.Task[Answer]:
-        await subscriptions.ensure(connection, key, "one", subscriptions.SubscriptionSettings(), account="ada")
-        second = asyncio.create_task(asyncio.to_thread(project.call, name="two"))
-        await until_async(lambda: second.done() or waits_for_lock(access))
-        return second
-
-    async with Database(access.of(Part.ADMIN), prepare=False) as database:
-        second = await database.transact(create_both, tenant=key.tenant)
-    assert (await second).reason == "conflict"
-    assert project.get("events").document == {"items": [], "next": 0, "check": "", "head": 0}

@@ -84,6 +84,7 @@ async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_
             await operator.execute(DISABLE_DESTINATION, stream=destination.stream)
             await operator.audit("destination.disable", destination.project, destination=device, reason="retired")
         waiting = [each for stream in streams for each in stream.feed_ranges(stream.cursor.highest)]
+        await operator.lock_credential()
         await feed.append(operator.connection, waiting)
     return is_active, destinations
 

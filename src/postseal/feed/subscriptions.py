@@ -31,7 +31,8 @@ from postseal.registry.operation import (
     record_event,
 )
 
-MAX_SUBSCRIPTIONS = 100  # per project
+MAX_SUBSCRIPTIONS = 100
+"""Per project, and approximate. An exact limit needs the feed's lock, for which ingest would wait."""
 ADMIN_PATH: Final = "/v1/admin/projects/{project}/subscriptions"
 
 
@@ -121,11 +122,6 @@ WITH created AS (
 INSERT INTO subscription_cursors (tenant, project, subscription, partition)
 SELECT tenant, project, subscription, generate_series(1, partitions) FROM created
 """
-# This lock makes the count of subscriptions exact. It is an upsert, because a feed without events may have no row.
-LOCK_FEED: LiteralString = """
-INSERT INTO feeds (tenant, project, head) VALUES (%s, %s, 0)
-ON CONFLICT (tenant, project) DO UPDATE SET head = feeds.head
-"""
 # Replacing the token fences the current reader, whose next acknowledgement would otherwise undo the move.
 MOVE: LiteralString = """
 UPDATE subscription_cursors s
@@ -140,7 +136,6 @@ async def ensure(
     parameters = structs.asdict(settings) | feed._asdict() | {"subscription": name}
     is_new = bool((await connection.execute(INSERT, parameters)).rowcount)
     if is_new:
-        await connection.execute(LOCK_FEED, feed)
         existing = await connection.execute("SELECT FROM subscriptions WHERE tenant = %s AND project = %s", feed)
         if existing.rowcount > MAX_SUBSCRIPTIONS:
             raise Refused(Reason.CONFLICT, f"a project has at most {MAX_SUBSCRIPTIONS} subscriptions: delete one")

@@ -364,7 +364,7 @@ class Operator:
             began_s = time.monotonic()
             try:
                 result = await step(operator, *args, **kwargs)
-                await operator._lock_credential()  # noqa: SLF001 - a copy of self
+                await operator.lock_credential()
                 return result
             finally:
                 self.on_transaction(time.monotonic() - began_s)
@@ -377,7 +377,8 @@ class Operator:
         if self.credential_uuid:  # LOCK_CREDENTIAL checks only transactions that have a transaction id.
             await self.transact(lambda step: step.execute("SELECT pg_current_xact_id()"))
 
-    async def _lock_credential(self) -> None:
+    async def lock_credential(self) -> None:
+        """Lock and check the credential. Call this before appending to a feed, or ingest would share the wait."""
         if self.credential_uuid is None:
             return
         cursor = await self.connection.execute(LOCK_CREDENTIAL, (self.credential_uuid, self.tenant_filter))

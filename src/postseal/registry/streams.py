@@ -245,6 +245,7 @@ async def raise_floor(operator: Operator, request: NewFloor) -> StreamStatus:
     await operator.connection.execute(SET_CURSOR, (*position, operator.tenant, stream.key.stream))
     change = {"producer": request.producer, "from": old.floor, "to": new.floor}
     await operator.audit("stream.raise-floor", request.project, reason=request.reason, forced=request.force, **change)
+    await operator.lock_credential()
     await feed.append(operator.connection, stream.feed_ranges(new.contiguous))
     return replace(stream, cursor=new).status()
 
