@@ -111,6 +111,21 @@ def test_a_filter_costs_what_it_examines(project: Project, monkeypatch: pytest.M
     assert sum(charged) >= 10
 
 
+@pytest.mark.parametrize(("query", "status"), [("after=2&check=00", 409), ("after=0", 200)], ids=["lost", "trimmed"])
+def test_a_filter_is_charged_even_if_the_read_returns_no_event(
+    project: Project, monkeypatch: pytest.MonkeyPatch, query: str, status: int
+):
+    """Regression: a wrong check or a trimmed position made the scan of 5,000 ranges free."""
+    project.send(project.a, 1)
+    project.send(project.a, *range(2, 101))
+    project.sql("DELETE FROM payloads WHERE tenant = %s AND sequence = 1")
+    project.sql("DELETE FROM feed_ranges WHERE tenant = %s AND last_position = 1")
+    charged: list[int] = []
+    monkeypatch.setattr(Authenticator, "charge_caller", lambda _self, _caller, permits: charged.append(permits))
+    assert project.get(f"events?device=b&{query}").status == status
+    assert sum(charged) == 3
+
+
 def test_a_later_position_is_not_visible_before_an_earlier_one(project: Project, monkeypatch: pytest.MonkeyPatch):
     """The first commit is held after it has taken its position. The second has to wait for it."""
     monkeypatch.setattr(store, "BEGIN_GROUP", store.BEGIN_WITH_INDEX_PLANS)

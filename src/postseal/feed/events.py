@@ -199,8 +199,6 @@ class FeedReader:
         if not ranges:
             return FeedPage([], after, "", head)
         end = ranges[-1]
-        if selection != EVERYTHING:
-            self.permits += min(scanned, end.last_position - after) / RANGES_PER_PERMIT
 
         selected = (
             (each.stream, each.item(position))
@@ -238,6 +236,9 @@ class FeedReader:
         )
         head = rows[0][0] if rows else 0
         ranges = [_Range._make(row[1:]) for row in rows if row[1] is not None]
+        if ranges and self._selection != EVERYTHING:
+            positions = ranges[-1].last_position - max(after, ranges[0].first_position - 1)
+            self.permits += min(limit - 1, positions) / RANGES_PER_PERMIT
         advice = "If the database was restored, read again from before the backup and skip the eventIds that you know."
         if after > head:
             raise Refused(Reason.POSITION_LOST, f"The feed ends at position {head}, before {after}. {advice}")

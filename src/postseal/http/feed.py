@@ -216,9 +216,10 @@ class FeedEndpoints:
 
         async def read(after: int, check: str) -> FeedPage:
             reader = FeedReader(self._service.reads, feed, selection, with_envelopes=query.envelope)
-            page = await reader.read(after, check, query.limit)
-            authenticator.charge_caller(request.caller, int(reader.permits))
-            return page
+            try:
+                return await reader.read(after, check, query.limit)
+            finally:  # A position is refused only after the scan.
+                authenticator.charge_caller(request.caller, int(reader.permits))
 
         page = await read(after, query.check)
         if page.items or not query.wait:
