@@ -20,6 +20,7 @@ from fleet import as_owner, enrol, signed
 from outgoing import decision
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, Database
+from postseal.delivery import broadcasts
 from postseal.errors import Unavailable
 from postseal.limits import Rate
 from postseal.registry import authentication
@@ -170,20 +171,26 @@ def test_an_envelope_that_is_slow_to_check_costs_more(publisher: Publisher, monk
 
 
 @pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])
-def test_a_broadcast_is_charged_per_device(publisher: Publisher, role: str, prefix: str) -> None:
+def test_a_broadcast_is_charged_per_device(
+    publisher: Publisher, role: str, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A repeated cancellation and a refusal for too many devices change nothing, but visit every device."""
     with as_owner(publisher.site.access) as owner:
         owner.execute(
             "INSERT INTO destinations (tenant, project, destination, mode, unordered, max_pending)"
             " SELECT %s, 'apollo', 'd' || n, 'pull', false, 10 FROM generate_series(1, 500) AS n",
             [publisher.tenant],
         )
-    path, credentials = f"{prefix}/projects/apollo/broadcasts", [publisher.credential(role) for _ in range(3)]
+    path, credentials = f"{prefix}/projects/apollo/broadcasts", [publisher.credential(role) for _ in range(5)]
     data = decision()
     body = {"kind": data["kind"], "data": data} | ({"devices": "all"} if role == "sender" else {"allDevices": True})
     sent = publisher.post(path, body, credential=credentials[0], idempotency_key="k").document["broadcast"]
     assert publisher.read(f"{path}/{sent}", credential=credentials[1]).status == 200
     assert publisher.order(f"{path}/{sent}/cancel", credential=credentials[2]).document["cancelled"] == 500
-    assert [publisher.read(CALLS[role], credential=each).status for each in credentials] == [429] * 3
+    assert publisher.order(f"{path}/{sent}/cancel", credential=credentials[3]).document["cancelled"] == 0
+    monkeypatch.setattr(broadcasts, "MAX_DEVICES", 499)
+    assert publisher.post(path, body, credential=credentials[4], idempotency_key="l").reason == "request_invalid"
+    assert [publisher.read(CALLS[role], credential=each).status for each in credentials] == [429] * 5
 
 
 @pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])

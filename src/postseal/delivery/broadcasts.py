@@ -157,9 +157,10 @@ async def accept(
             raise Unavailable(f"{unfinished} broadcasts are still being signed: retry later, and check the worker")
         await outbox.check_broadcast(connection, tenant, project, request)
         [(count,)] = await (await connection.execute(INSERT_TARGETS, values | {"number": number})).fetchall()
+        charge(count / ROWS_PER_PERMIT)
         if count > MAX_DEVICES:
             raise Refused(Reason.REQUEST_INVALID, f"the project has more than {MAX_DEVICES} devices: send to lists")
-        charge(count / ROWS_PER_PERMIT + count * len(data) / BYTES_PER_PERMIT)  # Each device gets a signed copy.
+        charge(count * len(data) / BYTES_PER_PERMIT)  # Each device gets a signed copy.
         detail = {"broadcast": broadcast, "devices": count}
         await record_event(
             connection, tenant=tenant, project=project, account=account, action="broadcast.send", detail=detail
@@ -378,7 +379,6 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
 
     async def record(connection: Connection, count: int) -> None:
         if count:
-            operator.charge(count / ROWS_PER_PERMIT)
             result.cancelled += count
             detail = {"broadcast": request.broadcast, "devices": count}
             await record_event(
@@ -387,12 +387,14 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
 
     async def cancel_unsigned(connection: Connection, after: int) -> int | None:
         count, last = await broadcast_queue.cancel_some(connection, tenant, number, after)
+        operator.charge(count / ROWS_PER_PERMIT)
         await record(connection, count)
         return last
 
     async def cancel_signed(connection: Connection, after: int) -> int | None:
         values = {"tenant": tenant, "number": number, "after": after, "limit": broadcast_queue.MAX_TARGETS}
         keys = await (await pending.execute_indexed(connection, LOCK_RESULTS, values)).fetchall()
+        operator.charge(len(keys) / ROWS_PER_PERMIT)  # A repeated call cancels nothing, but locks every destination.
         queued = await pending.end_listed(connection, pending.CANCEL_LISTED, tenant, keys)
         dead = await pending.end_listed(connection, DISMISS_LISTED, tenant, keys)
         await record(connection, queued.changed + dead.changed)
