@@ -264,6 +264,17 @@ def test_only_limits_a_claim_and_lists_the_leases_of_its_token_if_it_is_empty(pu
     assert (listed["items"], [each["delivery"] for each in listed["omitted"]]) == ([], [sent])
 
 
+def test_omitted_envelopes_are_charged(puller: Puller, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: listing leases read all their payloads, but only the size of the response was charged."""
+    token, charged = str(uuid4()), list[float]()
+    puller.enqueue()
+    assert puller.ask(CLAIM, {"token": token}).document["items"]
+    monkeypatch.setattr("postseal.http.delivery.BYTES_PER_PERMIT", 1)
+    monkeypatch.setattr(authentication.Authenticator, "charge_caller", lambda *call: charged.append(call[2]))
+    assert puller.ask(CLAIM, {"only": [], "token": token}).document["omitted"]
+    assert sum(charged) > 100
+
+
 def test_empty_claim_waits_for_the_requested_time(puller: Puller) -> None:
     began_s = time.monotonic()
     assert puller.claim(wait=1) == []

@@ -48,7 +48,7 @@ from postseal.http.routing import (
     read_headers,
 )
 from postseal.limits import share_of
-from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentity, caller_key
+from postseal.registry.authentication import BYTES_PER_PERMIT, CALL_PERMITS, Role, VerifiedIdentity, caller_key
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
@@ -523,6 +523,7 @@ class PullEndpoints:
 
     def __init__(self, service: Service) -> None:
         self._queue = service.pulling
+        self._authenticator = service.authenticator
         self._lease_s = service.settings.lease_s
 
     def routes(self, router: Router) -> list[Route]:
@@ -560,11 +561,10 @@ class PullEndpoints:
         def describe(found: list[tuple[Lease, float]]) -> ClaimedDeliveries:
             lease_s = min((remaining_s for _, remaining_s in found), default=self._lease_s)
             leases = [lease for lease, _ in found if lease.project not in skip][: claim.limit]
-            omitted = [
-                OmittedDelivery(str(each.delivery), each.project, each.attempt)
-                for each, _ in found
-                if each not in leases
-            ]
+            others = [lease for lease, _ in found if lease not in leases]
+            # The size of the response does not show that these payloads were read.
+            self._authenticator.charge_caller(caller, sum(len(each.payload) for each in others) // BYTES_PER_PERMIT)
+            omitted = [OmittedDelivery(str(each.delivery), each.project, each.attempt) for each in others]
             return ClaimedDeliveries(
                 [_describe_lease(lease, lease_s) for lease in leases], lease_s, destinations.disabled, omitted or UNSET
             )
