@@ -177,3 +177,22 @@ def test_a_large_batch_that_fits_under_a_limit_is_stored(limited: Run | None):
     """Regression: the measurement found only half of the room, and the batch was refused."""
     if limited:
         assert limited("print(send_large(55), device.sync().acknowledged)") == "None 55\n"
+
+
+@pytest.mark.parametrize(
+    ("total_kib", "unused_kib", "available_kib", "room_kib"),
+    [
+        pytest.param(996_780, 16_384, 0, 0, id="full ext4"),
+        pytest.param(56_037, 1_310, 0, 0, id="small full ext4"),
+        pytest.param(996_780, 20_000, 0, 3_616, id="only reserved blocks"),
+        pytest.param(996_780, 1_000, 1_000, 1_000, id="no reserved blocks"),
+    ],
+)
+def test_root_does_not_count_the_blocks_that_ext4_keeps_for_itself(
+    monkeypatch: pytest.MonkeyPatch, total_kib: int, unused_kib: int, available_kib: int, room_kib: int
+):
+    """Regression: events took the last block, so the device could record no acknowledgement and stayed full."""
+    disk = Mock(total=total_kib << 10, used=(total_kib - unused_kib) << 10, free=available_kib << 10)
+    monkeypatch.setattr("shutil.disk_usage", lambda _folder: disk)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert system.disk_bytes(Path()) == (total_kib << 10, room_kib << 10)

@@ -60,6 +60,7 @@ NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 MIN_PROBE_BYTES = 1 << 16
 NEARLY_FULL_BYTES = 1 << 20
+MAX_EXT4_RESERVE_BYTES = 16 << 20
 FS_IOC_SETFLAGS = 0x4000_6602 | struct.calcsize("l") << 16
 FS_IOC_GETFLAGS = 0x8000_6601 | struct.calcsize("l") << 16
 FS_NOCOW_FL = 0x0080_0000
@@ -345,7 +346,8 @@ def disk_bytes(folder: Path) -> tuple[int, int]:
     """Return the size of a folder's disk, and the space that this user can still fill. Raises OSError."""
     disk = shutil.disk_usage(folder)
     if sys.platform != "win32" and os.geteuid() == 0:
-        return disk.total, disk.total - disk.used  # Root may use the reserved blocks.
+        # Root may use the reserved blocks. ext4 reports its own reserve among them: 2% of the partition, up to a limit.
+        return disk.total, max(disk.free, disk.total - disk.used - min(disk.total // 40, MAX_EXT4_RESERVE_BYTES))
     return disk.total, disk.free
 
 
