@@ -124,6 +124,18 @@ def test_a_repeated_init_that_changes_the_option_is_told_to_keep_it(
     assert (home.keyring.exists(), Device.inspect(home.root).conditions) == (uses_keyring, [])
 
 
+def test_an_init_without_the_option_works_after_ctrl_c_at_the_keyrings_prompt(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: every later `init` in this home used the keyring too."""
+    home, code = Home(tmp_path / "home"), plane.invite("sensor")
+    monkeypatch.setattr(keyring, "set_password", Mock(side_effect=[KeyboardInterrupt, RuntimeError]))
+    with pytest.raises(KeyboardInterrupt):
+        init(plane, home, code, uses_keyring=True)
+    init(plane, home, code, uses_keyring=False)
+    assert (home.keyring.exists(), Device.inspect(home.root).conditions) == (False, [])
+
+
 @pytest.mark.usefixtures("ring")
 def test_a_boot_script_that_adds_the_option_still_starts_the_application(
     plane: Plane, home: Path, capsys: pytest.CaptureFixture[str]

@@ -249,7 +249,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
             raise refusal
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
-    except DeviceError as error:
+    except (DeviceError, KeyboardInterrupt) as error:  # A keyring may wait for a password.
         if enables_keyring and not _find_identity(home):  # An enrolment can fail after it has stored the identity.
             home.keyring.unlink()
         if not (is_repeat and isinstance(error, CodeRefused | Unreachable)):
