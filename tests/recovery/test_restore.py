@@ -95,6 +95,17 @@ def test_restore_keeps_application_tables(taken: Path, target: Access):
         assert owner.execute("SELECT number FROM public.orders").fetchall() == [(1,)]
 
 
+def test_restore_skips_a_table_that_an_administrator_added(access: Access, target: Access, archive: Path):
+    """Regression: `backup` succeeded, but the archive could not be restored."""
+    enrol(access)
+    with as_owner(access) as owner:
+        owner.execute("CREATE TABLE postseal.devices_copy AS TABLE postseal.devices")
+        owner.execute(f"ALTER TABLE postseal.devices_copy OWNER TO {access.prefix}_owner".encode())
+    back_up(access, archive)
+    assert restore(target, archive, "os:tester").skipped_tables == ["devices_copy"]
+    assert contents(target)["devices"] == contents(access)["devices"] != []
+
+
 def test_concurrent_write_is_kept_and_the_restore_is_refused(
     taken: Path, access: Access, monkeypatch: pytest.MonkeyPatch
 ):
@@ -197,7 +208,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
     "a link": (lambda archive: (archive / "link").symlink_to("/"), "is not a regular file"),
     "older": (changed(schema_version=LATEST - 1), f"schema version {LATEST - 1}, older than this release's {LATEST}"),
     "newer": (changed(schema_version=LATEST + 1), f"schema version {LATEST + 1}, newer than this release's {LATEST}"),
-    "other tables": (changed(rows={"devices": 1}), "differ in the table"),
+    "other tables": (changed(rows={"devices": 1}), "lacks the table"),
 }
 
 

@@ -111,6 +111,10 @@ def restore_database(
     ):
         restored = restore(access, archive, session.account, sha256=sha256, allow_violations=allow_violations)
     manifest, report = restored.manifest, restored.report
+    for table in restored.skipped_tables:
+        say(
+            f"warning: the table {table} is not part of postseal, so it was not restored. Its rows stay in the archive."
+        )
     result = {
         "database": restored.database,
         "takenAtMs": manifest.taken_at_ms,

@@ -309,6 +309,7 @@ class Restored:
     manifest: Manifest
     database: str
     missing_logins: list[str]  # application logins that may enqueue but do not exist on this server
+    skipped_tables: list[str]  # tables that an administrator had added to postseal's schema
     report: Report
 
 
@@ -391,7 +392,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
             await connection.execute(SCAN_SETTINGS)
             await connection.execute(COPY_SETTINGS, [str(LOCK_WAIT_MS)])
             await connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
-            await _replace_tables(connection, archive, manifest)
+            skipped_tables = await _replace_tables(connection, archive, manifest)
             report = await run_checks(connection)
             if not report.holds:
                 if not allow_violations:
@@ -413,10 +414,11 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
             missing_logins = [login async for (login,) in await connection.execute(MISSING_LOGINS)]
             with reporting_slow_commit():
                 witness.require_commit((await connection.execute("COMMIT")).statusmessage)
-        return Restored(manifest, connection.info.dbname, missing_logins, report)
+        return Restored(manifest, connection.info.dbname, missing_logins, skipped_tables, report)
 
 
-async def _replace_tables(connection: Connection, archive: Path, manifest: Manifest) -> None:
+async def _replace_tables(connection: Connection, archive: Path, manifest: Manifest) -> list[str]:
+    """Load the archive's rows, and return the names of its tables that the schema lacks."""
     names: list[str] = [name async for (name,) in await connection.execute(TABLES)]
     tables = sql.SQL(", ").join(sql.Identifier("postseal", name) for name in names)
     try:
@@ -427,8 +429,8 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
         ) from None
     if await (await connection.execute(IN_USE)).fetchone() == (True,):
         raise ArchiveError(NOT_EMPTY.format(connection.info.dbname))
-    if different := manifest.rows.keys() ^ set(names):
-        raise ArchiveError(f"{archive} and this release's schema differ in the table {min(different)}.")
+    if missing := set(names) - manifest.rows.keys():
+        raise ArchiveError(f"{archive} lacks the table {min(missing)}. Restore into a new, empty database.")
     await connection.execute(sql.SQL("TRUNCATE {}").format(tables))
 
     for name in await sort_tables(connection, names):
@@ -440,6 +442,7 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
         if name in manifest.sequences:
             await connection.execute("SELECT setval(%s, %s)", [name, manifest.sequences[name]])
     await connection.execute(sql.SQL("ANALYZE {}").format(tables))
+    return sorted(manifest.rows.keys() - names)
 
 
 async def sort_tables(connection: Connection, names: list[str]) -> list[str]:
