@@ -67,6 +67,12 @@ async def test_name_that_only_the_proxy_resolves():
     assert "set egress_proxy_resolves" in str(result.advice)
 
 
+async def test_a_refused_name_does_not_advise_the_setting_that_is_already_on():
+    async with receiving(response(403)) as proxy:
+        result = await push("https://unknown.example/", proxy=proxy.origin, proxy_resolves=True)
+    assert str(result.advice).endswith("Allow the receiver in the proxy's rules.")
+
+
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_slow_lookup_of_the_proxy_is_no_connect_timeout(authority: Authority, monkeypatch: pytest.MonkeyPatch):
     async def look_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -63,7 +63,7 @@ _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
 _STATUS_LINE = re.compile(rb"[\r\n]*HTTP/\d\.\d (\d{3})(?!\S)")
 _REFUSALS = (b"HTTP/1.1 4", b"HTTP/1.1 5", b"HTTP/1.0 4", b"HTTP/1.0 5")
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
-    403: "If it allows names only, set egress_proxy_resolves.",
+    403: "Allow the receiver in the proxy's rules.",
     429: "Raise its rate limit.",
 }
 # The errors of X-Squid-Error and of Proxy-Status (RFC 9209).
@@ -625,6 +625,8 @@ def check_proxy_response(response: Response, origin: Origin, target: str) -> Non
     if not is_connect and "retry-after" in headers and status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
         return  # The receiver's own proxy may have sent this. Waiting is right in both cases.
     if fix := _FIX_BY_REFUSAL.get(status):
+        if status == HTTPStatus.FORBIDDEN and origin.address is not None:
+            fix += " If they allow names only, set egress_proxy_resolves."
         raise ProxyFailed(f"The proxy refuses to connect to {target} (status {status}). {fix}")
     if not is_connect and status < HTTPStatus.INTERNAL_SERVER_ERROR:
         return
