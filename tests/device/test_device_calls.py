@@ -683,7 +683,7 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
                 monkeypatch.setenv("no_proxy", exempt)
                 with closing(client_of(port, "https")) as direct:
                     assert direct.get("/").read(dict[str, int]) == {}
-    assert len(requests) == 2 + http.THROTTLED_REPEATS
+    assert len(requests) == 2  # Repeats would delay each new process by 5 s.
     assert SECRET.encode() not in b"".join(requests)
 
 

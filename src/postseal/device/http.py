@@ -298,7 +298,9 @@ class HttpClient:
                     try:
                         return exchange()
                     except Unreachable as error:
-                        if not _may_be_limit(error):
+                        # Until the service has responded, a failing proxy is more likely down than at its limit.
+                        is_down = error.code == "proxy_failed" and self.session.last_response.at_s == -math.inf
+                        if is_down or not _may_be_limit(error):
                             raise
                         is_late = time.monotonic() - self._started_s > REPEATS_S
                         if is_late or self.session.refusals.is_paused or aborted.wait(backoff.pause_s(None)):
