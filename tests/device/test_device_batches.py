@@ -610,9 +610,27 @@ def test_events_pass_a_long_series_that_a_firewall_refuses(
         return answer("403 Forbidden", PAGE) if is_refused else None
 
     with through(device, plane, intercept):
-        sync_repeatedly(opened(home), 1)
-        sync_repeatedly(opened(home), 1 if window > batches.PROBE_WINDOW else 5)
+        for _ in range(2):
+            sync_repeatedly(opened(home), 1)
     assert len(plane.retained("sensor")) >= min(good, (window - 40) // 4 if window < 1_024 else 960)
+
+
+def test_a_backlog_keeps_its_order_after_an_outage(plane: Plane, device: Device):
+    """Regression: the lost probe had reversed the direction, so one later loss sent the newest events first."""
+    send(device, *range(1, 10))
+    [(project, _)] = device._workers.syncer._streams()
+    project.batcher._max_bytes = 1
+    faults, arrived = iter("xx.x"), list[int]()
+
+    def intercept(body: bytes) -> bytes | None:
+        if next(faults, ".") == "x":
+            return answer("502 X", PAGE)
+        arrived.extend(json.loads(unwrap(line).payload)["data"]["uptimeMs"] for line in body.split())
+        return None
+
+    with through(device, plane, intercept):
+        device.sync()
+    assert arrived[:2] == [1, 3]  # Event 3 is the probe for event 2.
 
 
 def test_an_unwritable_outbox_skips_no_backlog_after_an_outage(plane: Plane, device: Device):

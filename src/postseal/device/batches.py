@@ -104,8 +104,8 @@ class Batcher:
     A batch that times out or is lost repeatedly is resent in smaller parts. If a single event is lost, the smallest
     other event is sent as a probe. If the probe arrives, the first event is paused with backoff and others continue.
     Otherwise no further event is paused, because the cause may be an outage.
-    A filter may also refuse a long series of events, so each lost probe reverses the direction. In reverse, the newest
-    small events within the service's window go first, as probes and while an event is paused.
+    A filter may also refuse a series of events, so each lost probe reverses the direction. In reverse, the newest
+    small events go first, as probes and while an event is paused. Their distance from the cursor is at most `reach`.
     A large event cannot be split, so it gets more time after a timeout. The events that are pending then go first.
 
     A short-lived process has time for only a few timeouts, so the outbox remembers the `stuck` events: events that
@@ -121,13 +121,12 @@ class Batcher:
         self.stuck: dict[int, int] = {}  # By event number, the losses that count towards MIN_LOSSES so far.
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
-        self.reversed: list[int] = []  # The numbers of the events that may go in reverse, newest first.
+        self.reach = 0  # In reverse, an estimate of the service's window. 0 means the normal direction.
         self.had_more_time = False  # Whether the last lost request had extra time, from `upload_s` or for its progress.
         self._outbox = outbox
         self._tried_probes = set[int]()  # The first lost probe of each process, by event number.
         self._stored: dict[int, int] = {}  # The outbox's copy of `stuck` and `_tried_probes`.
         self._lost_probes = 0
-        self._window = PROBE_WINDOW  # An estimate of the service's window, which is slightly larger by default.
         self._attempt = -1  # The number of the current attempt, from 0.
         self._has_delivered = False  # Whether a batch has arrived since an event was last paused.
         self._repeats = 0  # Since the last batch that arrived.
@@ -157,7 +156,7 @@ class Batcher:
         self.stuck = {number: losses for number, losses in self._stored.items() if losses != TRIED_PROBE}
         self._tried_probes = self._stored.keys() - self.stuck.keys()
         if not self._attempt and len(self._tried_probes) % 2:  # Short-lived processes alternate too.
-            self._reverse()
+            self.reach = PROBE_WINDOW
         for number, sequence, size_bytes, _ in (row for row in rows if row[0] in self.stuck):
             problem = f"event {sequence} of {self.project}: an earlier attempt to send it failed"
             advice = f"{RETRIES} check this machine's network.{self._advise_on_size(size_bytes, is_slow=True)}"
@@ -171,23 +170,17 @@ class Batcher:
 
     def next(self, after: int = 0) -> list[PendingEvent]:
         """Return the next batch of events above sequence `after`."""
-        limit = (PROBE_WINDOW if self.is_probing or self.reversed else BATCH_EVENTS) + len(self.paused)
+        limit = (PROBE_WINDOW if self.is_probing else BATCH_EVENTS) + len(self.paused)
         sizes = self._outbox.pending_sizes(self.project, limit, after)
         self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Drop settled events.
-        failed = {*self._losses, *self._tried_probes, *self.paused}
-        self.reversed = [number for number in self.reversed if number in sizes and number not in failed]
-        if self.reversed and (self.is_probing or self.paused):
-            return self._load_batch(self.reversed[:1] if self.is_probing else self.reversed, sizes)
-        if self.beyond_window and self.paused and not self.is_probing:
+        newest = self._find_newest() if self.reach and (self.is_probing or self.paused) else {}
+        if self.is_probing and newest:
+            return self._outbox.load([*newest][:1])
+        if self.is_probing and len(sizes) == limit:
+            sizes |= self._sample_backlog(after)
+        if self.beyond_window and self.paused and not (self.is_probing or newest):
             # The whole stream waits for these events. They take turns, so that their times until a rejection overlap.
             return self._outbox.load([[*self.paused][self._attempt % len(self.paused)]])
-        if self.is_probing and len(sizes) == limit:
-            # Searching a whole backlog for a probe takes too long, so only its front and one more part are searched.
-            # That part starts at the end of the backlog, and moves towards the front after each lost probe.
-            stream = self.read_stream()
-            windows = 1 + max(stream.next - stream.contiguous, 0) // PROBE_WINDOW
-            start = stream.next - 1 - (1 + self._lost_probes % windows) * PROBE_WINDOW
-            sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
         waiting = self.suspects.keys() | {number for number, pause in self.paused.items() if pause.is_active}
         due = [number for number in sizes if number not in waiting]
         if not due and self._timed_out_event in sizes:  # Retry now, because this sync may be the last for a long time.
@@ -201,30 +194,44 @@ class Batcher:
         due = self._defer_slow(due, slow)
         if due and due[0] in self.paused:
             return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
-        return self._load_batch(due, sizes)
+        return self._load_batch(newest or {number: sizes[number] for number in due})
 
-    def _load_batch(self, due: list[int], sizes: dict[int, int]) -> list[PendingEvent]:
+    def _load_batch(self, sizes: dict[int, int]) -> list[PendingEvent]:
         """Return the first of these events that fit into a batch, in the order of their sequences."""
         batch, size_bytes = list[int](), 0
-        for number in due[:BATCH_EVENTS]:
+        for number in [*sizes][:BATCH_EVENTS]:
             size_bytes += sizes[number] + 1
             if batch and (size_bytes > self._max_bytes or number in self.paused):
                 break
             batch.append(number)
         return sorted(self._outbox.load(batch), key=lambda event: event.sequence)
 
-    def _reverse(self) -> None:
-        sizes = self._outbox.pending_sizes(self.project, self._window)
-        beyond = self._outbox.pending_sizes(self.project, self._window, self.read_stream().contiguous + self._window)
-        self.reversed = [each for each in reversed(sizes) if each not in beyond and sizes[each] <= FIRST_BATCH_BYTES]
+    def _find_newest(self) -> dict[int, int]:
+        """Return the sizes of the small events within `reach` that have not failed, newest first."""
+        sizes = self._outbox.pending_sizes(self.project, self.reach)
+        beyond = self._outbox.pending_sizes(self.project, self.reach, self.read_stream().contiguous + self.reach)
+        skipped = {*beyond, *self._losses, *self._tried_probes, *self.paused}
+        return {key: sizes[key] for key in reversed(sizes) if key not in skipped and sizes[key] <= FIRST_BATCH_BYTES}
 
-    def on_beyond_window(self, events: Sequence[PendingEvent]) -> None:
-        """Record which events of the last batch were beyond the window. A probe may have skipped events within it."""
+    def _sample_backlog(self, after: int) -> dict[int, int]:
+        """Return the sizes in one part of the backlog, because searching all of it for a probe takes too long.
+
+        That part starts at the end of the backlog, and moves towards the front after each lost probe.
+        """
+        stream = self.read_stream()
+        windows = 1 + max(stream.next - stream.contiguous, 0) // PROBE_WINDOW
+        start = stream.next - 1 - (1 + self._lost_probes % windows) * PROBE_WINDOW
+        return self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
+
+    def on_beyond_window(self, events: Sequence[PendingEvent]) -> bool:
+        """Record which events of the last batch were beyond the window. Return whether to try other events now."""
+        was_full, reach = bool(self.beyond_window), self.reach or PROBE_WINDOW
         self.beyond_window = min(events, key=lambda event: len(event.envelope)).number if events else 0
-        if events and self.paused:
-            if (distance := events[0].sequence - self.read_stream().contiguous) <= self._window:
-                self._window = max(distance // 2, 1)
-            self._reverse()
+        if not (events and self.paused):
+            return False
+        distance = events[0].sequence - self.read_stream().contiguous
+        self.reach = max(distance // 2, 1) if distance <= reach else reach  # A probe may have skipped events.
+        return self.reach < reach or not was_full
 
     def _defer_slow(self, due: list[int], slow: list[int]) -> list[int]:
         """Send the current backlog before the `slow` events. Newer events wait, or the slow ones might never go."""
@@ -278,6 +285,8 @@ class Batcher:
         self.stuck = dict.fromkeys(self.suspects.keys() & self.paused.keys(), 0) | self.stuck
         self._has_delivered = True
         self.pause_suspects()
+        if not self.paused:  # The cause was an outage, or the filter is gone.
+            self.reach = 0
 
     def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost) -> None:
         """Repeat or shrink a batch, or suspect a single event. Raises `error` if the project must pause."""
@@ -330,10 +339,7 @@ class Batcher:
             if not self._lost_probes:
                 self._tried_probes.add(event.number)
             self._lost_probes += 1
-            if self.reversed:
-                self.reversed = []
-            else:
-                self._reverse()
+            self.reach = 0 if self.reach else PROBE_WINDOW
             first = next((pause.error for pause in self.suspects.values()), named)  # Unlike the probe, it is constant.
             self.suspects = {number: self.paused[number] for number in self.suspects if number in self.paused}
             raise first if isinstance(error, TooLarge) else error  # An outage is no fault of an event.

@@ -143,7 +143,7 @@ class RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
 
 class _Step(Enum):
     PROGRESS = auto()
-    LOST = auto()  # The request was lost: send a smaller batch, or a probe.
+    LOST = auto()  # The request was lost or beyond the window: send a smaller batch, or other events.
     STUCK = auto()  # A single event was lost, although the requests around it arrived: try it again.
     RETRY = auto()  # Nothing was settled, but the cause of the refusal was fixed.
     DEFER = auto()
@@ -333,7 +333,7 @@ class Sender:
         self.batcher.stuck = {}  # Stuck events go after the backlog, and `_unrecorded` would then skip them.
         while True:
             self.batcher.suspects, self.batcher.failure, self.unrecorded_error = {}, None, None
-            self.batcher.reversed = []  # `_unrecorded` would skip the older events.
+            self.batcher.reach = 0  # In reverse, `_unrecorded` would skip the older events.
             try:
                 return self._attempt_unrecorded(job)
             except DeviceError as error:
@@ -479,8 +479,7 @@ class Sender:
             return self._on_stuck(events[0], job.report) if is_stuck else _Step.LOST
         verdicts, now_ms = result
         beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
-        is_newly_full = bool(beyond) and not batcher.beyond_window
-        batcher.on_beyond_window(beyond)
+        has_other_events = batcher.on_beyond_window(beyond)
         refusals = [verdict.refusal() for verdict in verdicts]
         reasons = [None if refused is None else refused.reason for refused in refusals]
         contiguous, highest = max(each.contiguous_through for each in verdicts), max(each.highest for each in verdicts)
@@ -500,7 +499,7 @@ class Sender:
             return _Step.DONE
         if RefusalAction.WAIT in actions:
             self._reconciled_inode = None  # An earlier event may be missing.
-            return _Step.RETRY if is_newly_full and batcher.paused else _Step.DEFER
+            return _Step.LOST if has_other_events else _Step.DEFER
         return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
 
     def _deliver(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int] | None:
