@@ -95,15 +95,24 @@ def test_restore_keeps_application_tables(taken: Path, target: Access):
         assert owner.execute("SELECT number FROM public.orders").fetchall() == [(1,)]
 
 
-def test_restore_skips_a_table_that_an_administrator_added(access: Access, target: Access, archive: Path):
+def test_restore_skips_the_additions_of_an_administrator(
+    access: Access, target: Access, archive: Path, monkeypatch: pytest.MonkeyPatch
+):
     """Regression: `backup` succeeded, but the archive could not be restored."""
-    enrol(access)
+    monkeypatch.setattr(module, "CHUNK_BYTES", 400)  # Rows span chunks.
+    for number in range(3):
+        enrol(access, f"device-{number}")
+    devices = contents(access)["devices"]
     with as_owner(access) as owner:
+        owner.execute(r"""ALTER TABLE devices ADD "a note" text DEFAULT E'\t\n\\', ADD more text""")
+        owner.execute("UPDATE devices SET more = (SELECT array_agg(gen_random_uuid()) FROM generate_series(1, 99))")
+        owner.execute("CREATE SEQUENCE countdown INCREMENT -1; SELECT nextval('countdown')")
+        owner.execute(f"ALTER SEQUENCE countdown OWNER TO {access.prefix}_owner".encode())
         owner.execute("CREATE TABLE postseal.devices_copy AS TABLE postseal.devices")
         owner.execute(f"ALTER TABLE postseal.devices_copy OWNER TO {access.prefix}_owner".encode())
     back_up(access, archive)
-    assert restore(target, archive, "os:tester").skipped_tables == ["devices_copy"]
-    assert contents(target)["devices"] == contents(access)["devices"] != []
+    assert restore(target, archive, "os:tester").skipped == ["devices.a note", "devices.more", "devices_copy"]
+    assert contents(target)["devices"] == devices
 
 
 def test_concurrent_write_is_kept_and_the_restore_is_refused(

@@ -111,10 +111,8 @@ def restore_database(
     ):
         restored = restore(access, archive, session.account, sha256=sha256, allow_violations=allow_violations)
     manifest, report = restored.manifest, restored.report
-    for table in restored.skipped_tables:
-        say(
-            f"warning: the table {table} is not part of postseal, so it was not restored. Its rows stay in the archive."
-        )
+    for name in restored.skipped:
+        say(f"warning: {name} is not part of postseal's schema, so it was not restored. Its data stays in the archive.")
     result = {
         "database": restored.database,
         "takenAtMs": manifest.taken_at_ms,

@@ -16,12 +16,13 @@ import os
 import shutil
 import stat
 import zlib
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from graphlib import TopologicalSorter
 from importlib import metadata
+from itertools import chain, compress
 from pathlib import Path
 from typing import Annotated, LiteralString
 
@@ -145,8 +146,10 @@ SELECT relname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
 WHERE nspname = 'postseal' AND relkind IN ('r', 'p') AND relname <> 'schema_migrations' ORDER BY relname
 """
 
+# A sequence that an administrator added may have a value that `read_manifest` refuses.
 SEQUENCES: LiteralString = """
-SELECT sequencename, last_value FROM pg_sequences WHERE schemaname = 'postseal' AND last_value IS NOT NULL ORDER BY 1
+SELECT sequencename, last_value FROM pg_sequences WHERE schemaname = 'postseal' AND last_value BETWEEN 1 AND %s
+ORDER BY 1
 """
 # `pg_sequences` shows a sequence as unused if the login may not read it.
 HIDDEN_SEQUENCES: LiteralString = """
@@ -170,7 +173,7 @@ def back_up(access: Access, archive: Path) -> Manifest:
             [[taken_at, server]] = connection.execute("SELECT clock_timestamp(), current_setting('server_version')")
             rows = {table: _dump_table(connection, table, folder, files) for (table,) in connection.execute(TABLES)}
             # Sequences ignore the snapshot. Read last, they cannot be behind the rows.
-            sequences = dict(connection.execute(SEQUENCES).fetchall())
+            sequences = dict(connection.execute(SEQUENCES, [MAX_SEQUENCE_VALUE]).fetchall())
         manifest = build_manifest(folder, version, server, taken_at, rows, sequences)
         exit_if_signalled()
         write_manifest(folder, manifest)
@@ -300,6 +303,7 @@ WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = login) ORDER BY login
 """
 
 SEQUENCE_NAMES: LiteralString = "SELECT sequencename FROM pg_sequences WHERE schemaname = 'postseal'"
+COLUMN_NAMES: LiteralString = "SELECT attname FROM pg_attribute WHERE attrelid = quote_ident(%s)::regclass"
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,7 +313,7 @@ class Restored:
     manifest: Manifest
     database: str
     missing_logins: list[str]  # application logins that may enqueue but do not exist on this server
-    skipped_tables: list[str]  # tables that an administrator had added to postseal's schema
+    skipped: list[str]  # each `table` and `table.column` that an administrator had added to postseal's schema
     report: Report
 
 
@@ -392,7 +396,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
             await connection.execute(SCAN_SETTINGS)
             await connection.execute(COPY_SETTINGS, [str(LOCK_WAIT_MS)])
             await connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
-            skipped_tables = await _replace_tables(connection, archive, manifest)
+            skipped = await _replace_tables(connection, archive, manifest)
             report = await run_checks(connection)
             if not report.holds:
                 if not allow_violations:
@@ -414,11 +418,11 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
             missing_logins = [login async for (login,) in await connection.execute(MISSING_LOGINS)]
             with reporting_slow_commit():
                 witness.require_commit((await connection.execute("COMMIT")).statusmessage)
-        return Restored(manifest, connection.info.dbname, missing_logins, skipped_tables, report)
+        return Restored(manifest, connection.info.dbname, missing_logins, skipped, report)
 
 
 async def _replace_tables(connection: Connection, archive: Path, manifest: Manifest) -> list[str]:
-    """Load the archive's rows, and return the names of its tables that the schema lacks."""
+    """Load the archive's rows, and return the names of its tables and columns that the schema lacks."""
     names: list[str] = [name async for (name,) in await connection.execute(TABLES)]
     tables = sql.SQL(", ").join(sql.Identifier("postseal", name) for name in names)
     try:
@@ -433,8 +437,9 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
         raise ArchiveError(f"{archive} lacks the table {min(missing)}. Restore into a new, empty database.")
     await connection.execute(sql.SQL("TRUNCATE {}").format(tables))
 
+    skipped = [*manifest.rows.keys() - names]
     for name in await sort_tables(connection, names):
-        await _load_table(connection, name, archive, manifest)
+        skipped += [f"{name}.{column}" for column in await _load_table(connection, name, archive, manifest)]
 
     async for (name,) in await connection.execute(SEQUENCE_NAMES):
         # A rollback undoes `setval` only if the same transaction has restarted the sequence.
@@ -442,7 +447,7 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
         if name in manifest.sequences:
             await connection.execute("SELECT setval(%s, %s)", [name, manifest.sequences[name]])
     await connection.execute(sql.SQL("ANALYZE {}").format(tables))
-    return sorted(manifest.rows.keys() - names)
+    return sorted(skipped)
 
 
 async def sort_tables(connection: Connection, names: list[str]) -> list[str]:
@@ -453,12 +458,19 @@ async def sort_tables(connection: Connection, names: list[str]) -> list[str]:
     return [name for name in order.static_order() if name in names]
 
 
-async def _load_table(connection: Connection, table: str, archive: Path, manifest: Manifest) -> None:
+async def _load_table(connection: Connection, table: str, archive: Path, manifest: Manifest) -> list[str]:
+    """Load a table's rows, and return the names of the archive's columns that the table lacks."""
+    columns = [name async for (name,) in await connection.execute(COLUMN_NAMES, [table])]
+    chunks = _decompress(archive / f"{table}{ROWS_SUFFIX}", manifest)
+    first = next(chunks, b"")
+    header, rows = first.partition(b"\n")[0].decode(errors="replace").split("\t"), chain([first], chunks)
+    if skipped := [name for name in header if name not in columns]:
+        rows = _select_columns(rows, [name in columns for name in header])
     statement = sql.SQL("COPY postseal.{} FROM STDIN (HEADER MATCH)").format(sql.Identifier(table))
     async with connection.cursor() as cursor:
         try:
             async with cursor.copy(statement) as copy:
-                for chunk in _decompress(archive / f"{table}{ROWS_SUFFIX}", manifest):
+                for chunk in rows:
                     await copy.write(chunk)
         except psycopg.Error as error:
             if connection.broken:
@@ -471,6 +483,16 @@ async def _load_table(connection: Connection, table: str, archive: Path, manifes
             ) from None
         if (count := cursor.rowcount) != manifest.rows[table]:
             raise ArchiveError(f"{count} rows of {table} were loaded, but the manifest says {manifest.rows[table]}.")
+    return skipped
+
+
+def _select_columns(chunks: Iterable[bytes], is_kept: list[bool]) -> Generator[bytes]:
+    """Filter COPY's text format, which escapes the tabs and line feeds in values."""
+    rest = b""
+    for chunk in chunks:
+        *rows, rest = (rest + chunk).split(b"\n")
+        yield b"".join(b"\t".join(compress(row.split(b"\t"), is_kept)) + b"\n" for row in rows)
+    yield rest
 
 
 def _decompress(path: Path, manifest: Manifest) -> Generator[bytes]:
