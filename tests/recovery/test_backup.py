@@ -1,5 +1,6 @@
 """Backups are complete, consistent and private."""
 
+import asyncio
 import fcntl
 import gzip
 import os
@@ -26,6 +27,7 @@ from postseal.database.migrate import migrations, read_passwords
 from postseal.errors import ArchiveError, StartupError
 from postseal.recovery import backup
 from postseal.recovery.backup import back_up, check_files, read_manifest
+from postseal.recovery.verify import verify
 from until import until, waits_for_lock
 
 
@@ -157,6 +159,16 @@ def test_login_that_cannot_read_every_row_is_refused(access: Access, archive: Pa
     with reader(access, right) as login, pytest.raises((ArchiveError, psycopg.errors.InsufficientPrivilege)):
         back_up(login, archive)
     assert list(archive.parent.iterdir()) == []
+
+
+def test_a_table_of_another_role_is_named_with_a_remedy(access: Access, archive: Path):
+    with as_owner(access) as owner:
+        owner.execute("CREATE TABLE notes (id serial, tenant text NOT NULL)")
+    with reader(access, f"GRANT {access.prefix}_owner TO {{}}") as login:
+        [violation, _] = asyncio.run(verify(login.owner)).violations
+        assert "table notes: postgres OWNS" in violation.detail
+        with pytest.raises(ArchiveError, match=r"postseal\.notes, which belongs to postgres.* another schema"):
+            back_up(login, archive)
 
 
 def test_login_that_cannot_read_the_sequences_is_refused(access: Access, archive: Path):

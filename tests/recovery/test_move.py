@@ -642,6 +642,27 @@ async def test_problems_are_found_before_the_pause(cells: Cells, tmp_path: Path)
         await number_cell(cells.target, 3)
 
 
+async def test_the_additions_of_an_administrator_are_found_before_the_pause(cells: Cells) -> None:
+    execute(cells.source, "DELETE FROM holds")
+    execute(cells.source, "CREATE TABLE saved AS TABLE devices")
+    for command in (cells.move(), delete(cells.source)):
+        with pytest.raises(AdminError, match=r"postseal\.saved, which belongs to postgres"):
+            await command
+    execute(cells.source, f"ALTER TABLE saved OWNER TO {cells.source.prefix}_owner")
+    with pytest.raises(AdminError, match="differ in the table saved"):
+        await cells.move()
+    execute(cells.source, "ALTER TABLE saved SET SCHEMA public")
+    for cell in (cells.source, cells.target):
+        execute(cell, "ALTER TABLE devices ADD note text")
+        with pytest.raises(AdminError, match="table devices, at its column note"):
+            await cells.move()
+        execute(cell, "ALTER TABLE devices DROP note")
+    assert cells.active() == [cells.source]
+    for cell in (cells.source, cells.target):
+        execute(cell, "ALTER TABLE devices ADD note text")
+    await cells.move()
+
+
 def test_a_backup_keeps_the_number_of_its_cell(access: Access, target: Access, archive: Path) -> None:
     asyncio.run(number_cell(access, 4095))
     back_up(access, archive)

@@ -57,6 +57,10 @@ COMPRESSION = 1  # the fastest level, because signatures and digests hardly comp
 LOCK_WAIT_MS = 60_000
 MAX_MANIFEST_BYTES = 16 * 1024 * 1024
 NOT_EMPTY = "The database {} is not empty. Restore into a new database, or use a new --data-dir."
+FOREIGN_TABLE = (
+    "The role {role} may not use postseal.{name}, which belongs to {owner}. "
+    "If it is not part of postseal, drop it or move it to another schema. Otherwise make {role} its owner."
+)
 YEAR_2100_MS = 4_102_444_800_000
 MAX_SEQUENCE_VALUE = 2**53  # above the stream ids of the last cell, and far from overflow
 
@@ -151,6 +155,12 @@ SEQUENCES: LiteralString = """
 SELECT sequencename, last_value FROM pg_sequences WHERE schemaname = 'postseal' AND last_value BETWEEN 1 AND %s
 ORDER BY 1
 """
+FOREIGN_TABLES: LiteralString = """
+SELECT relname, pg_get_userbyid(relowner) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE nspname = 'postseal' AND relkind IN ('r', 'p', 'S') AND relowner <> nspowner
+  AND NOT has_table_privilege(%s::name, c.oid, 'SELECT')
+ORDER BY relkind = 'S', relname
+"""
 # `pg_sequences` shows a sequence as unused if the login may not read it.
 HIDDEN_SEQUENCES: LiteralString = """
 SELECT true FROM pg_sequence JOIN pg_class ON oid = seqrelid
@@ -227,6 +237,8 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
         connection.read_only = True
         # A read-only login, such as a member of pg_read_all_data, cannot switch to the owner's role.
         is_member = connection.execute(IS_MEMBER, [owner]).fetchone()
+        for name, other in connection.execute(FOREIGN_TABLES, [owner]) if is_member else ():
+            raise ArchiveError(FOREIGN_TABLE.format(role=owner, name=name, owner=other))
         while True:
             tables = connection.execute(TABLES).fetchall()
             if not tables:

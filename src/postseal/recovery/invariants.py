@@ -54,7 +54,8 @@ CHECKS: dict[str, LiteralString] = {}
 # * No PostgreSQL sequence is behind a column that it fills. Sequences ignore snapshots, so being ahead is normal.
 #   Stream ids from the range of another cell arrived with a moved tenant, and do not count.
 # * Each row's tenant exists. Intents are exempt, because the database's owner may insert them for any tenant name.
-# A table is left out if row security applies to the login, which then cannot scan it.
+# A table is left out if the login cannot scan it: row security applies, or the table belongs to another role.
+# The check of the grants reports such an owner.
 _COLUMNS: LiteralString = """
 WITH columns AS (
     SELECT c.relname, a.attname, a.attnotnull,
@@ -62,7 +63,9 @@ WITH columns AS (
                 ELSE substring(pg_get_expr(d.adbin, d.adrelid) FROM '^nextval[(]''(.+)''') END::regclass AS generator
     FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid AND NOT a.attisdropped
     LEFT JOIN pg_attrdef d ON d.adrelid = c.oid AND d.adnum = a.attnum
-    WHERE c.relnamespace = 'postseal'::regnamespace AND c.relkind = 'r' AND NOT row_security_active(c.oid)
+    JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE n.nspname = 'postseal' AND c.relkind = 'r' AND NOT row_security_active(c.oid)
+      AND (c.relowner = n.nspowner OR has_table_privilege(c.oid, 'SELECT'))
 )
 """
 _SEQUENCES_BEHIND: LiteralString = """string_agg(format($$

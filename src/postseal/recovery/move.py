@@ -31,7 +31,7 @@ from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment
 from postseal.delivery.failover import READ_TIMELINE, check_timeline
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import AdminError, Reason
-from postseal.recovery.backup import sort_tables
+from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
 from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
 from postseal.recovery.watchdog import reporting_slow_commit
 from postseal.registry.operation import record_event
@@ -85,6 +85,7 @@ class Move:
         has_switched = await self._has_switched()
         if not has_switched:
             await _check_cells(source, target)
+            await _check_columns(source, target)
             await _check_logins(source, target)
             await _check_credentials(source, target)
             await self._check_keys()
@@ -286,6 +287,7 @@ async def delete_tenant(cell: Cell, account: str, reason: str, *, is_forced: boo
             raise conflict(f"Tenant {cell.tenant} has a legal hold, so nothing was deleted. See `postseal hold list`.")
 
     await _find_tenant(cell)
+    await _list_tables(cell)  # Refuse a table of another role before the pause.
     await refuse_legal_hold()
     if (fence := await read_fence(cell)) is None:
         async with cell.transaction():
@@ -436,6 +438,25 @@ async def _check_cells(source: Cell, target: Cell) -> None:
         )
 
 
+COLUMNS: LiteralString = """
+SELECT relname, row_number() OVER (PARTITION BY relname ORDER BY attnum), attname
+FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s)
+"""
+
+
+async def _check_columns(source: Cell, target: Cell) -> None:
+    """Refuse a table or column that an administrator added to only one cell, because the copy would fail."""
+    tables = await _list_tables(source)
+    await _list_tables(target)
+    ours, theirs = set(await source.query(COLUMNS, tables=tables)), set(await target.query(COLUMNS, tables=tables))
+    for table, _, column in sorted(ours ^ theirs):
+        raise conflict(
+            f"The cells differ in the table {table}, at its column {column}. "
+            "Remove the added table or column from postseal's schema, or add it to both cells."
+        )
+
+
 async def _check_logins(source: Cell, target: Cell) -> None:
     """Refuse a login name that serves another tenant in the target, because it would gain this tenant's projects."""
     query = "SELECT login, tenant FROM enqueue_logins"
@@ -504,13 +525,20 @@ async def _drain(source: Cell) -> None:
 
 
 TENANT_TABLES: LiteralString = """
-SELECT relname FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attname = 'tenant'
+SELECT relname, pg_get_userbyid(relowner), has_table_privilege(c.oid, 'DELETE')
+FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attname = 'tenant'
 WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r' AND relname <> 'fences' ORDER BY relname
 """
 
 
 async def _list_tables(cell: Cell) -> list[str]:
-    return await sort_tables(cell.connection, [name for (name,) in await cell.query(TENANT_TABLES)])
+    """Return the tables with tenants' rows, referenced tables first. Raises AdminError if a table is inaccessible."""
+    tables = await cell.query(TENANT_TABLES)
+    for name, owner, is_accessible in tables:
+        if not is_accessible:
+            problem = FOREIGN_TABLE.format(role=f"{cell.prefix}_owner", name=name, owner=owner)
+            raise conflict(f"Cell {cell.number}: {problem}")
+    return await sort_tables(cell.connection, [name for name, _, _ in tables])
 
 
 async def _read_timeline(cell: Cell) -> int:
