@@ -172,6 +172,23 @@ def test_a_second_machine_without_the_roles_file_needs_new_passwords(empty: Acce
         empty.check()
 
 
+def test_an_owner_without_the_admin_option_migrates_and_gets_the_remedy(empty: Access, monkeypatch: pytest.MonkeyPatch):
+    """pg_upgrade from version 15 leaves the owner's login in this state."""
+    login = empty.prefix
+    empty.migrate()
+    upgraded = replace(empty, owner=make_conninfo(empty.owner, user=login, password=login))
+    with as_owner(empty) as superuser:
+        superuser.execute(f"CREATE ROLE {login} LOGIN CREATEROLE PASSWORD '{login}' IN ROLE {login}_owner".encode())
+        superuser.execute(f"ALTER DATABASE {superuser.info.dbname} OWNER TO {login}".encode())
+        with extra_migration(monkeypatch, "CREATE TABLE more (n int)"):
+            assert len(upgraded.migrate()) == 1
+            if superuser.info.server_version >= module.SET_OPTION_VERSION:
+                with pytest.raises(StartupError, match="WITH ADMIN OPTION") as refusal:
+                    upgraded.migrate(new_passwords=True)
+                superuser.execute(str(refusal.value).split("`")[1].encode())
+            upgraded.migrate(new_passwords=True)
+
+
 def test_a_newer_schema_is_refused(access: Access):
     with as_owner(access) as owner:
         owner.execute("INSERT INTO schema_migrations (version, name) VALUES (%s, 'future')", [LATEST + 1])

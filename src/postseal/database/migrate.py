@@ -29,6 +29,7 @@ ADVISORY_LOCK_TIMEOUT_S = 60.0
 LOCK_TIMEOUT_MS = 5_000  # short, because requests queue behind a migration that waits for a table
 INDEX_TIMEOUT_MS = 3_600_000  # long, because a concurrent index build blocks no request while it waits
 RESERVED_CONNECTIONS_VERSION = 160_000
+SET_OPTION_VERSION = 160_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +102,18 @@ def migrate(
     _require_utf8(connection)
     with _migration_lock(connection):
         todo = pending(connection)
-        _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
+        try:
+            _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
+            if todo:
+                _join_role(connection, f"{prefix}_owner")
+        except psycopg.errors.InsufficientPrivilege:
+            names = [f"{prefix}_{name}" for name in ("owner", "enqueue", *Part)]
+            for roles, login in connection.execute(LACKING_ADMIN_OPTION, [names]):
+                raise StartupError(
+                    f"The login {login} may not change postseal's roles. Since PostgreSQL 16, CREATEROLE is not "
+                    f"enough. As a superuser, run `GRANT {roles} TO {login} WITH ADMIN OPTION`, then try again."
+                ) from None
+            raise
         if todo and embedded:
             connection.execute(LIMIT_APPLICATIONS)
             _execute(connection, "ALTER DATABASE {} SET temp_file_limit = '1GB'", connection.info.dbname)
@@ -110,6 +122,21 @@ def migrate(
         for migration in todo:
             _apply(connection, migration, prefix)
     return todo
+
+
+# A login gets the ADMIN OPTION for a role that it creates, but pg_upgrade from version 15 does not add the option.
+LACKING_ADMIN_OPTION: LiteralString = """
+SELECT string_agg(quote_ident(r.rolname), ', ' ORDER BY r.rolname), quote_ident(login.rolname)
+FROM pg_roles r JOIN pg_roles login ON login.rolname = current_user AND login.rolcreaterole
+WHERE r.rolname = ANY (%s) AND NOT pg_has_role(r.oid, 'MEMBER WITH ADMIN OPTION') GROUP BY login.rolname
+"""
+
+
+def _join_role(connection: psycopg.Connection, role: str) -> None:
+    """Let the login switch to a role. Even a redundant GRANT would need the ADMIN OPTION."""
+    privilege = "SET" if connection.info.server_version >= SET_OPTION_VERSION else "MEMBER"
+    if connection.execute("SELECT pg_has_role(%s, %s)", [role, privilege]).fetchone() != (True,):
+        _execute(connection, "GRANT {} TO CURRENT_USER", role)
 
 
 def _execute(connection: psycopg.Connection, statement: LiteralString, *identifiers: str) -> None:
@@ -156,7 +183,6 @@ def _lock(connection: psycopg.Connection) -> bool:
 
 def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) -> None:
     owner = f"{prefix}_owner"
-    _execute(connection, "GRANT {} TO CURRENT_USER", owner)
     _execute(connection, "GRANT CREATE ON DATABASE {} TO {}", connection.info.dbname, owner)
     _execute(connection, "SET ROLE {}; SET search_path = postseal", owner)
     try:
