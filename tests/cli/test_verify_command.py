@@ -113,3 +113,4 @@ def test_recover_and_verify_report_a_detected_restore(on_database: Cli):
     assert on_database("recover", "--skip", "--dry-run").code == 2
     for text in (on_database("recover", "--skip").text, on_database("recover").text, on_database("verify").text):
         assert "A restore or failover was detected at" in text
+        assert "expected after a major upgrade" in text
