@@ -16,7 +16,7 @@ import psycopg
 import pytest
 from inspection import contents
 from psycopg import sql
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from disks import in_own_namespace, mounted
 from fleet import as_owner, enrol, locked_stream
@@ -26,6 +26,7 @@ from postseal.database.embedded import MIB, try_lock
 from postseal.database.migrate import migrations, read_passwords
 from postseal.errors import ArchiveError, StartupError
 from postseal.recovery import backup
+from postseal.recovery.archive import Folder, verify_parts
 from postseal.recovery.backup import back_up, check_files, read_manifest
 from postseal.recovery.verify import verify
 from until import until, waits_for_lock
@@ -159,6 +160,18 @@ def test_login_that_cannot_read_every_row_is_refused(access: Access, archive: Pa
     with reader(access, right) as login, pytest.raises((ArchiveError, psycopg.errors.InsufficientPrivilege)):
         back_up(login, archive)
     assert list(archive.parent.iterdir()) == []
+
+
+def test_a_read_only_primary_is_backed_up_and_verified_unless_it_is_one_of_several(access: Access, archive: Path):
+    enrol(access)
+    with reader(access, "ALTER ROLE {} SUPERUSER", "ALTER ROLE {} SET default_transaction_read_only = on") as login:
+        host = conninfo_to_dict(login.owner)["host"]
+        with pytest.raises(StartupError, match="default_transaction_read_only is on"):
+            back_up(replace(login, owner=make_conninfo(login.owner, host=f"{host},{host}")), archive)
+        assert back_up(login, archive).rows["devices"] == 1
+        report = asyncio.run(verify(login.owner))
+        asyncio.run(verify_parts(login.owner, Folder(archive), report))
+    assert report.holds
 
 
 def test_a_table_of_another_role_is_named_with_a_remedy(access: Access, archive: Path):

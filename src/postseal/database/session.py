@@ -147,9 +147,9 @@ def require_target(conninfo: str, info: psycopg.ConnectionInfo, set_up: TupleRow
     _, _, timeline, is_read_only, *_ = set_up
     state = "a standby" if timeline is None else "read-only" if is_read_only else "writable"
     if (target := _target_of(conninfo)) in TARGETS and state not in TARGETS[target]:
-        raise psycopg.OperationalError(
-            f"the server at {info.host}, port {info.port} is {state}, but target_session_attrs is {target}"
-        )
+        is_off = (state, target) == ("read-only", "read-write")
+        why = "because default_transaction_read_only is on" if is_off else f"but target_session_attrs is {target}"
+        raise psycopg.OperationalError(f"the server at {info.host}, port {info.port} is {state}, {why}")
 
 
 class Session(psycopg.AsyncConnection[TupleRow]):

@@ -38,7 +38,15 @@ from postseal.private_files import sync_folder
 from postseal.recovery import backup
 from postseal.recovery.cells import Cell, TenantLocked, open_cell
 from postseal.recovery.invariants import Invariant
-from postseal.recovery.verify import BATCH_ROWS, Progress, Report, Violation, no_progress, open_snapshot
+from postseal.recovery.verify import (
+    BATCH_ROWS,
+    Progress,
+    Report,
+    Violation,
+    accept_read_only,
+    no_progress,
+    open_snapshot,
+)
 from postseal.recovery.watchdog import watched
 from postseal.registry.operation import record_event
 
@@ -415,6 +423,7 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
     A part that is not recorded is no violation, because an interrupted run or a restore also leaves one.
     """
     files = [backup.MANIFEST, *(table + backup.ROWS_SUFFIX for table in REMOVE)]
+    conninfo = accept_read_only(conninfo)
     async with watched(await connect(conninfo, prepare=False), conninfo) as connection:
         cursor = await connection.execute("SELECT tenant, part, sha256 FROM postseal.archive_parts ORDER BY 1, 2")
         for done, (tenant, part, sha256) in enumerate(await cursor.fetchall()):

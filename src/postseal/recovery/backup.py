@@ -43,7 +43,7 @@ from postseal.private_files import sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
 from postseal.recovery.cells import skip_stream_ids
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
-from postseal.recovery.verify import SCAN_SETTINGS, Report, run_checks
+from postseal.recovery.verify import SCAN_SETTINGS, Report, accept_read_only, run_checks
 from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
 from postseal.registry.operation import record_event
 
@@ -231,8 +231,8 @@ FROM pg_settings WHERE name IN
 
 @contextmanager
 def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
-    owner = f"{access.prefix}_owner"
-    with connect_at_startup(access.owner) as connection, watching(connection, access.owner):
+    owner, conninfo = f"{access.prefix}_owner", accept_read_only(access.owner)
+    with connect_at_startup(conninfo) as connection, watching(connection, conninfo):
         connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         connection.read_only = True
         # A read-only login, such as a member of pg_read_all_data, cannot switch to the owner's role.

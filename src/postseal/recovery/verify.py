@@ -12,6 +12,7 @@ from uuid import UUID
 import msgspec
 import psycopg
 from msgspec import Struct
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from postseal.database.migrate import compare_grants, migrations
 from postseal.database.pool import connect
@@ -92,6 +93,17 @@ class Report:
             self.violations.append(violation)
 
 
+def accept_read_only(conninfo: str) -> str:
+    """Also accept a primary with `default_transaction_read_only`, which providers turn on when its disk is full.
+
+    In a list of hosts, that setting may instead mark a former primary, whose data is outdated.
+    """
+    given = conninfo_to_dict(conninfo)
+    if given.get("target_session_attrs") != "read-write" or "," in f"{given.get('host')}{given.get('hostaddr')}":
+        return conninfo
+    return make_conninfo(conninfo, target_session_attrs="primary")
+
+
 async def open_snapshot(connection: Connection) -> None:
     """Begin a read-only transaction with settings for scanning whole tables."""
     await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
@@ -103,6 +115,7 @@ async def verify(conninfo: str, *, signatures: Signatures = "all", progress: Pro
 
     Raises StartupError if the database is unreachable, and psycopg.Error if a read fails.
     """
+    conninfo = accept_read_only(conninfo)
     try:
         connection = await connect(conninfo, prepare=False)
     except psycopg.OperationalError as error:
