@@ -324,6 +324,16 @@ def test_migrate_removes_stray_row_level_security(on_database: Cli, access: Acce
     assert on_database("verify").code == 0
 
 
+def test_migrate_advances_the_ids_that_logical_replication_left_behind(on_database: Cli, access: Access) -> None:
+    assert on_database("tenant", "create", "acme").code == 0
+    with as_owner(access) as owner:
+        owner.execute("SELECT setval(seqrelid, 1, false) FROM pg_sequence")
+    assert "`postseal migrate --advance-ids`" in on_database("verify").err
+    assert "advanced audit_events_id_seq" in on_database("migrate", "--advance-ids").text
+    assert on_database("verify").code == on_database("project", "create", "acme", "apollo").code == 0
+    assert "up to date" in on_database("migrate", "--advance-ids").text
+
+
 @pytest.mark.parametrize("table", ["credentials", "intents"])
 def test_migrate_keeps_row_level_security_with_a_foreign_policy(on_database: Cli, access: Access, table: str) -> None:
     """Regression: the role that the policy restricted could then read every row."""

@@ -185,6 +185,8 @@ def verify_database(
         print_json(record(report) | _findings(report))
     else:
         _print_report(report)
+    if Invariant.NUMBERS_BEHIND in report.counts:
+        say("Writes fail while an id sequence is behind. Run `postseal migrate --advance-ids`.")
     if not report.holds:
         raise Exit(1)
 
@@ -301,6 +303,9 @@ def migrate(
         bool,
         Option("--new-deployment-key", help="Replace a lost deployment key. Push destinations then need new secrets."),
     ] = False,
+    advance_ids: Annotated[
+        bool, Option("--advance-ids", help="Advance the id sequences that `verify` reports as numbers_behind.")
+    ] = False,
     cell: Annotated[
         int | None, Option(min=0, max=4095, metavar="NUMBER", help="Number a new cell, so that tenants can move to it.")
     ] = None,
@@ -310,7 +315,7 @@ def migrate(
     `serve`, `worker`, `sweep` and `tenant create` also migrate an embedded database.
     """
     from postseal.delivery.destination_secrets import deployment_key_file
-    from postseal.recovery.cells import number_cell
+    from postseal.recovery.cells import advance_sequences, number_cell
 
     key_file = deployment_key_file(session.settings)
     with session.access(creates=not plan, as_owner=True) as access:
@@ -324,6 +329,7 @@ def migrate(
             migrations = access.migrate(new_passwords=new_passwords)
         with connect_at_startup(access.owner) as connection:
             grants = 0 if plan and migrations else restore_grants(connection, access.prefix, is_dry_run=plan)
+        advanced = run_until_signal(advance_sequences(access)) if advance_ids and not plan else []
         if not plan:
             if cell is not None:
                 run_until_signal(number_cell(access, cell))
@@ -336,14 +342,16 @@ def migrate(
     if session.as_json:
         indexes = [index for migration in migrations for index in migration.indexes]
         document = {"pending": names, "indexes": indexes} if plan else {"applied": names}
-        print_json(document | ({"grants": grants} if grants else {}))
+        print_json(document | ({"grants": grants} if grants else {}) | ({"advanced": advanced} if advanced else {}))
         return
     for migration in migrations:
         builds = f": builds {', '.join(migration.indexes)}, which may take long" if migration.indexes else ""
         echo(f"would apply {migration.name}{builds}" if plan else f"applied {migration.name}")
+    for name in advanced:
+        echo(f"advanced {name}")
     if grants:
         echo(f"{'would restore' if plan else 'restored'} {grants} missing grants")
-    elif not migrations:
+    elif not (migrations or advanced):
         echo("the database is up to date")
     if new_deployment_key and not plan:
         echo(

@@ -22,6 +22,7 @@ from postseal.database.migrate import check_durability, find_failover_risk, requ
 from postseal.database.pool import connect
 from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
 from postseal.errors import AdminError, Reason
+from postseal.recovery.invariants import ADVANCE_SEQUENCES
 from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
 
 CELL_BITS = 40
@@ -201,6 +202,16 @@ SELECT setval('stream_ids', greatest(last_value, (last_value >> %(bits)s << %(bi
 async def skip_stream_ids(connection: Connection) -> None:
     """After a restore, skip the ids given out since the backup. An id that two cells use would prevent moves."""
     await connection.execute(SKIP_STREAM_IDS, {"bits": CELL_BITS})
+
+
+async def advance_sequences(access: Access) -> list[str]:
+    """Advance the sequences that are behind their tables, as after logical replication. Returns their names."""
+    async with open_cell(access, "") as cell, cell.transaction():
+        [[advance]] = await (await cell.connection.execute(ADVANCE_SEQUENCES)).fetchall()
+        names = sorted({name async for name, _ in await cell.connection.execute(advance)})
+        if names:
+            await skip_stream_ids(cell.connection)  # The ids of tenants that have left are in no table.
+    return names
 
 
 def conflict(message: str) -> AdminError:

@@ -78,8 +78,10 @@ END), 'UNION ALL') FROM columns WHERE generator IS NOT NULL
 _NUMBERS_BEHIND: LiteralString = """'numbers_behind', NULL, NULL, NULL, NULL, NULL,
     concat('the next value of ', %1$L, ' is ', last_value + is_called::int, ', but ', used, ' is in use')
 """
-ADVANCE_SEQUENCES: LiteralString = f"{_COLUMNS} SELECT {_SEQUENCES_BEHIND.replace('{result}', 'setval(%1$L, used)')}"
-"""Returns the statement that repairs every `numbers_behind`."""
+# The service may call nextval between our nextval and setval. The margin keeps setval from moving the sequence back.
+_ADVANCE: LiteralString = "%1$L, setval(%1$L, greatest(nextval(%1$L), used) + 1000000)"
+ADVANCE_SEQUENCES: LiteralString = f"{_COLUMNS} SELECT {_SEQUENCES_BEHIND.replace('{result}', _ADVANCE)}"
+"""Returns the statement that repairs every `numbers_behind`, and that lists the sequences with their new values."""
 CATALOGUE_CHECKS: LiteralString = f"""{_COLUMNS}
 SELECT 'id sequences', {_SEQUENCES_BEHIND.replace("{result}", _NUMBERS_BEHIND)}
 UNION ALL
