@@ -137,8 +137,8 @@ async def test_redirects_are_not_followed(status: int):
         *((text, None) for text in ("", "-5", "\xb2", "soon", "Wed, 99 Foo 2026", "Thu, 01 Jan 99999999 00:00:00 GMT")),
     ],
 )
-async def test_retry_after_counts_for_403_429_and_503(value: str, wait_s: float | None):
-    expected = {403: wait_s, 429: wait_s, 503: wait_s, 404: None, 500: None}
+async def test_retry_after_counts_for_statuses_that_concern_the_whole_receiver(value: str, wait_s: float | None):
+    expected = {403: wait_s, 429: wait_s, 502: wait_s, 503: wait_s, 529: wait_s, 404: None, 500: None}
     scripts = [response(status, f"Retry-After: {value}") for status in expected]
     async with receiving(*scripts) as receiver, local_sender(now=lambda: NOW_S) as sender:
         for status, expected_s in expected.items():

@@ -305,7 +305,9 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
         return AttemptResult()
     date_s = _parse_date(headers.get("date", ""))
     receiver_now_s = now_s if date_s is None else date_s
-    wait_s = _requested_wait_s(status, headers, receiver_now_s) if status in {403, 429, 503} else None
+    # A wait pauses the whole destination. A 500 or another 4xx may concern one delivery, which must not block the rest.
+    may_pause = status in {403, 429} or (code is Code.STATUS_5XX and status != HTTPStatus.INTERNAL_SERVER_ERROR)
+    wait_s = _requested_wait_s(status, headers, receiver_now_s) if may_pause else None
     advice = None
     if status in {400, 401, 403, 422} and wait_s is None and abs(receiver_now_s - now_s) >= MAX_CLOCK_SKEW_S:
         # Never sign again with the receiver's time: an attacker could name a time and replay the request then.
