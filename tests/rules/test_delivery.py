@@ -116,6 +116,23 @@ def test_default_retries_last_three_days_even_with_the_shortest_delays():
 
 
 @pytest.mark.parametrize(
+    ("attempt", "failing_long", "is_refunded"), [(3, False, True), (3, True, False), (81, False, False)]
+)
+def test_a_rate_limits_503_is_refunded_for_three_days(attempt: int, failing_long: bool, is_refunded: bool):
+    decision = decide(
+        AttemptResult(Code.STATUS_5XX, status=503),
+        attempt=attempt,
+        attempt_limit=attempt,
+        backoff=BACKOFF,
+        random=0,
+        failing_long=failing_long,
+        is_rate_limit=True,
+    )
+    refund = Decision(Verdict.RETRY, Code.STATUS_5XX, 20, is_refunded=True)
+    assert decision == (refund if is_refunded else Decision(Verdict.DEAD, Code.STATUS_5XX))
+
+
+@pytest.mark.parametrize(
     ("status", "is_ordered", "attempt", "delay_s"),
     [(503, True, 1, 0.5), (503, True, 2, 10), (500, True, 1, 5), (503, False, 1, 5)],
 )

@@ -275,6 +275,51 @@ def test_many_deliveries_that_always_get_503_cause_no_long_pause():
         assert flow.room(now_s + 1, 0) > 0
 
 
+class SlidingWindow(Receiver):
+    """Takes 20 requests per window and also counts refused requests, as the rate rules of firewalls do."""
+
+    def __init__(self, window_s: float, refusal: AttemptResult) -> None:
+        super().__init__(20, refusal)
+        self._window_s, self._times_s = window_s, list[float]()
+
+    def answer(self, now_s: float) -> AttemptResult:
+        """The answer to a request that arrives now."""
+        self._times_s.append(now_s)
+        if len(self._times_s) > self.rate and self._times_s[-self.rate - 1] > now_s - self._window_s:
+            self.refused += 1
+            return self.refusal
+        self.taken += 1
+        return AttemptResult()
+
+
+@pytest.mark.parametrize(("window_s", "within_s"), [(60, 120), (300, 800)])
+@pytest.mark.parametrize(("code", "status"), [(Code.STATUS_4XX, 403), (Code.STATUS_5XX, 503)])
+def test_a_limit_that_counts_refused_requests_does_not_lock_the_destination_out(
+    code: Code, status: int, window_s: float, within_s: float
+):
+    receiver = SlidingWindow(window_s, AttemptResult(code, status=status))
+    assert send(Flow(16, 0.0), receiver, 21, until_s=within_s) < within_s
+    assert receiver.refused < 400
+
+
+@pytest.mark.parametrize(("poison", "within_s"), [(30, 1), (250, 100), (1_000, 450)])
+def test_deliveries_that_always_fail_delay_the_others_for_a_limited_time(poison: int, within_s: float):
+    """With one probe every 30 seconds, 1,000 such deliveries would take eight hours."""
+    receiver = FlakyReceiver(range(poison), AttemptResult(Code.STATUS_5XX, status=500))
+    assert send(Flow(16, 0.0), receiver, 100, until_s=within_s) < within_s
+
+
+def test_one_success_closes_the_circuit_breaker():
+    flow, now_s = make_warm_flow(), 1.0
+    for _ in range(34):
+        now_s = max(now_s, flow.paused_until_s)
+        flow.record(AttemptResult(Code.STATUS_5XX, status=502), began_s=now_s, now_s=now_s)
+    assert (flow.is_probing, flow.paused_until_s, flow.room(8.0, 0)) == (True, 8.0, 1)
+    flow.record(AttemptResult(), began_s=8.0, now_s=8.0)
+    flow.record(AttemptResult(Code.STATUS_5XX, status=502), began_s=8.0, now_s=8.0)
+    assert (flow.is_probing, flow.room(8.0, 0)) == (False, 3)
+
+
 def send_to_shared_receiver(flow: Flow, work_s: float) -> tuple[int, int]:
     """Send for 20 minutes to a receiver that divides its time between all requests. Count successes and timeouts."""
     step_s, timeout_s, delivered, timeouts = 0.05, 15.0, 0, 0

@@ -542,6 +542,31 @@ async def test_retry_after_pauses_all_workers_until_an_operator_resumes(
     assert await run_batch(throttled) == Counts(claimed=1, delivered=1)
 
 
+async def test_frequent_503s_cost_no_attempts(access: Access, database: Database):
+    """Behind `limit_req` of nginx, deliveries with few attempts became dead letters."""
+    make_destination(access, queued=1, limit=2)
+    clock = StillClock()
+    one = batch_worker(database, answering(AttemptResult(Code.STATUS_5XX, status=503)), clock=clock)
+    for _ in range(4):
+        assert await run_batch(one) == Counts(claimed=1, retried=1)
+        make_all_due(access)
+        clock.now_s += 1.5
+    assert sql(access, "SELECT attempt, attempt_limit, schedule_attempt FROM queue") == [(4, 5, 0)]
+
+
+async def test_the_circuit_breaker_probes_with_the_newest_delivery(access: Access, database: Database):
+    destination, clock = make_destination(access, queued=100), StillClock()
+    sql(access, "UPDATE queue SET due_at = now() - (100 - sequence) * interval '1 minute'")
+    one = batch_worker(database, answering(AttemptResult(Code.STATUS_4XX, status=403)), clock=clock)
+    while not one._concurrency.get_flow(destination.tenant, destination.stream).is_probing:
+        await run_batch(one)
+    sql(access, "UPDATE queue SET due_at = now() WHERE stage = 'retry'")
+    assert await one.run_once() is None
+    clock.now_s += 1.5
+    assert await run_batch(one) == Counts(claimed=1, retried=1)
+    assert row_of(access, 100)["attempt"] == 1
+
+
 async def test_a_delivery_is_retried_until_its_attempt_limit(access: Access, database: Database):
     make_destination(access, queued=1, limit=3)
     sender = answering(AttemptResult(Code.STATUS_5XX, status=502))

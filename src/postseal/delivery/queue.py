@@ -321,6 +321,8 @@ class Settlement(Struct, frozen=True, gc=False):
     """The HTTP status of a failure."""
     url: str | None = None
     """The URL to which a push was sent."""
+    is_refunded: bool = False
+    """Whether a retry raises the attempt limit. A release always does."""
 
     def __repr__(self) -> str:
         return f"Settlement({self.stream}, {self.sequence}, {self.verdict})"  # Keeps the token out of logs.
@@ -348,14 +350,14 @@ class Settled(Struct, frozen=True, gc=False):
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 SETTLE: LiteralString = """
 WITH presented AS MATERIALIZED (
-    SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, d.has_new_url,
+    SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, a.refund, d.has_new_url,
            CASE WHEN d.has_new_url THEN 'release' ELSE a.verdict END AS verdict,
            CASE WHEN d.has_new_url THEN NULL ELSE a.code END AS code,
            CASE WHEN d.has_new_url THEN 0 ELSE a.delay_ms END AS delay_ms
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
                 %(token)s::uuid[], %(verdict)s::text[], %(code)s::text[], %(delay_ms)s::bigint[],
-                %(pause_ms)s::bigint[], %(status)s::bigint[], %(failed_url)s::text[])
-         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status, failed_url)
+                %(pause_ms)s::bigint[], %(status)s::bigint[], %(failed_url)s::text[], %(refund)s::bigint[])
+         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status, failed_url, refund)
     LEFT JOIN LATERAL (
         SELECT d.url IS DISTINCT FROM a.failed_url AS has_new_url FROM destinations d
         WHERE a.failed_url IS NOT NULL AND d.tenant = a.tenant AND d.stream BETWEEN a.stream AND a.stream
@@ -378,7 +380,7 @@ WITH presented AS MATERIALIZED (
         due_at = CASE q.expires_at WHEN 'epoch' THEN clock_timestamp()
                  ELSE least(clock_timestamp() + m.delay_ms * interval '1 ms', q.expires_at) END,
         token = NULL, code = coalesce(m.code, q.code),
-        attempt_limit = q.attempt_limit + (m.verdict = 'release')::integer,
+        attempt_limit = q.attempt_limit + (m.verdict = 'release' OR m.refund > 0)::integer,
         schedule_attempt = q.schedule_attempt + (m.verdict = 'release')::integer
     FROM owned m
     WHERE m.verdict IN ('retry', 'release')
@@ -454,6 +456,7 @@ async def settle(
         "pause_ms": arrays.int8s([round(each.pause_s * 1000) for each in settlements]),
         "status": arrays.int8s([each.status or 0 for each in settlements]),
         "failed_url": arrays.texts([each.url if each.code else None for each in settlements]),
+        "refund": arrays.int8s([each.is_refunded for each in settlements]),
     }
     rows = await _execute(connection, SETTLE, parameters, commit_for=tenant if commit else None)
     return Settled(

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from postseal.database.pool import Connection, Database
 from postseal.delivery.pending import execute_indexed
 from postseal.delivery.queue import HEAD
-from postseal.rules.flow import Flow, SharedLimit
+from postseal.rules.flow import Flow
 
 STREAMS_PER_BATCH = 100
 STREAMS_PER_PAGE = 1_000
@@ -360,10 +360,10 @@ class Concurrency:
             self._flow_order[tenant].append(stream)
         return flow
 
-    def find_shared_limits(self, tenant: str, streams: Sequence[int]) -> dict[int, SharedLimit]:
-        """Return the limits that currently apply to all workers together, by stream."""
+    def find_troubled(self, tenant: str, streams: Sequence[int]) -> dict[int, Flow]:
+        """Return the flows that have a limit for all workers together or an open circuit breaker, by stream."""
         flows = ((stream, self._flows.get((tenant, stream))) for stream in streams)
-        return {stream: flow.shared for stream, flow in flows if flow and flow.shared.limit}
+        return {stream: flow for stream, flow in flows if flow and (flow.shared.limit or flow.is_probing)}
 
     def _evict_flow(self) -> None:
         """Forget the oldest flow of the tenant that has the most flows."""

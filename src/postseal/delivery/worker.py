@@ -35,7 +35,7 @@ from postseal.limits import Rate, RateLimiter, metered, paused
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
-from postseal.rules.flow import Flow, SharedLimit
+from postseal.rules.flow import Flow
 from postseal.tasks import wait_until_set, watching
 from postseal.wire.envelope import wrap
 
@@ -368,8 +368,8 @@ class Worker:
             return dues
         self._limited_until_s.pop(tenant, None)
         streams, failing = [due.stream for due in dues], {due.stream for due in dues if due.is_failing}
-        if shared := self._concurrency.find_shared_limits(tenant, streams):
-            dues = await self._apply_shared_limits(tenant, dues, shared)
+        if troubled := self._concurrency.find_troubled(tenant, streams):
+            dues = await self._prepare_probes(tenant, dues, troubled)
         permits = Counter(self._concurrency.acquire(tenant, streams, queue.MAX_CLAIMED, failing))
         if not permits:
             return dues
@@ -392,17 +392,20 @@ class Worker:
         self._reports.add_ended(tenant, claimed)
         return _find_still_due(dues, limits, claimed)
 
-    async def _apply_shared_limits(self, tenant: str, dues: Sequence[Due], shared: dict[int, SharedLimit]) -> list[Due]:
-        """Tell `shared` how many pushes all workers have in flight. Returns `dues` with the scan positions to use."""
+    async def _prepare_probes(self, tenant: str, dues: Sequence[Due], flows: dict[int, Flow]) -> list[Due]:
+        """Tell `flows` how many pushes all workers have in flight. Returns `dues` with the scan positions to use."""
         by_stream = {due.stream: due for due in dues}
-        count = partial(queue.read_load, tenant=tenant, streams=list(shared))
+        count = partial(queue.read_load, tenant=tenant, streams=list(flows))
         for stream, leased, newest_ms in await self._database.transact(count, tenant=tenant):
             # The count misses the leases that another batch of this worker is claiming right now.
             in_flight = max(leased, self._concurrency.count_permits(tenant, stream))
-            shared[stream].on_counted(in_flight, self._clock(), is_failing=by_stream[stream].is_failing)
+            flow, due = flows[stream], by_stream[stream]
+            flow.shared.on_counted(in_flight, self._clock(), is_failing=due.is_failing)
+            if flow.is_probing and due.fresh_due:  # The newest delivery is the least likely to share a payload's fault.
+                by_stream[stream] = msgspec.structs.replace(due, fresh_from_ms=newest_ms, retries_due=False)
             # The oldest payloads may hang the receiver, or the newest. Trying both ends finds a delivery that works.
-            if shared[stream].suspects_payloads and self._chance() < NEWEST_SHARE:
-                by_stream[stream] = msgspec.structs.replace(by_stream[stream], fresh_from_ms=newest_ms)
+            elif flow.shared.suspects_payloads and self._chance() < NEWEST_SHARE:
+                by_stream[stream] = msgspec.structs.replace(due, fresh_from_ms=newest_ms)
         return list(by_stream.values())
 
     async def _release_claim(
@@ -555,13 +558,13 @@ class Worker:
             schedule_attempt=lease.schedule_attempt,
             failing_long=lease.failing_long,
             is_ordered=lease.is_ordered,
+            is_rate_limit=push.flow.is_rate_limit(push.attempted, self._clock()),
             backoff=self._config.backoff,
             random=self._chance(),
         )
         pause_s = max(0.0, push.paused_until_s - self._clock())
-        return Settlement(
-            *fence, decision.verdict, decision.code, decision.delay_s, pause_s, push.attempted.status, lease.url
-        )
+        outcome = decision.verdict, decision.code, decision.delay_s
+        return Settlement(*fence, *outcome, pause_s, push.attempted.status, lease.url, decision.is_refunded)
 
     def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:
         """Count committed results, and report dead letters and the destinations whose state changed."""

@@ -131,6 +131,7 @@ MAX_EXPONENT = 100
 FIRST_PAUSE_S = 1.0
 ORDERED_RETRY_S = 0.5
 MAX_RETRY_AFTER_S = 3600.0
+MAX_REFUNDED_RETRIES = 80  # about three days of backoff
 
 
 class Backoff(Struct, frozen=True):
@@ -154,6 +155,7 @@ class Decision(Struct, frozen=True):
     verdict: Verdict
     code: Code | None = None
     delay_s: float = 0.0
+    is_refunded: bool = False  # a retry that raises the attempt limit; unlike a release, it advances the backoff
 
 
 def decide(
@@ -166,12 +168,16 @@ def decide(
     schedule_attempt: int = 0,
     failing_long: bool = False,
     is_ordered: bool = False,
+    is_rate_limit: bool = False,
 ) -> Decision:
     """Decide how to settle a delivery after attempt number `attempt`.
 
     The backoff ignores the first `schedule_attempt` attempts. `Retry-After` can lengthen the delay up to the cap.
     Throttling and failures on our side pause the whole destination, so they do not count and get the shortest delay.
     After three days of failures (`failing_long`) they do count, unless the failure is certainly on our side.
+
+    `is_rate_limit` marks a 503 that `Flow` takes for a rate limit. The payload may still be the cause, and
+    `failing_long` stays false while other deliveries succeed. The backoff therefore grows, and the refunds are limited.
     """
     if attempted.code is None:
         return Decision(Verdict.DELIVERED)
@@ -181,11 +187,12 @@ def decide(
         if is_ordered and attempted.throttled:  # Later deliveries wait for this one, so do not outlast the pause.
             delay_s = min(delay_s, FIRST_PAUSE_S)
         return Decision(Verdict.RELEASE, attempted.code, delay_s)
-    if attempted.code in (Code.REJECTED, Code.INVALID) or attempt >= attempt_limit:
+    is_refunded = is_rate_limit and not failing_long and attempt - schedule_attempt <= MAX_REFUNDED_RETRIES
+    if attempted.code in (Code.REJECTED, Code.INVALID) or (attempt >= attempt_limit and not is_refunded):
         return Decision(Verdict.DEAD, attempted.code)
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
     delay_s = backoff.delay_s(attempt - schedule_attempt, random)
     if is_ordered and attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and attempt - schedule_attempt == 1:
         # The 503 may be a rate limit. Retry soon, because `Flow` detects one only from refusals in quick succession.
         delay_s = min(delay_s, ORDERED_RETRY_S)
-    return Decision(Verdict.RETRY, attempted.code, max(requested_s, delay_s))
+    return Decision(Verdict.RETRY, attempted.code, max(requested_s, delay_s), is_refunded)

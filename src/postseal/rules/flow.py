@@ -19,6 +19,9 @@ FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a fir
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
 ISOLATED_REFUSAL_S = 2.0  # a refusal is isolated after this long without one; shorter than a delivery's first backoff
+BREAKER_OPEN = (range(32, 39), range(300, 315))
+"""The counts of consecutive failures that cause a pause. The ranges outlast rate limit windows of 1 and 5 minutes."""
+BREAKER_CYCLE = 1_000  # the count starts again after this many failures
 
 
 class Pause(NamedTuple):
@@ -35,6 +38,8 @@ class Flow:
     * A refusal (429, 503, or another status with `Retry-After`) pauses the destination and lowers its rate.
     * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
     * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
+    * So does a long run of other failures (a circuit breaker), because a rate limit may count refused requests too.
+      If these pauses do not help, the payloads may be at fault. Requests then resume, to reach the other deliveries.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
@@ -47,9 +52,18 @@ class Flow:
         self._pacer = Pacer(now_s)
         self._concurrency = concurrency
         self._limit = min(INITIAL_CONCURRENCY, concurrency)
-        self._pauses = 0  # since the last success
-        self._paused_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
+        self._pauses = self._failures = 0  # since the last success
+        self._paused_s = self._slowed_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether the circuit breaker is open."""
+        return any(self._failures in counts for counts in BREAKER_OPEN)
+
+    def is_rate_limit(self, attempted: AttemptResult, now_s: float) -> bool:
+        """Return whether a recorded result is a 503 from a receiver whose refusals have recently caused a pause."""
+        return attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and now_s - self._slowed_s <= FORGET_PAUSE_S
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
@@ -73,6 +87,14 @@ class Flow:
             self._on_success(began_s, now_s)
             return None
         self.shared.on_failure(attempted, began_s, now_s, saw_success=began_s < self._succeeded_s)
+        has_own_rule = attempted.throttled or attempted.ours or attempted.code in {*UNREACHABLE, Code.SEND_TIMEOUT}
+        if not has_own_rule and began_s > self._paused_s:
+            self._failures = (self._failures + 1) % BREAKER_CYCLE
+            for counts in BREAKER_OPEN:
+                if self._failures in counts:
+                    self._limit, self._paused_s = 1, now_s
+                    self.paused_until_s = now_s + _grow_pause(counts.index(self._failures))
+                    return None
         if attempted.throttled or attempted.status == HTTPStatus.SERVICE_UNAVAILABLE:
             if attempted.retry_after_s is not None or not self._tolerate(attempted, now_s):
                 return self._pause(attempted, began_s, now_s, is_refusal=True)
@@ -89,7 +111,7 @@ class Flow:
             self.record(AttemptResult(Code.RATE_LIMITED, pause_s), began_s=now_s, now_s=now_s)
 
     def _on_success(self, began_s: float, now_s: float) -> None:
-        self._pauses, self._succeeded_s = 0, now_s
+        self._pauses, self._failures, self._succeeded_s = 0, 0, now_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, self._limit + 1)
         self._pacer.on_success(now_s)
@@ -109,13 +131,14 @@ class Flow:
         if began_s < self._paused_s:  # The request began before the latest pause, so it does not start another one.
             self.paused_until_s = max(self.paused_until_s, now_s + requested_s)
             return Pause(requested_s, is_first=False) if attempted.throttled else None
-        pause_s = max(requested_s, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(self._pauses, 10)))
+        pause_s = max(requested_s, _grow_pause(self._pauses))
         if is_refusal and not attempted.throttled:
             pause_s = FIRST_PAUSE_S  # A 503 without `Retry-After` may concern only some deliveries, so pause briefly.
         is_first = now_s - self._paused_s > FORGET_PAUSE_S
         self._pauses += 1
         self._paused_s, self.paused_until_s = now_s, now_s + pause_s
         if is_refusal:
+            self._slowed_s = now_s
             self._pacer.on_refusal(pause_s, now_s)
         else:
             self._limit = 1
@@ -127,6 +150,10 @@ class Flow:
             if not self._pacer.has_accepted:
                 self._limit = 1
             self._pacer.resume(self.paused_until_s, now_s)
+
+
+def _grow_pause(earlier_pauses: int) -> float:
+    return min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(earlier_pauses, 10))
 
 
 RATE_WINDOW_S = 10.0
