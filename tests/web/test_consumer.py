@@ -13,6 +13,7 @@ from decimal import Decimal
 from enum import IntEnum
 from fractions import Fraction
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import msgspec
@@ -268,6 +269,24 @@ def test_pages_shrink_only_after_slow_or_repeated_losses(
     assert limits == expected
 
 
+def test_a_repeated_long_poll_waits_only_for_the_remaining_time(monkeypatch: pytest.MonkeyPatch):
+    clock, waits_s = Mock(), list[int]()
+    clock.monotonic.return_value = 0.0
+
+    def lose(_client: HttpClient, _method: str, path: str, *_: object) -> Response:
+        waits_s.append(int(path.partition("wait=")[2]))
+        clock.monotonic.return_value += 17
+        raise RequestLost("lost")
+
+    monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.001)
+    monkeypatch.setattr("postseal.consumer.transport.time", clock)
+    monkeypatch.setattr(HttpClient, "request", lose)
+    client = Transport("http://127.0.0.1:1", "credential", "apollo", retry_for_s=30, allow_http=True)
+    with closing(client), pytest.raises(Unavailable):
+        client.call("GET", "/events", object, wait_s=20)
+    assert waits_s == [20, 3, 0]
+
+
 def test_errors_name_the_problem_and_hide_the_credential(project: Project, caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.DEBUG)
     with pytest.raises(Unavailable, match="Connection refused"):
@@ -361,6 +380,8 @@ def test_a_feed_names_an_argument_of_a_wrong_type(wrong: dict[str, Any]):
         ("wait_s", lambda commands, _: commands.result("id", wait_s="1")),
         ("data", lambda commands, _: commands.send("a", "valve.set", "{}")),
         ("expires_in", lambda commands, _: commands.send("a", "valve.set", expires_in="1")),
+        ("expires_in", lambda commands, _: commands.send("a", "valve.set", expires_in=float("inf"))),
+        ("expires_in", lambda commands, _: commands.send("a", "valve.set", expires_in=float("nan"))),
         ("idempotency_key", lambda commands, _: commands.send("a", "valve.set", idempotency_key=uuid4())),
         ("devices", lambda commands, _: commands.send_many(None, "valve.set")),
         ("command", lambda commands, _: commands.cancel(["id"])),

@@ -197,7 +197,7 @@ class Commands:
     def result(self, command: str, *, wait_s: float = 30.0) -> dict[str, Any] | None:
         """Wait up to `wait_s` seconds, rounded up, and return the value of the device's handler.
 
-        Raises CommandRejected, CommandFailed and CommandTimeout.
+        Retries during an outage can add `retry_for_s`. Raises CommandRejected, CommandFailed and CommandTimeout.
         """
         status = self.status(command, wait_s=wait_s)
         if status.state == "succeeded":
@@ -277,6 +277,8 @@ class Commands:
             raise ValueError(f"data must be a dict, not {type(data).__name__}.") from None
         if expires_in is not None:
             require_type(SupportsFloat, "a number of seconds", expires_in=expires_in)
+            if not math.isfinite(expires_in):
+                raise ValueError("expires_in must be finite. Leave it out for a command that never expires.")
             document["expiresInS"] = math.ceil(expires_in)
         if replace_key is not None:
             document["replaceKey"] = replace_key

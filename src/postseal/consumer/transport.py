@@ -146,7 +146,7 @@ class Transport:
 
         Parameters that are None are left out of `query`. `limit` is the size of a page, and `wait_s` the duration
         of a long poll. Both shrink after a slow loss or repeated losses, and grow again.
-        `work_s` extends the response's deadline.
+        A retry waits only for the rest of `wait_s`. `work_s` extends the response's deadline.
         Without `retries`, the request is repeated only after the service's rate limit, which applies before any effect.
 
         Raises Refused if a retry cannot help or a destination is full.
@@ -158,11 +158,12 @@ class Transport:
             body, fields["Content-Type"] = msgspec.json.encode(document), "application/json"
 
         backoff, deadline_s, doubt = Backoff(), None, ""
+        wait_ends_s = time.monotonic() + wait_s
         cancelled = cancellation.get() or self.closed
         while not (self.closed.is_set() or cancelled.is_set()):
-            scaled = {
-                name: math.ceil(most * self._scale) for name, most in (("limit", limit), ("wait", wait_s)) if most
-            }
+            poll_s = min(wait_s * self._scale, max(wait_ends_s - time.monotonic(), 0))
+            scaled = {"limit": math.ceil(limit * self._scale)} if limit else {}
+            scaled |= {"wait": math.ceil(poll_s)} if wait_s else {}
             parameters = urlencode({name: value for name, value in (query or {}).items() if value is not None} | scaled)
             target = self._prefix + quote(path) + (parameters and f"?{parameters}")
             reason, started_s = "", time.monotonic()
