@@ -121,7 +121,9 @@ def describe(error: Exception) -> str:
     from nats.js.errors import APIError  # noqa: PLC0415
 
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the broker's certificate is refused ({error.verify_message}): check it, and SSL_CERT_FILE"
+        return (
+            f"the broker's certificate is refused ({error.verify_message}): check it, or set SSL_CERT_FILE and restart"
+        )
     if isinstance(error, errors.Error) and "authorization" in str(error).lower():
         return "the broker refuses the login: check the user and password in nats_url"
     for kind, cause in (

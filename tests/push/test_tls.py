@@ -86,6 +86,7 @@ async def test_ca_file_adds_to_the_system_authorities(
         url = f"https://a.example:{receiver.port}/"
         result = await push(url, ca_file=other.file)
         assert "authority is unknown" in str(result.advice)
+        assert "restart" in str(result.advice)  # A running worker does not read `ca_file` again.
         assert result.ours  # A worker without the right `ca_file` must not use up the attempts.
         assert not receiver.requests
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
@@ -436,7 +437,9 @@ async def test_renegotiation_is_refused(authority: Authority):
             await server.stdout.readuntil(b"POST")
             server.stdin.write(b"r\n")
             await server.stderr.readuntil(b"no renegotiation")
-            assert (await pushed).code is Code.TLS_FAILED
+            result = await pushed
+            assert result.code is Code.TLS_FAILED
+            assert "renegotiation" in str(result.advice)
     finally:
         server.kill()
         await server.communicate()

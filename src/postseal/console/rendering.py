@@ -186,7 +186,7 @@ ADVICE_BY_CODE: Final[dict[str, str]] = ADVICE | {
     Code.DNS_FAILED: "the host name was not found: check the URL, and DNS on the sending machine",
     Code.CONNECT_TIMEOUT: "the connection timed out: check the URL, the network and firewalls",
     Code.CONNECT_FAILED: "the connection failed: check the URL, and whether the receiver is running",
-    Code.TLS_FAILED: "the TLS handshake failed: check the receiver's certificate, or set `ca_file` for a private CA",
+    Code.TLS_FAILED: f"the TLS handshake failed: {ADVICE[Code.TLS_FAILED]}",
     Code.STATUS_3XX: "the receiver sent a redirect, which is not followed: change the URL",
     Code.STATUS_4XX: "the receiver refused the request: see its own log",
     Code.STATUS_5XX: "the receiver answered with a server error: see its own log",

@@ -49,7 +49,10 @@ ADVICE: Final[dict[str, str]] = {
     Code.ADDRESS_REFUSED: "its address is not allowed; if the address is correct, add it to allowed_cidrs",
     Code.CONNECT_TIMEOUT: "check its URL, the network and firewalls",
     Code.CONNECT_FAILED: "check its URL, and whether the receiver is running",
-    Code.TLS_FAILED: "check the receiver's certificate; set ca_file for a private CA",
+    Code.TLS_FAILED: (
+        "check the receiver's certificate, and turn off its TLS renegotiation; "
+        "for a private CA, set ca_file and restart postseal"
+    ),
     Code.SEND_TIMEOUT: "the receiver took longer than send_timeout_s: it should store the event and process it later",
     Code.STATUS_3XX: "the receiver has moved: set its new URL with `postseal destination change`",
     Code.STATUS_4XX: "after 401 or 403 check the receiver's secret and its clock, after 404 the URL",

@@ -378,7 +378,8 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             # This machine's clock may be behind, its `ca_file` wrong, or its processor slow.
             is_in_doubt = getattr(error, "verify_code", None) in (_NOT_VALID_YET, *_UNKNOWN_AUTHORITY)
             is_ours = is_in_doubt or isinstance(error, tls.TooCostly)
-            return AttemptResult(Code.TLS_FAILED, ours=is_ours and not sent, advice=_explain_tls_error(error))
+            advice = _explain_tls_error(error, is_connected=connected)
+            return AttemptResult(Code.TLS_FAILED, ours=is_ours and not sent, advice=advice)
         case ResponseTooLarge():
             return AttemptResult(Code.ANSWER_TOO_LARGE)
         case OSError() if error.errno in connections.NO_ROUTE:
@@ -391,14 +392,17 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
             return AttemptResult(Code.SENDER_FAILED, ours=isinstance(error, OSError) and not sent)
 
 
-def _explain_tls_error(error: ssl.SSLError) -> str | None:
+def _explain_tls_error(error: ssl.SSLError, *, is_connected: bool) -> str | None:
     match error:  # The numbers are OpenSSL's X509_V_ERR codes.
         case ssl.SSLCertVerificationError(verify_code=9):
             return "The certificate is not valid yet. Check the clock of this machine."
         case ssl.SSLCertVerificationError(verify_code=10):
             return "The certificate has expired. Renew it, or check the clock of this machine."
         case ssl.SSLCertVerificationError() if error.verify_code in _UNKNOWN_AUTHORITY:
-            return "The certificate's authority is unknown. Add it with ca_file, or have the receiver send its chain."
+            return (
+                "The certificate's authority is unknown. "
+                "Add it to ca_file and restart postseal, or have the receiver send its chain."
+            )
         case ssl.SSLCertVerificationError(verify_code=62 | 64):
             return "The certificate is for another host. Check the host name in the URL."
         case ssl.SSLCertVerificationError():
@@ -409,6 +413,8 @@ def _explain_tls_error(error: ssl.SSLError) -> str | None:
             return "The receiver sends too many TLS records. Check its TLS settings and the size of its certificates."
         case ssl.SSLError(reason="TLSV13_ALERT_CERTIFICATE_REQUIRED"):
             return "The receiver requires a client certificate, and postseal has none. Let it check signatures instead."
+        case ssl.SSLError(reason="SSLV3_ALERT_HANDSHAKE_FAILURE") if is_connected:
+            return "The receiver wants TLS renegotiation or a client certificate. Turn both off in the receiver."
         case ssl.SSLError(reason="WRONG_VERSION_NUMBER" | "RECORD_LAYER_FAILURE" | "PACKET_LENGTH_TOO_LONG"):
             return "The port does not use TLS. Check the scheme and the port of the URL."
         case _:
