@@ -322,3 +322,42 @@ def test_a_used_up_fleet_code_can_be_revoked(site: ConsoleSite, tenant: Tenant):
     tenant.run("fleet_codes.create_fleet_code", fleet="fans", projects=["apollo"], max_devices=1, expires_in_s=3600)
     tenant.sql("UPDATE fleet_codes SET enrolled = 1 WHERE tenant = %s")
     assert site.sign_in().get(tenant.base + "enrolment").find(r"revoke_fleet_code\?fleet=(\w+)") == ["fans"]
+
+
+def test_a_webhook_that_waits_for_retry_after_is_shown_as_paused(site: ConsoleSite, tenant: Tenant):
+    """The console showed only failing webhooks, and one 429 is not a failure yet."""
+    tenant.sql(
+        "UPDATE webhooks SET failures = 1, last_code = 'status_429', last_status = 429, retry_at = now() + '1 h'"
+        " WHERE tenant = %s"
+    )
+    visitor = site.sign_in()
+    assert "Webhook lake is paused" in visitor.get(tenant.base + "now").text
+    page = visitor.get(tenant.base + "events/subscriptions")
+    assert [text for text in ("Paused", "HTTP 429", "Send now") if text not in page.text] == []
+    assert page.find(r'data-label="Next attempt">\s*<time')
+
+
+@pytest.mark.parametrize("recent", [None, "claimed_at", "leased_until", "retry_at"])
+def test_a_webhook_without_a_worker_is_overdue(site: ConsoleSite, tenant: Tenant, recent: str | None):
+    tenant.sql("DELETE FROM queue WHERE tenant = %s")
+    tenant.sql("UPDATE feed_ranges SET appended_at = now() - interval '3 days' WHERE tenant = %s")
+    if recent:
+        tenant.sql(f"UPDATE webhooks SET {recent} = now() + '1 h' WHERE tenant = %s")  # noqa: S608 - the test's value
+    new_destination(site.access, tenant=tenant.name, project="zeus")
+    visitor = site.sign_in()
+    assert bool(visitor.get(tenant.base + "now").find("Webhooks are .* overdue")) == (recent is None)
+    assert "All is well" in visitor.get(f"/{tenant.name}/zeus/now").text
+
+
+def test_another_projects_backlog_does_not_hide_pending_deliveries(
+    site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    new_destination(site.access, tenant=tenant.name, project="zeus")
+    for project in ["apollo"] * 3 + ["zeus"] * 4:
+        tenant.enqueue("orders", project)
+    visitor = site.sign_in()
+    for max_scanned, project, shown in ((1, "zeus", "0+"), (3, "zeus", "4"), (3, "apollo", "5")):
+        monkeypatch.setattr(deliveries, "MAX_SCANNED", max_scanned)
+        assert visitor.get(f"/{tenant.name}/{project}/now").find(r"([\d+]+) pending now") == [shown]
+    for destination, shown in (("orders", ["5"]), ("ledger", [])):
+        assert visitor.get(f"{tenant.base}deliveries?destination={destination}").find('count info">(.*?)<') == shown

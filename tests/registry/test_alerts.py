@@ -145,6 +145,7 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     first = await alerts.list_alerts(watched.operator, AlertQuery(limit=8))
     rest = await alerts.list_alerts(watched.operator, AlertQuery(after=first.next or ""))
     assert first.items + rest.items == (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    assert rest.items[-1].detail == "has events that are not delivered to its webhook"
 
     watched.is_disk_low = False
     repaired = f"""

@@ -117,6 +117,22 @@ async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Pat
         assert [shown(service, name) for name in ("overdue_seconds", "dead_letters", "intents")] == [0, 0, 0]
 
 
+async def test_a_webhook_without_a_worker_counts_as_overdue(access: Access, tmp_path: Path):
+    make_destination(access, queued=1, stage="retry", due_in_s=3600)
+    with as_owner(access) as owner:
+        owner.execute("""
+            INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
+            INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
+            INSERT INTO webhooks VALUES ('acme', 'apollo', 'billing', 99, 'https://127.0.0.1:1/', 'json', false, 1, 1);
+            INSERT INTO feeds (tenant, project, head) VALUES ('acme', 'apollo', 1);
+            INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now() - interval '1 hour', false)
+        """)
+    settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
+    async with running_service(settings, access) as service:
+        await service.sampler.sample_backlog()
+        assert (shown(service, "overdue_seconds") or 0) >= 3600
+
+
 async def test_failing_claims_make_the_process_unready(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 60.0)
     make_destination(access, queued=1)

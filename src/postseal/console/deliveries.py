@@ -6,7 +6,7 @@ here scan the deliveries instead, newest first, so their cost does not depend on
 
 from contextlib import suppress
 from datetime import timedelta
-from typing import Annotated, Any, Final, Literal, LiteralString, NamedTuple
+from typing import Annotated, Any, Final, Literal, LiteralString
 
 import msgspec
 from msgspec import Meta, Struct
@@ -25,7 +25,7 @@ from postseal.rules.delivery import Code
 from postseal.wire.envelope import MAX_INTEGER
 
 MAX_SCANNED = 2_000
-"""Deliveries that one page or one count examines."""
+"""Deliveries that one page or one count examines. The count of pending deliveries examines destinations instead."""
 START: Final = f"{MAX_INTEGER}:{MAX_INTEGER}:{MAX_INTEGER}"
 
 
@@ -145,40 +145,63 @@ async def search(visit: Visit, query: DeliveryQuery, limit: int) -> tuple[list[D
 class Group(Struct):
     """The deliveries of a destination that have the same failure code."""
 
-    project: str
     destination: str
     code: str | None
     count: int
 
 
-class Tally(NamedTuple):
-    """Groups, largest first. If counting stopped at MAX_SCANNED, all numbers are lower bounds."""
+class Tally(Struct):
+    """A total and its groups, largest first. If counting stopped at MAX_SCANNED, all numbers are lower bounds."""
 
-    groups: list[Group]
     total: int
     is_capped: bool
+    groups: list[Group] = []
 
 
-_TALLY: LiteralString = """
-SELECT d.project, d.destination, w.code, w.count
-FROM (SELECT stream, code, count(*) FROM ({rows} LIMIT %(max_scanned)s) AS counted GROUP BY stream, code) AS w
+_TALLY_DEAD: LiteralString = """
+SELECT d.destination, w.code, w.count
+FROM (
+    SELECT stream, code, count(*) FROM (
+        SELECT stream, code FROM settlements WHERE tenant = %(tenant)s AND state = 'dead' AND {scope}
+        ORDER BY settled_at DESC LIMIT %(max_scanned)s
+    ) AS counted GROUP BY stream, code
+) AS w
 CROSS JOIN LATERAL (SELECT * FROM destinations WHERE {same_stream}) AS d
 ORDER BY w.count DESC, d.destination
 """
 
 
-async def tally(visit: Visit, state: Literal["pending", "dead"], destination: str | None = None) -> Tally:
-    """Count the pending deliveries or the newest dead letters of the project or of one destination."""
-    if state == "dead":
-        rows = "SELECT stream, code FROM settlements WHERE tenant = %(tenant)s AND state = 'dead' AND "
-        rows += (_OF_DESTINATION if destination else "project = %(project)s") + " ORDER BY settled_at DESC"
-    else:
-        rows = "SELECT stream, code FROM queue WHERE tenant = %(tenant)s AND "
-        rows += _OF_DESTINATION if destination else "true"
-    statement = _TALLY.format(rows=rows, same_stream=_SAME_STREAM)
-    scanned = await visit.fetch(Group, statement, destination=destination, max_scanned=MAX_SCANNED)
-    groups = [group for group in scanned if group.project == visit.project]
-    return Tally(groups, sum(each.count for each in groups), sum(each.count for each in scanned) == MAX_SCANNED)
+async def tally_dead(visit: Visit, destination: str | None = None) -> Tally:
+    """Count the newest dead letters of the project or of one destination."""
+    scope = _OF_DESTINATION if destination else "project = %(project)s"
+    statement = _TALLY_DEAD.format(scope=scope, same_stream=_SAME_STREAM)
+    groups = await visit.fetch(Group, statement, destination=destination, max_scanned=MAX_SCANNED)
+    total = sum(each.count for each in groups)
+    return Tally(total, total == MAX_SCANNED, groups)
+
+
+# The queue has no project. A loose index scan finds the tenant's streams in it, and their counters give the numbers.
+_TALLY_PENDING: LiteralString = """
+WITH RECURSIVE queued AS (
+    (SELECT stream FROM queue WHERE tenant = %(tenant)s AND {scope} ORDER BY stream LIMIT 1)
+    UNION ALL
+    SELECT n.stream FROM queued w CROSS JOIN LATERAL (
+        SELECT stream FROM queue WHERE tenant = %(tenant)s AND stream > w.stream ORDER BY stream LIMIT 1
+    ) AS n WHERE %(destination)s::text IS NULL
+)
+SELECT coalesce(sum(d.highest - h.settled) FILTER (WHERE d.project = %(project)s), 0)::bigint AS total,
+       count(*) = %(max_scanned)s AS is_capped
+FROM (TABLE queued LIMIT %(max_scanned)s) AS w
+CROSS JOIN LATERAL (SELECT * FROM destinations WHERE {same_stream}) AS d
+CROSS JOIN LATERAL (SELECT * FROM destination_health WHERE {same_stream}) AS h
+"""
+
+
+async def tally_pending(visit: Visit, destination: str | None = None) -> Tally:
+    """Count the pending deliveries of the project or of one destination, without groups."""
+    statement = _TALLY_PENDING.format(scope=_OF_DESTINATION if destination else "true", same_stream=_SAME_STREAM)
+    [tally] = await visit.fetch(Tally, statement, destination=destination, max_scanned=MAX_SCANNED)
+    return tally
 
 
 async def list_page(visit: Visit, query: DeliveryQuery) -> Page | Response:
@@ -192,7 +215,7 @@ async def list_page(visit: Visit, query: DeliveryQuery) -> Page | Response:
         rows, cursor = (await visit.run(list_intents, request)).items, None
     else:
         rows, cursor = await search(visit, query, PAGE_ROWS)
-    pending, dead = await tally(visit, "pending", query.destination), await tally(visit, "dead", query.destination)
+    pending, dead = await tally_pending(visit, query.destination), await tally_dead(visit, query.destination)
     return Page("deliveries.html", query=query, rows=rows, next=cursor, pending=pending, dead=dead, codes=list(Code))
 
 

@@ -44,7 +44,7 @@ async def list_page(visit: Visit, query: DestinationQuery) -> Page:
     """List destinations with their health and backlog."""
     rows = await search(visit, query)
     cursor = rows[-1].destination if len(rows) == PAGE_ROWS else None
-    return Page("destinations.html", query=query, rows=rows, next=cursor, dead=await deliveries.tally(visit, "dead"))
+    return Page("destinations.html", query=query, rows=rows, next=cursor, dead=await deliveries.tally_dead(visit))
 
 
 async def destination_page(visit: Visit, name: DestinationName) -> Page:
@@ -53,5 +53,5 @@ async def destination_page(visit: Visit, name: DestinationName) -> Page:
     if not found:
         raise Refused(Reason.NOT_FOUND, f"the project has no destination {name.destination}")
     rows, _ = await deliveries.search(visit, deliveries.DeliveryQuery(destination=name.destination), RECENT_DELIVERIES)
-    dead = await deliveries.tally(visit, "dead", name.destination)
+    dead = await deliveries.tally_dead(visit, name.destination)
     return Page("destination.html", destination=found[0], rows=rows, dead=dead)

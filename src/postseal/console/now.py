@@ -14,6 +14,7 @@ from msgspec import Struct
 from postseal.console import deliveries, destinations
 from postseal.console.visit import Page, Visit
 from postseal.errors import Outcome, Reason, Unavailable
+from postseal.feed.pusher import WEBHOOKS_OVERDUE
 from postseal.feed.webhooks import list_webhooks
 from postseal.fleet.alerts import Alert, AlertKind
 from postseal.registry.operation import Request
@@ -136,6 +137,10 @@ class NowQuery(Request):
     period: Literal["1h", "24h", "7d", "30d"] = "24h"
 
 
+class _Overdue(Struct):
+    overdue_s: float
+
+
 class _Storage(Struct):
     version: str
     size_bytes: int
@@ -148,6 +153,9 @@ async def page(visit: Visit, query: NowQuery) -> Page:
     projects = [visit.project, ""] if visit.grant.has_all_projects else [visit.project]
     history = await History.read(visit, projects, PERIODS[query.period])
     webhooks = await visit.run(list_webhooks, list_webhooks.request_type(visit.project))
+    [overdue] = await visit.fetch(
+        _Overdue, f"{WEBHOOKS_OVERDUE} WHERE (w.tenant, w.project) = (%(tenant)s, %(project)s)"
+    )
     return Page(
         "now.html",
         query=query,
@@ -156,11 +164,12 @@ async def page(visit: Visit, query: NowQuery) -> Page:
         attempts=history.chart(*ATTEMPTS),
         refusals=[each for each in history.totals.most_common() if each[0] in EVENTS[-1].outcomes],
         alerts=await visit.fetch(Alert, FIRING, kinds=ALERT_KINDS, projects=projects),
-        webhooks=[each for each in webhooks.items if each.failing_since_ms],
+        webhooks=[each for each in webhooks.items if each.failing_since_ms or each.failures],
         failing=await destinations.search(visit, destinations.DestinationQuery("failing")),
-        dead=await deliveries.tally(visit, "dead"),
-        pending=await deliveries.tally(visit, "pending"),
+        dead=await deliveries.tally_dead(visit),
+        pending=await deliveries.tally_pending(visit),
         overdue_s=await _overdue_s(visit),
+        webhooks_overdue_s=overdue.overdue_s,
         fault=await _fault(visit),
         storage=await _storage(visit) if visit.operator.is_local else None,
     )

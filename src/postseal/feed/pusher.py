@@ -319,6 +319,22 @@ c.position < f.head AND (
     OR w.claimed_at > clock_timestamp() + interval '1 minute' OR w.retry_at > clock_timestamp() + interval '61 minutes'
 )
 """
+# The longest time for which a webhook has been due. A caller can add a WHERE clause on `w`.
+WEBHOOKS_OVERDUE: LiteralString = """
+SELECT greatest(extract(epoch FROM clock_timestamp() - min(
+           greatest(r.appended_at, w.claimed_at, w.leased_until, w.retry_at)
+       )), 0)::float8 AS overdue_s
+FROM webhooks w
+CROSS JOIN LATERAL (
+    SELECT c.position FROM subscription_cursors c
+    WHERE (c.tenant, c.project, c.subscription) = (w.tenant, w.project, w.subscription) LIMIT 1
+) AS c
+CROSS JOIN LATERAL (
+    SELECT r.appended_at FROM feed_ranges r
+    WHERE r.tenant = w.tenant AND r.project = w.project AND r.last_position > c.position
+    ORDER BY r.last_position LIMIT 1
+) AS r
+"""
 # The subqueries force one index probe per webhook. With joins, missing statistics can make the plan quadratic.
 FIND_DUE: LiteralString = """
 SELECT tenant, stream, state

@@ -169,7 +169,11 @@ WHERE tenant = %(tenant)s AND created_at < now() - interval '15 minutes' AND num
 )) AND EXISTS (SELECT FROM broadcast_queue WHERE tenant = %(tenant)s)
 """
 SUBSCRIPTION_STALLED: LiteralString = """
-SELECT project, 'subscription/' || subscription, 'has events that no reader acknowledges' FROM subscription_cursors c
+SELECT project, 'subscription/' || subscription, coalesce((
+    SELECT 'has events that are not delivered to its webhook' FROM webhooks w
+    WHERE (w.tenant, w.project, w.subscription) = (c.tenant, c.project, c.subscription)
+), 'has events that no reader acknowledges')
+FROM subscription_cursors c
 WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
   AND (SELECT appended_at FROM feed_ranges r
        WHERE r.tenant = c.tenant AND r.project = c.project AND r.last_position > c.position

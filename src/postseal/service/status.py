@@ -26,7 +26,7 @@ from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
 from postseal.errors import StartupError, Unavailable
 from postseal.feed import subscriptions
-from postseal.feed.pusher import Pusher
+from postseal.feed.pusher import WEBHOOKS_OVERDUE, Pusher
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
 from postseal.limits import contending
@@ -182,6 +182,8 @@ async def read_outbound_backlog(connection: Connection) -> Gauges:
     intents = await _one_row(connection, READ_INTENTS, {"limit": MAX_INTENTS})
     await connection.execute(f"SELECT {SET_PLANS}")
     overdue = await _one_row(connection, READ_OVERDUE, {"limit": MAX_QUEUED_STREAMS})
+    webhooks = await _one_row(connection, WEBHOOKS_OVERDUE, {})
+    overdue["overdue_s"] = max(overdue["overdue_s"], webhooks["overdue_s"])
     dead_letters = await _one_row(connection, READ_DEAD, {"limit": MAX_DEAD})
     return pending | intents | overdue | dead_letters
 
