@@ -187,9 +187,9 @@ def head(raw: bytes) -> None:
         assert found.credential == found.credential.strip(" ") != ""
         assert authorization.lower().startswith(b"bearer ")
         assert authorization.rstrip(b" ").endswith(found.credential.encode())
-    if found.media_type is not None:
+    if found.media_type:
         [media_type] = values[b"content-type"]
-        assert found.media_type.encode("latin-1") == media_type.strip().lower()
+        assert found.media_type.encode("latin-1") == media_type.partition(b";")[0].strip().lower()
     assert found.is_encoded or b"content-encoding" not in values
     assert found.is_encoded or {value.strip().lower() for value in values.get(b"transfer-encoding", [])} <= {b"chunked"}
     assert [found.declared_bytes] == [int(value) for value in values.get(b"content-length", [b"0"])]

@@ -146,6 +146,12 @@ def test_other_media_types_and_encodings_get_415(site: Site, headers: dict[str, 
     require_audited(site, answer, "unsupported_media_type", b"")
 
 
+def test_a_media_type_parameter_is_named_as_the_fault(site: Site) -> None:
+    """Many HTTP libraries add `charset` by themselves, and the message asked for the type that the client had set."""
+    answer = site.ask(post(site.device.token.reveal(), b"{}", content_type=f"{ENVELOPE}; charset=utf-8"))
+    assert "Remove `charset`" in answer.document["detail"]
+
+
 def test_media_type_is_case_insensitive(site: Site) -> None:
     device = enrol(site.access, "shouting")
     answer = site.ask(post(device.token.reveal(), device.envelope(1), content_type=ENVELOPE.upper()))

@@ -175,7 +175,9 @@ class Request:
             self.nonce = in_query[1]
         self.peer = proxies.peer(scope["client"][0] if scope["client"] else None, forwarded)
         self.credential = _bearer(authorizations[0]) if len(authorizations) == 1 else None
-        self.media_type = types[0].strip().lower().decode("latin-1") if len(types) == 1 else None
+        media_type, separator, _ = (types[0] if len(types) == 1 else b"").partition(b";")
+        self.media_type = media_type.strip().lower().decode("latin-1")
+        self._has_type_parameter = bool(separator)
 
     def set_caller(self, caller: VerifiedIdentity) -> VerifiedIdentity:
         """Record the result of the request's first authentication, and return it."""
@@ -203,6 +205,9 @@ class Request:
             raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, "Content encodings are not supported.")
         if self.media_type != media_type:
             raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, f"Content-Type must be {media_type}.")
+        if self._has_type_parameter:
+            detail = "Content-Type must have no parameters. Remove `charset`, which many HTTP libraries add."
+            raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, detail)
         if self.caller or max_bytes > UNCOUNTED_BYTES:
             self.limits = self._budget.limits_of(self.caller, self.peer)
         body = bytearray()
