@@ -90,8 +90,8 @@ _NOT_A_DEVICE = (
 )
 _RETIRED = "the destination's device is retired"
 _NO_KEY = (
-    "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file. "
-    "If the file is lost, run `postseal key rotate`"
+    "the tenant's signing key is missing or cannot be used: copy the active key's file to `signing_keys_dir` on every "
+    "machine. If `postseal key list --signing` shows no active key, run `postseal key create`"
 )
 _BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"
 _EXPIRED = "the expiry has passed"

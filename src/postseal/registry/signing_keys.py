@@ -257,7 +257,7 @@ class RotatedKeyFiles(KeyFiles):
 
 @operation("POST", atomic=False, command="key rotate TENANT")
 async def rotate_signing_key(operator: Operator, request: SigningRotation) -> RotatedKeyFiles:
-    """Activate the next signing key, whose file must be on this machine, and generate its successor."""
+    """Activate the next signing key, whose file must be on every machine, and generate its successor."""
     tenant, folder = operator.tenant, folder_of(operator.settings)
     overlap_s = operator.settings.rotation_overlap_s if request.overlap_s is None else request.overlap_s
     active, next_keyid = await operator.transact(_find_current)
@@ -269,7 +269,7 @@ async def rotate_signing_key(operator: Operator, request: SigningRotation) -> Ro
     if not (file := path_of(folder, tenant, next_keyid)).exists():
         raise AdminError(
             Reason.CONFLICT,
-            f"the file of the next signing key is missing. Copy it to {file}. "
+            f"the file of the next signing key is missing. Copy it to {file} on every machine. "
             f"If it is lost, run `postseal key revoke {tenant} {next_keyid}` first",
         )
     try:
