@@ -77,13 +77,13 @@ class Result:
 async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result]:
     """Run `calls` and return their results in order.
 
-    Raises the psycopg.Error of the first call that fails; later calls do not run. After an error or a cancellation the
-    connection must be closed.
+    Raises the psycopg.Error of the first call that fails; later calls do not run. After a cancellation, or an error
+    without an SQLSTATE, the connection must be closed.
     """
     pgconn = connection.pgconn
     prepared = None if connection.prepare_threshold is None else _prepared.setdefault(connection, set())
     pgconn.enter_pipeline_mode()
-    is_call: list[bool] = []  # for each result; preparing a statement has a result of its own
+    preparing: list[bytes | None] = []  # for each result, the name that it prepares; None for a call's result
     for call in calls:
         statement = call.statement
         values = [call.parameters[name] for name in statement.parameters]
@@ -94,16 +94,18 @@ async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result
             if statement.name not in prepared:
                 prepared.add(statement.name)  # at once: the same exchange may call it again
                 pgconn.send_prepare(statement.name, statement.sql)
-                is_call.append(False)
+                preparing.append(statement.name)
             pgconn.send_query_prepared(statement.name, values, formats, Format.BINARY)
-        is_call.append(True)
+        preparing.append(None)
     pgconn.pipeline_sync()
     results = await _read_results(pgconn)
     pgconn.exit_pipeline_mode()
-    for result in results:
+    for index, result in enumerate(results):
         if result.status not in _SUCCESS:
+            if prepared:  # The server has prepared no statement from the error on.
+                prepared.difference_update(preparing[index:])
             raise errors.error_from_result(result)
-    return [Result(connection, result) for result, is_kept in zip(results, is_call, strict=True) if is_kept]
+    return [Result(connection, result) for result, name in zip(results, preparing, strict=True) if name is None]
 
 
 async def _read_results(pgconn: PGconn) -> list[PGresult]:

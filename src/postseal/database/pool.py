@@ -77,6 +77,8 @@ LOG_EVERY_S = 10.0
 
 UNUSABLE = "the database cannot be used at the moment: retry, and see `database_failed` in the service's log"
 BUSY = "the request timed out because the database is busy with other work: retry it"
+CANNOT_CONNECT = "cannot connect to the database: see `not_ready` in the log for the cause"
+"""For `/readyz`, which is public. The cause names the host and the role, so it is only logged."""
 SHARE_USED = "the tenant is using its full share of the service: send fewer requests at once"
 TIMEOUTS = {
     psycopg.errors.LockNotAvailable.sqlstate: "a statement timed out waiting for a lock: find its holder in pg_locks",
@@ -190,6 +192,12 @@ def describe_error(error: psycopg.Error) -> str:
     return f"SQLSTATE {error.sqlstate} ({type(error).__name__})"
 
 
+def is_server_full(error: Exception) -> TypeGuard[NotConnected]:
+    """Whether a login failed for lack of a connection slot. libpq reports no SQLSTATE for a login."""
+    refusals = "too many (clients|connections)|remaining connection slots|no more connections allowed"
+    return isinstance(error, NotConnected) and re.search(refusals, str(error)) is not None
+
+
 async def connect(conninfo: str, *, prepare: bool) -> Session:
     """Open a connection in autocommit mode. `prepare` is ignored behind a pooler. Raises psycopg.OperationalError."""
     return await Session.connect(conninfo, autocommit=True, prepare_threshold=0 if prepare else None)
@@ -295,6 +303,16 @@ class Database:
     async def connect_unpooled(self) -> Connection:
         """Open a connection outside the pool. Raises psycopg.OperationalError."""
         return await connect(self._conninfo, prepare=self.keeps_sessions)
+
+    @asynccontextmanager
+    async def lend(self, refusal: NotConnected) -> AsyncGenerator[Connection]:
+        """Lend a connection to a caller that could not open its own. Logs `refusal`, and raises it if none is free."""
+        self._log_failure(refusal, "commit")
+        try:
+            async with self._borrow(RECONNECT_S) as connection:
+                yield connection
+        except PoolTimeout:
+            raise refusal from None
 
     @property
     def connect_failure(self) -> str | None:

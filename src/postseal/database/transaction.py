@@ -101,7 +101,7 @@ BEGIN_WITH_INDEX_PLANS: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS_AND_PL
 """Begins a transaction with timeouts and with plans that use indexes."""
 COMMIT: Final = Statement("COMMIT")()
 _BEGIN_WITH_DEFAULT_PLANS: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS)())
-_ROLLBACK: Final = Statement("ROLLBACK")()
+ROLLBACK: Final = Statement("ROLLBACK")()
 _FIND_WRITES: Final = Statement("SELECT true WHERE pg_current_xact_id_if_assigned() IS NOT NULL")()
 # A fence needs no lock: after setting it, `postseal tenant move` waits for the transactions that began earlier.
 _READ_FENCE: Final = Statement("SELECT true FROM fences WHERE tenant = %(tenant)s::text")
@@ -236,7 +236,7 @@ async def _roll_back(connection: Connection, error: BaseException) -> None:
     is_usable = connection.info.transaction_status is TransactionStatus.INTRANS and not isinstance(error, psycopg.Error)
     try:
         if is_usable and not is_discarded(connection):
-            await exchange(connection, [_ROLLBACK])
+            await exchange(connection, [ROLLBACK])
             return
     except (psycopg.Error, OSError):
         pass  # the first error is the one to report

@@ -8,7 +8,7 @@ import asyncio
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 import psycopg
@@ -18,11 +18,21 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal import tracing
 from postseal.database.clock import boot_time
-from postseal.database.pool import LOG_EVERY_S, Failures, is_persistent
-from postseal.database.session import first_line
+from postseal.database.exchange import exchange
+from postseal.database.pool import (
+    CANNOT_CONNECT,
+    LOG_EVERY_S,
+    Database,
+    Failures,
+    describe_error,
+    is_persistent,
+    is_server_full,
+)
+from postseal.database.session import NotConnected, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     NO_STANDBY,
+    ROLLBACK,
     CommitWitness,
     Connection,
     NotBegun,
@@ -237,7 +247,8 @@ def _fail(group: list[_Submission], error: Unavailable) -> None:
 class CommitConnection:
     """Commits one group at a time on a dedicated connection, and reconnects when necessary.
 
-    `on_commit` receives each group after its commit is confirmed.
+    `on_commit` receives each group after its commit is confirmed. While the server has no free connection slot, each
+    group borrows a connection from `fallback`, a pool with the same login.
     """
 
     def __init__(
@@ -248,8 +259,10 @@ class CommitConnection:
         default_retention_s: int,
         metrics: Metrics,
         on_commit: Callable[[Group], None],
+        fallback: Database | None = None,
     ) -> None:
         self._connect = connect
+        self._fallback = fallback
         self._window = window
         self._default_retention_s = default_retention_s
         self._metrics = metrics
@@ -308,7 +321,8 @@ class CommitConnection:
                 elif _is_retryable(error) and other_retries:
                     other_retries -= 1
                 else:
-                    raise self._unavailable() from None
+                    self._metrics.commits[CommitResult.UNAVAILABLE].inc()
+                    raise Unavailable(_explain(error)) from None
             self._metrics.commits[CommitResult.RETRIED].inc()
 
     async def _commit_separately(self, entries: Sequence[Entry]) -> list[Verdict | None]:
@@ -327,14 +341,23 @@ class CommitConnection:
         return verdicts
 
     async def _transact(self, entries: Sequence[Entry]) -> list[Verdict | None]:
-        connection = await self.open()
         try:
-            with self._metrics.commit_seconds.time():
-                work = self._lock_decide_write(connection, entries)
-                group, verdicts = await within_deadline(connection, work, DATABASE_DEADLINE_S)
-        except BaseException:
-            await self._disconnect()  # This releases the locks.
-            raise
+            own_or_lent = nullcontext(await self.open())
+        except NotConnected as error:
+            # After any other refusal, the pool's connections may lead to a former primary.
+            if self._fallback is None or not is_server_full(error):
+                raise
+            own_or_lent = self._fallback.lend(error)
+        async with own_or_lent as connection:
+            try:
+                with self._metrics.commit_seconds.time():
+                    work = self._lock_decide_write(connection, entries)
+                    group, verdicts = await within_deadline(connection, work, DATABASE_DEADLINE_S)
+            except BaseException as error:
+                if not (isinstance(error, psycopg.errors.LockNotAvailable) and await _roll_back(connection)):
+                    self._connection = None
+                    await abort(connection)  # This releases the locks.
+                raise
         self._metrics.commits[CommitResult.CERTAIN].inc()
         if group.retained:  # Only stored events prove recovery: audit events alone may still fit on a full disk.
             self._failures.count = 0
@@ -369,10 +392,6 @@ class CommitConnection:
         if connection is not None:
             await abort(connection)
 
-    def _unavailable(self) -> Unavailable:
-        self._metrics.commits[CommitResult.UNAVAILABLE].inc()
-        return Unavailable("the commit was not confirmed")
-
     def _report(self, error: Exception, entries: int) -> None:
         # Duplicates are found under the stream's lock, and no input is null. So these violations mean damage.
         is_damaged = isinstance(error, psycopg.errors.UniqueViolation | psycopg.errors.NotNullViolation)
@@ -386,6 +405,32 @@ class CommitConnection:
         if isinstance(error, psycopg.OperationalError) and not error.sqlstate:  # libpq's messages quote no row.
             cause["why"] = first_line(error)
         _log.warning("group_failed", entries=entries, **cause)
+
+
+async def _roll_back(connection: Connection) -> bool:
+    """Roll back after a lock timeout, and return whether the connection can be used again.
+
+    Lock timeouts are routine, and another application may take the slot of a closed connection. Reuse is safe because a
+    group uses no pipeline of psycopg, whose record of prepared statements would be wrong after the error.
+    """
+    try:
+        await within_deadline(connection, exchange(connection, [ROLLBACK]), DATABASE_DEADLINE_S)
+    except (psycopg.Error, OSError, Unavailable):
+        return False
+    return True
+
+
+def _explain(error: Exception) -> str:
+    """Say why a group failed. `/readyz` shows the text to anyone, so it names no host, role or row."""
+    if is_server_full(error):
+        return "the database has no free connection slot: raise its connection limit, or close other sessions"
+    if isinstance(error, NotConnected):
+        return CANNOT_CONNECT
+    if isinstance(error, psycopg.Error) and error.sqlstate:
+        return f"the commit was not confirmed: {describe_error(error)}"
+    return (
+        str(error) if isinstance(error, Unavailable) else "the commit was not confirmed: see `group_failed` in the log"
+    )
 
 
 def _is_bug(error: Exception) -> bool:
