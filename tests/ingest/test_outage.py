@@ -124,4 +124,6 @@ async def test_the_process_is_not_ready_while_an_id_sequence_is_behind_its_table
     for _ in range(3):
         await service.inbox.receive(device.inbound(device.envelope(6)))
     with pytest.raises(Unavailable, match="UniqueViolation"):
+        await service.committer.probe()
+    with pytest.raises(Unavailable, match="sequence is behind"):
         await service.readiness.require()

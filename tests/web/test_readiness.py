@@ -13,7 +13,7 @@ import psycopg
 import pytest
 from served import Site, running_site
 from structlog.testing import capture_logs
-from wire import get
+from wire import get, post
 
 from disks import in_own_namespace, mounted
 from fleet import as_owner, enrol
@@ -22,6 +22,7 @@ from own_server import own_server
 from postseal.database import pool
 from postseal.database.access import Access
 from postseal.database.migrate import restore_grants
+from postseal.database.session import NotConnected
 from postseal.database.transaction import WRITE_AHEAD, Connection
 from postseal.delivery import failover, queue
 from postseal.delivery.push.secrets import load_deployment_key
@@ -142,7 +143,8 @@ def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> N
     folder.mkdir()
     assert "signing_keys_dir" in fault(site)
     (folder / "acme").mkdir()
-    assert "signing_keys_dir" in fault(site)
+    (folder / "acme" / "earlier.pem").touch()  # Another machine has rotated the key.
+    assert "copy the files to `signing_keys_dir`" in fault(site)
     with as_owner(site.access) as owner:  # More tenants without a file than the probe reads at first.
         owner.execute("""
             WITH created AS (INSERT INTO tenants (tenant) SELECT 'a' || generate_series(1, 11) RETURNING tenant)
@@ -481,3 +483,74 @@ async def test_a_commit_loop_that_cannot_connect_leaves_the_groups_to_another(ac
             await committer.probe()
         may_connect = True
         await until_async(lambda: len(connections) == 2)
+
+
+@pytest.mark.anyio
+async def test_a_full_server_commits_on_a_pooled_connection(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pools had taken the last slots, and every envelope failed while their connections were idle."""
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
+    device = enrol(access)
+    async with running_service(Settings(), access) as service:
+        for database in (service.ingest, service.admin, service.reads, service.delivery):
+            await database.transact(lambda c: c.execute("SELECT"), tenant=None)
+        with as_owner(access) as owner:
+            owner.execute("RESET ROLE")
+            owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT 0'.encode())
+            for sequence in (1, 2):
+                assert isinstance(await service.inbox.receive(device.inbound(device.envelope(sequence))), Receipt)
+            assert owner.execute("SELECT FROM postseal.identities").rowcount == 2
+            await service.readiness.require()
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("refusal", "cause"),
+    [("sorry, too many clients already", "no free connection slot"), ("superseded by a promotion", "cannot connect")],
+)
+async def test_the_probe_names_why_the_committer_cannot_connect(access: Access, refusal: str, cause: str) -> None:
+    """Only a full server justifies borrowing. After another refusal, the pool may lead to a former primary."""
+
+    async def connect() -> Connection:
+        raise NotConnected(f"db.internal: {refusal}")
+
+    async with pool.Database(access.of(pool.Part.INGEST), prepare=False, size=1) as database, AsyncExitStack() as held:
+        if "too many" in refusal:
+            await held.enter_async_context(database._borrow(30.0))
+        options = {"window": 1, "default_retention_s": 1, "metrics": Metrics(), "on_commit": lambda _: None}
+        with pytest.raises(Unavailable, match=cause) as raised:
+            await CommitConnection(connect, fallback=database, **options).commit([])
+        assert "db.internal" not in str(raised.value)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("locked", ["SELECT FROM streams FOR UPDATE", "SELECT FROM feeds FOR UPDATE"])
+async def test_a_lock_timeout_keeps_the_commit_connection(access: Access, locked: LiteralString) -> None:
+    """Another application took the slot. The failed round trip also skips the preparation of its later statements."""
+    device = enrol(access)
+    async with running_service(Settings(), access) as earlier:
+        await earlier.inbox.receive(device.inbound(device.envelope(1)))
+    second = device.inbound(device.envelope(2))
+    async with running_service(Settings(), access) as service:
+        [commit_connection] = service.committer._connections
+        before = await commit_connection.open()
+        with capture_logs() as logged, as_owner(access) as owner:
+            with owner.transaction():
+                owner.execute(locked)
+                sending = asyncio.create_task(service.inbox.receive(second))
+                await until_async(lambda: "55P03" in str(logged))
+            await sending
+            assert isinstance(await service.inbox.receive(second), Receipt)
+            assert owner.execute("SELECT FROM audit_events WHERE outcome = 'accepted'").rowcount == 2
+        assert await commit_connection.open() is before
+
+
+def test_an_audit_sequence_that_is_behind_fails_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Logical replication does not copy sequences. Without traffic, the failures expired and the probe succeeded."""
+    monkeypatch.setattr(status, "SPACE_EVERY_S", 0.0)
+    assert site.ask(post(site.device.token.reveal(), site.device.envelope(1))).status == 201
+    with as_owner(site.access) as owner:
+        [[used]] = owner.execute("SELECT max(id) FROM audit_events").fetchall()
+        owner.execute("SELECT setval('audit_events_id_seq', %s, false)", [used])
+        assert "postseal recover --skip" in fault(site)
+        owner.execute("SELECT setval('audit_events_id_seq', %s)", [used])
+        assert not fault(site)

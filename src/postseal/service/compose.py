@@ -171,7 +171,7 @@ async def running_service(
         metrics=metrics,
         sampler=sampler,
         outcomes=outcomes,
-        readiness=Readiness(list(pools.values()), committer, access.accepting, clock, check_keys),
+        readiness=Readiness(list(pools.values()), committer, access.accepting, clock, check_keys, admin),
     )
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(_open_pools(*pools.values(), notify))

@@ -17,7 +17,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
 from postseal.database.migrate import MISSING_GRANT, NOT_DURABLE, SETTINGS_OFF, compare_grants, migrations
-from postseal.database.pool import OPTIONAL, VOLUME_FULL, Database, describe_error
+from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
@@ -336,7 +336,10 @@ async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
 PROBE_DEADLINE_S = 3.0
 PROBE_CACHE_S = 1.0
 SPACE_EVERY_S = 60.0
-"""How often a ready process checks for a full volume. The check writes a temporary file, which many servers log."""
+"""How often a ready process checks for a full volume, and the audit log's sequence.
+
+The first check writes a temporary file, which many servers log. The second reads an index once per tenant.
+"""
 
 # Each role locks the tables that requests read or write. These modes conflict with no lock that a request takes.
 # The exception releases each lock at once, so the probe cannot deadlock with a migration.
@@ -384,6 +387,14 @@ DO $$ BEGIN
 EXCEPTION WHEN configuration_limit_exceeded THEN NULL;
 END $$
 """
+# Logical replication does not copy sequences. Every write then fails once its audit event gets an id that is in use.
+FIND_AUDIT_IDS_AHEAD: LiteralString = """
+SELECT FROM tenants t
+WHERE NOT EXISTS (SELECT FROM fences f WHERE f.tenant = t.tenant)
+  AND (SELECT a.id FROM audit_events a WHERE a.tenant = t.tenant ORDER BY a.id DESC LIMIT 1)
+      >= (SELECT last_value + is_called::int FROM audit_events_id_seq)
+LIMIT 1
+"""
 ACTIVE_KEYS: LiteralString = "SELECT tenant, keyid FROM signing_keys WHERE state = 'active' ORDER BY tenant LIMIT %s"
 
 
@@ -402,8 +413,10 @@ class Readiness:
         accepting: Callable[[], bool],
         clock: Callable[[], float],
         check_keys: Callable[[], Awaitable[None]] | None = None,
+        admin: Database | None = None,
     ) -> None:
         self._check_keys = check_keys
+        self._admin = admin
         self._databases = databases
         self._watched = list(databases)
         self._committer = committer
@@ -459,6 +472,8 @@ class Readiness:
                     await run(database, _probe_grants)
                     if self._fault or self._clock() - self._had_space_s >= SPACE_EVERY_S:
                         await run(database, _probe_space)
+                        if self._admin is not None:
+                            await run(self._admin, _probe_audit_ids)
                         self._had_space_s = self._clock()
                 unconnected.update(self._databases[:1])  # The committer uses the first pool's login.
                 await self._committer.probe()
@@ -468,8 +483,8 @@ class Readiness:
         except Unavailable as error:
             return str(error)
         except TimeoutError:
-            if _find_connect_failure(unconnected):  # The cause names the host and the role, so it is only logged.
-                return "cannot connect to the database: see `not_ready` in the log for the cause"
+            if _find_connect_failure(unconnected):
+                return CANNOT_CONNECT
             return f"no commit within {PROBE_DEADLINE_S:g} s: check the database's load, locks, disk and standby"
         except psycopg.Error as error:
             return f"the database refuses to commit: {describe_error(error)}"
@@ -496,6 +511,12 @@ async def _probe_space(connection: Connection) -> None:
         await connection.execute(WRITE_TEMPORARY_FILE)
     except psycopg.errors.DiskFull:
         raise Unavailable(VOLUME_FULL) from None
+
+
+async def _probe_audit_ids(connection: Connection) -> None:
+    await connection.execute(f"SELECT {SET_PLANS}")
+    if (await connection.execute(FIND_AUDIT_IDS_AHEAD)).rowcount:
+        raise Unavailable("the audit log's sequence is behind the ids in use: run `postseal recover --skip`")
 
 
 async def _probe_grants(connection: Connection) -> None:
@@ -526,4 +547,7 @@ async def check_key_files(settings: Settings, database: Database, keys: SigningK
     # The sampled keys may be the only ones without a file, so check all active keys.
     _, active = await database.transact(partial(read, limit=None), tenant=None)
     if not await asyncio.to_thread(keys.is_usable, active):
-        raise Unavailable("the folder of signing keys is missing, empty or unreadable: check `signing_keys_dir`")
+        raise Unavailable(
+            "no active signing key has a usable file on this machine: copy the files to `signing_keys_dir`, "
+            "or check that setting and the files' permissions"
+        )

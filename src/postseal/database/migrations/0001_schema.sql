@@ -997,6 +997,7 @@ CREATE INDEX audit_events_refused ON audit_events (tenant, id) WHERE outcome = '
 CREATE INDEX audit_events_done ON audit_events (tenant, id) WHERE outcome = 'done';
 CREATE INDEX audit_events_by_action ON audit_events (tenant, action, id) WHERE outcome = 'done';
 GRANT SELECT ON audit_events TO {prefix}_admin;
+GRANT SELECT ON SEQUENCE audit_events_id_seq TO {prefix}_admin;
 GRANT INSERT (tenant, project, account, device, action, outcome, reason, event_identity, undecodable, occurrences,
               detail, correlation_id) ON audit_events TO {prefix}_admin, {prefix}_ingest, {prefix}_delivery;
 
