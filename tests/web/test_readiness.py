@@ -26,7 +26,7 @@ from postseal.database.session import NotConnected
 from postseal.database.transaction import WRITE_AHEAD, Connection
 from postseal.delivery import failover, queue
 from postseal.delivery.push.secrets import load_deployment_key
-from postseal.errors import Receipt, Unavailable
+from postseal.errors import Receipt, Refusal, Unavailable
 from postseal.ingest.commit import CommitConnection, Committer
 from postseal.metrics import Metrics
 from postseal.registry import counters
@@ -486,40 +486,38 @@ async def test_a_commit_loop_that_cannot_connect_leaves_the_groups_to_another(ac
 
 
 @pytest.mark.anyio
-async def test_a_full_server_commits_on_a_pooled_connection(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pools had taken the last slots, and every envelope failed while their connections were idle."""
+async def test_a_full_server_fails_readiness_and_only_the_probe_gets_the_cause(
+    access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
     device = enrol(access)
     async with running_service(Settings(), access) as service:
-        for database in (service.ingest, service.admin, service.reads, service.delivery):
-            await database.transact(lambda c: c.execute("SELECT"), tenant=None)
+        await service.inbox.receive(device.inbound(device.envelope(1)))
+        readiness = status.Readiness([], service.committer, lambda: True, int)
+        await service.committer._connections[0].aclose()
         with as_owner(access) as owner:
             owner.execute("RESET ROLE")
             owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT 0'.encode())
-            for sequence in (1, 2):
-                assert isinstance(await service.inbox.receive(device.inbound(device.envelope(sequence))), Receipt)
-            assert owner.execute("SELECT FROM postseal.identities").rowcount == 2
-            await service.readiness.require()
+            try:
+                with pytest.raises(Unavailable, match="no free connection slot") as raised:
+                    await readiness.require()
+                refusal = await service.inbox.receive(device.inbound(device.envelope(2)))
+            finally:
+                owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT -1'.encode())
+            assert owner.info.dbname not in str(raised.value)
+        assert isinstance(refusal, Refusal)
+        assert "slot" not in refusal.detail
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(
-    ("refusal", "cause"),
-    [("sorry, too many clients already", "no free connection slot"), ("superseded by a promotion", "cannot connect")],
-)
-async def test_the_probe_names_why_the_committer_cannot_connect(access: Access, refusal: str, cause: str) -> None:
-    """Only a full server justifies borrowing. After another refusal, the pool may lead to a former primary."""
-
+async def test_the_probe_does_not_name_the_host_that_refused_the_committer() -> None:
     async def connect() -> Connection:
-        raise NotConnected(f"db.internal: {refusal}")
+        raise NotConnected("the primary at db.internal was superseded by a promotion")
 
-    async with pool.Database(access.of(pool.Part.INGEST), prepare=False, size=1) as database, AsyncExitStack() as held:
-        if "too many" in refusal:
-            await held.enter_async_context(database._borrow(30.0))
-        options = {"window": 1, "default_retention_s": 1, "metrics": Metrics(), "on_commit": lambda _: None}
-        with pytest.raises(Unavailable, match=cause) as raised:
-            await CommitConnection(connect, fallback=database, **options).commit([])
-        assert "db.internal" not in str(raised.value)
+    connection = CommitConnection(connect, window=1, default_retention_s=1, metrics=Metrics(), on_commit=lambda _: None)
+    with pytest.raises(Unavailable) as raised:
+        await connection.commit([])
+    assert str(raised.value) == pool.CANNOT_CONNECT
 
 
 @pytest.mark.anyio

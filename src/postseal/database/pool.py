@@ -192,12 +192,6 @@ def describe_error(error: psycopg.Error) -> str:
     return f"SQLSTATE {error.sqlstate} ({type(error).__name__})"
 
 
-def is_server_full(error: Exception) -> TypeGuard[NotConnected]:
-    """Whether a login failed for lack of a connection slot. libpq reports no SQLSTATE for a login."""
-    refusals = "too many (clients|connections)|remaining connection slots|no more connections allowed"
-    return isinstance(error, NotConnected) and re.search(refusals, str(error)) is not None
-
-
 async def connect(conninfo: str, *, prepare: bool) -> Session:
     """Open a connection in autocommit mode. `prepare` is ignored behind a pooler. Raises psycopg.OperationalError."""
     return await Session.connect(conninfo, autocommit=True, prepare_threshold=0 if prepare else None)
@@ -303,16 +297,6 @@ class Database:
     async def connect_unpooled(self) -> Connection:
         """Open a connection outside the pool. Raises psycopg.OperationalError."""
         return await connect(self._conninfo, prepare=self.keeps_sessions)
-
-    @asynccontextmanager
-    async def lend(self, refusal: NotConnected) -> AsyncGenerator[Connection]:
-        """Lend a connection to a caller that could not open its own. Logs `refusal`, and raises it if none is free."""
-        self._log_failure(refusal, "commit")
-        try:
-            async with self._borrow(RECONNECT_S) as connection:
-                yield connection
-        except PoolTimeout:
-            raise refusal from None
 
     @property
     def connect_failure(self) -> str | None:

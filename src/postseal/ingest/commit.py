@@ -5,10 +5,11 @@
 """
 
 import asyncio
+import re
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
 import psycopg
@@ -19,15 +20,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.database.clock import boot_time
 from postseal.database.exchange import exchange
-from postseal.database.pool import (
-    CANNOT_CONNECT,
-    LOG_EVERY_S,
-    Database,
-    Failures,
-    describe_error,
-    is_persistent,
-    is_server_full,
-)
+from postseal.database.pool import CANNOT_CONNECT, LOG_EVERY_S, Failures, describe_error, is_persistent
 from postseal.database.session import NotConnected, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
@@ -247,8 +240,7 @@ def _fail(group: list[_Submission], error: Unavailable) -> None:
 class CommitConnection:
     """Commits one group at a time on a dedicated connection, and reconnects when necessary.
 
-    `on_commit` receives each group after its commit is confirmed. While the server has no free connection slot, each
-    group borrows a connection from `fallback`, a pool with the same login.
+    `on_commit` receives each group after its commit is confirmed.
     """
 
     def __init__(
@@ -259,10 +251,8 @@ class CommitConnection:
         default_retention_s: int,
         metrics: Metrics,
         on_commit: Callable[[Group], None],
-        fallback: Database | None = None,
     ) -> None:
         self._connect = connect
-        self._fallback = fallback
         self._window = window
         self._default_retention_s = default_retention_s
         self._metrics = metrics
@@ -341,23 +331,15 @@ class CommitConnection:
         return verdicts
 
     async def _transact(self, entries: Sequence[Entry]) -> list[Verdict | None]:
+        connection = await self.open()
         try:
-            own_or_lent = nullcontext(await self.open())
-        except NotConnected as error:
-            # After any other refusal, the pool's connections may lead to a former primary.
-            if self._fallback is None or not is_server_full(error):
-                raise
-            own_or_lent = self._fallback.lend(error)
-        async with own_or_lent as connection:
-            try:
-                with self._metrics.commit_seconds.time():
-                    work = self._lock_decide_write(connection, entries)
-                    group, verdicts = await within_deadline(connection, work, DATABASE_DEADLINE_S)
-            except BaseException as error:
-                if not (isinstance(error, psycopg.errors.LockNotAvailable) and await _roll_back(connection)):
-                    self._connection = None
-                    await abort(connection)  # This releases the locks.
-                raise
+            with self._metrics.commit_seconds.time():
+                work = self._lock_decide_write(connection, entries)
+                group, verdicts = await within_deadline(connection, work, DATABASE_DEADLINE_S)
+        except BaseException as error:
+            if not (isinstance(error, psycopg.errors.LockNotAvailable) and await _roll_back(connection)):
+                await self._disconnect()  # This releases the locks.
+            raise
         self._metrics.commits[CommitResult.CERTAIN].inc()
         if group.retained:  # Only stored events prove recovery: audit events alone may still fit on a full disk.
             self._failures.count = 0
@@ -422,9 +404,9 @@ async def _roll_back(connection: Connection) -> bool:
 
 def _explain(error: Exception) -> str:
     """Say why a group failed. `/readyz` shows the text to anyone, so it names no host, role or row."""
-    if is_server_full(error):
-        return "the database has no free connection slot: raise its connection limit, or close other sessions"
-    if isinstance(error, NotConnected):
+    if isinstance(error, NotConnected):  # libpq reports no SQLSTATE for a login.
+        if re.search("too many (clients|connections)|remaining connection slots|no more connections", str(error)):
+            return "the database has no free connection slot: raise its connection limit, or close other sessions"
         return CANNOT_CONNECT
     if isinstance(error, psycopg.Error) and error.sqlstate:
         return f"the commit was not confirmed: {describe_error(error)}"

@@ -127,7 +127,6 @@ async def running_service(
         default_retention_s=settings.payload_retention_s,
         metrics=metrics,
         on_commit=on_group_commit,
-        fallback=ingest,
     )
     committer = Committer(new_connection, connections=settings.commit_connections, metrics=metrics)
     presence = Presence(ingest)
