@@ -18,7 +18,7 @@ from postseal.database import arrays
 from postseal.database.access import Access
 from postseal.database.exchange import Call, Statement, exchange
 from postseal.database.pool import Connection, Database, Part, connect
-from postseal.database.transaction import in_one_exchange
+from postseal.database.transaction import ROLLBACK, in_one_exchange
 from until import until, until_async
 
 pytestmark = pytest.mark.anyio
@@ -283,3 +283,18 @@ async def test_a_pool_works_after_a_failed_call(shared_access: Access):
                 lambda connection: in_one_exchange(connection, [on(DIVIDE, 1)]), tenant=None
             )
             assert answer.rows == [(1,)]
+
+
+@both_modes
+@pytest.mark.parametrize("position", range(5))
+@pytest.mark.parametrize("failing", [on(DIVIDE, 0), Statement("SELECT FROM nowhere")()], ids=["execute", "prepare"])
+async def test_a_connection_works_after_an_error_at_any_position_and_a_rollback(
+    connection: Connection, failing: Call, position: int
+):
+    """The first ROLLBACK is prepared inside the aborted transaction. DIVIDE may occur before and after the error."""
+    calls = [BEGIN(), on(DIVIDE, 1), on(COUNT_UP, 1), on(DIVIDE, 1), COMMIT()]
+    for _ in range(2):
+        with pytest.raises((errors.DivisionByZero, errors.UndefinedTable)):
+            await exchange(connection, [*calls[:position], failing, *calls[position:]])
+        await exchange(connection, [ROLLBACK])
+    assert [each.tag for each in await exchange(connection, calls)] == ["BEGIN", *["SELECT 1"] * 3, "COMMIT"]

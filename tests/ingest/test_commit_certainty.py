@@ -176,6 +176,41 @@ async def test_lock_timeout_is_unavailable_and_later_commits_work(
     assert await require_retry(access, service, device, bodies) == {Outcome.ACCEPTED}
 
 
+@pytest.mark.parametrize("at_commit", [False, True])
+async def test_a_lock_timeout_in_the_last_round_trip_is_retried_on_the_same_connection(
+    access: Access, service: Service, device: Device, tries: None, at_commit: bool
+):
+    """After a failed COMMIT, ROLLBACK causes a warning. That warning must not make the next commit uncertain."""
+    [connection] = service.committer._connections
+    before, bodies = await connection.open(), batch(device)
+    with trigger(access, "streams", raising_first(1, "55P03"), at_commit=at_commit):
+        assert words(await send(service, device, bodies)) == [Outcome.ACCEPTED] * ENVELOPES
+    assert await connection.open() is before
+    assert await require_retry(access, service, device, bodies) == {Outcome.DUPLICATE}
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_an_unfinished_rollback_closes_the_connection(
+    access: Access, service: Service, device: Device, tries: None, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool
+):
+    """After a cancellation, the connection stayed in use with its aborted transaction."""
+
+    async def fail(*_arguments: object) -> None:
+        if is_cancelled:
+            committing.cancel()
+        raise OSError
+
+    monkeypatch.setattr(commit, "exchange", fail)
+    [connection] = service.committer._connections
+    before = await connection.open()
+    entry = store.AuditOnly(device.inbound(b"").caller, Reason.ENVELOPE_MALFORMED, bytes(16))
+    with trigger(access, "audit_events", raising_first(1, "55P03")):
+        committing = asyncio.create_task(connection.commit([entry]))
+        await asyncio.wait([committing])
+        assert before.closed
+    assert committing.cancelled() if is_cancelled else words(committing.result()) == [entry.reason]
+
+
 @pytest.mark.usefixtures("one_pass")
 async def test_a_locked_stream_fails_no_other_stream(
     access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch

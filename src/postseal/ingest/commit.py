@@ -336,9 +336,12 @@ class CommitConnection:
             with self._metrics.commit_seconds.time():
                 work = self._lock_decide_write(connection, entries)
                 group, verdicts = await within_deadline(connection, work, DATABASE_DEADLINE_S)
-        except BaseException as error:
-            if not (isinstance(error, psycopg.errors.LockNotAvailable) and await _roll_back(connection)):
-                await self._disconnect()  # This releases the locks.
+        except psycopg.errors.LockNotAvailable:
+            with suppress(psycopg.Error, OSError, Unavailable):  # The caller retries after the lock timeout.
+                await self._roll_back(connection)
+            raise
+        except BaseException:
+            await self._disconnect()  # This releases the locks.
             raise
         self._metrics.commits[CommitResult.CERTAIN].inc()
         if group.retained:  # Only stored events prove recovery: audit events alone may still fit on a full disk.
@@ -369,6 +372,17 @@ class CommitConnection:
             self._key_uses.put(use, kept_s)
         return group, verdicts
 
+    async def _roll_back(self, connection: Connection) -> None:
+        """Keep the connection after a lock timeout, because another application may take the slot of a closed one.
+
+        An error can corrupt psycopg's record of prepared statements, so a group must prepare only through `exchange`.
+        """
+        try:
+            await within_deadline(connection, exchange(connection, [ROLLBACK]), DATABASE_DEADLINE_S)
+        except BaseException:
+            await self._disconnect()
+            raise
+
     async def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
@@ -387,19 +401,6 @@ class CommitConnection:
         if isinstance(error, psycopg.OperationalError) and not error.sqlstate:  # libpq's messages quote no row.
             cause["why"] = first_line(error)
         _log.warning("group_failed", entries=entries, **cause)
-
-
-async def _roll_back(connection: Connection) -> bool:
-    """Roll back after a lock timeout, and return whether the connection can be used again.
-
-    Lock timeouts are routine, and another application may take the slot of a closed connection. Reuse is safe because a
-    group uses no pipeline of psycopg, whose record of prepared statements would be wrong after the error.
-    """
-    try:
-        await within_deadline(connection, exchange(connection, [ROLLBACK]), DATABASE_DEADLINE_S)
-    except (psycopg.Error, OSError, Unavailable):
-        return False
-    return True
 
 
 def _explain(error: Exception) -> str:
