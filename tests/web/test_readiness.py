@@ -29,6 +29,7 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Receipt, Refusal, Unavailable
 from postseal.ingest.commit import CommitConnection, Committer
 from postseal.metrics import Metrics
+from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.operation import record_event
 from postseal.service import status
@@ -549,6 +550,20 @@ def test_an_audit_sequence_that_is_behind_fails_readiness(site: Site, monkeypatc
     with as_owner(site.access) as owner:
         [[used]] = owner.execute("SELECT max(id) FROM audit_events").fetchall()
         owner.execute("SELECT setval('audit_events_id_seq', %s, false)", [used])
-        assert "postseal recover --skip" in fault(site)
+        assert "`postseal verify`, and use setval()" in fault(site)
+        [violation] = asyncio.run(verify(site.access.owner)).violations
+        assert f"audit_events_id_seq is {used}, but {used} is in use" in str(violation)
         owner.execute("SELECT setval('audit_events_id_seq', %s)", [used])
         assert not fault(site)
+
+
+@pytest.mark.anyio
+async def test_the_audit_probe_reads_no_tenant_after_its_time(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With many tenants and a cold cache, the probe would miss its deadline in every process."""
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 0.0)
+    device = enrol(access)
+    async with running_service(Settings(), access) as service:
+        assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
+        with as_owner(access) as owner:
+            owner.execute("ALTER SEQUENCE audit_events_id_seq RESTART")
+        await service.admin.transact(status._probe_audit_ids, tenant=None)

@@ -388,11 +388,14 @@ EXCEPTION WHEN configuration_limit_exceeded THEN NULL;
 END $$
 """
 # Logical replication does not copy sequences. Every write then fails once its audit event gets an id that is in use.
+# With a cold cache, as after a failover, each tenant costs a disk read. The query skips the tenants that it does not
+# reach in time, because a probe that times out takes every process offline.
 FIND_AUDIT_IDS_AHEAD: LiteralString = """
 SELECT FROM tenants t
 WHERE NOT EXISTS (SELECT FROM fences f WHERE f.tenant = t.tenant)
-  AND (SELECT a.id FROM audit_events a WHERE a.tenant = t.tenant ORDER BY a.id DESC LIMIT 1)
-      >= (SELECT last_value + is_called::int FROM audit_events_id_seq)
+  AND CASE WHEN clock_timestamp() < statement_timestamp() + make_interval(secs => %s)
+           THEN (SELECT a.id FROM audit_events a WHERE a.tenant = t.tenant ORDER BY a.id DESC LIMIT 1)
+      END >= (SELECT last_value + is_called::int FROM audit_events_id_seq)
 LIMIT 1
 """
 ACTIVE_KEYS: LiteralString = "SELECT tenant, keyid FROM signing_keys WHERE state = 'active' ORDER BY tenant LIMIT %s"
@@ -515,8 +518,9 @@ async def _probe_space(connection: Connection) -> None:
 
 async def _probe_audit_ids(connection: Connection) -> None:
     await connection.execute(f"SELECT {SET_PLANS}")
-    if (await connection.execute(FIND_AUDIT_IDS_AHEAD)).rowcount:
-        raise Unavailable("the audit log's sequence is behind the ids in use: run `postseal recover --skip`")
+    if (await connection.execute(FIND_AUDIT_IDS_AHEAD, [PROBE_DEADLINE_S / 4])).rowcount:
+        advice = "run `postseal verify`, and use setval() to raise each sequence that it reports"
+        raise Unavailable(f"the audit log's sequence is behind the ids in use: {advice}")
 
 
 async def _probe_grants(connection: Connection) -> None:
