@@ -29,6 +29,7 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Receipt, Refusal, Unavailable
 from postseal.ingest.commit import CommitConnection, Committer
 from postseal.metrics import Metrics
+from postseal.recovery.cells import advance_sequences
 from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.operation import record_event
@@ -550,10 +551,10 @@ def test_an_audit_sequence_that_is_behind_fails_readiness(site: Site, monkeypatc
     with as_owner(site.access) as owner:
         [[used]] = owner.execute("SELECT max(id) FROM audit_events").fetchall()
         owner.execute("SELECT setval('audit_events_id_seq', %s, false)", [used])
-        assert "`postseal verify`, and use setval()" in fault(site)
+        assert "postseal migrate --advance-ids" in fault(site)
         [violation] = asyncio.run(verify(site.access.owner)).violations
         assert f"audit_events_id_seq is {used}, but {used} is in use" in str(violation)
-        owner.execute("SELECT setval('audit_events_id_seq', %s)", [used])
+        asyncio.run(advance_sequences(site.access))
         assert not fault(site)
 
 

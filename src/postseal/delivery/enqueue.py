@@ -91,7 +91,7 @@ _NOT_A_DEVICE = (
 _RETIRED = "the destination's device is retired"
 _NO_KEY = (
     "the tenant's signing key is missing or cannot be used: copy the active key's file to `signing_keys_dir` on every "
-    "machine. If `postseal key list --signing` shows no active key, run `postseal key create`"
+    "machine. Only if every copy is lost, run `postseal key rotate`. Without an active key, run `postseal key create`"
 )
 _BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"
 _EXPIRED = "the expiry has passed"

@@ -411,9 +411,9 @@ def _explain(error: Exception) -> str:
         return CANNOT_CONNECT
     if isinstance(error, psycopg.Error) and error.sqlstate:
         return f"the commit was not confirmed: {describe_error(error)}"
-    return (
-        str(error) if isinstance(error, Unavailable) else "the commit was not confirmed: see `group_failed` in the log"
-    )
+    if isinstance(error, Unavailable):
+        return str(error)
+    return "the commit was not confirmed: see `group_failed` in the log"
 
 
 def _is_bug(error: Exception) -> bool:

@@ -519,8 +519,7 @@ async def _probe_space(connection: Connection) -> None:
 async def _probe_audit_ids(connection: Connection) -> None:
     await connection.execute(f"SELECT {SET_PLANS}")
     if (await connection.execute(FIND_AUDIT_IDS_AHEAD, [PROBE_DEADLINE_S / 4])).rowcount:
-        advice = "run `postseal verify`, and use setval() to raise each sequence that it reports"
-        raise Unavailable(f"the audit log's sequence is behind the ids in use: {advice}")
+        raise Unavailable("the audit log's sequence is behind the ids in use: run `postseal migrate --advance-ids`")
 
 
 async def _probe_grants(connection: Connection) -> None:
