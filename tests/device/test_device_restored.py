@@ -775,3 +775,25 @@ def test_a_refused_recovery_is_no_longer_advised(
     assert http.NEW_CODE in capsys.readouterr().err
     plane.enrol(backup, "sensor", adds_key=True)
     assert (restored.sync().blocked, restored.status().conditions) == ({}, [])
+
+
+def test_a_second_copy_is_told_to_take_a_new_name(plane: Plane, home: Path, tmp_path: Path, opened: Opened):
+    """Regression: the advice enrolled the second copy under the same name, which blocked the first copy again."""
+    other_home = shutil.copytree(home, tmp_path / "other")
+    kept, other = opened(home), opened(other_home)
+    shared_keyid = kept.status().identity.keyid
+    for number, copy in enumerate((kept, other), 1):
+        send(copy, number)
+        copy.sync()
+    kept.recover()
+    plane.revoke_key(shared_keyid)
+    advice = "second copy of a device also needs a new name"
+    with pytest.raises(NotEnrolled, match=advice):
+        other.recover()
+    other.sync()
+    assert {advice in each.advice for each in other.status().conditions} == {True}
+    code = plane.invite("second")
+    enrol(Home(other_home), url=plane.url, tenant=plane.tenant, device="second", code=code, skip_sync=True)
+    send(kept, 3)
+    assert (other.sync().blocked, kept.sync().blocked) == ({}, {})
+    assert (plane.numbers("sensor"), plane.numbers("second")) == ([1, 3], [2])

@@ -54,10 +54,10 @@ UPKEEP_PAUSE_S: Final = 2 * RESPONSE_TIMEOUT_S
 NEW_NAME: Final = (
     "A retired device needs an invitation for a new name, and `postseal device init TENANT NEW-NAME --code CODE`."
 )
-# A refusal of the credential or the key does not show whether the device is also retired.
+# A refusal of the credential or the key does not show whether the device is also retired, or has a clone.
 NEW_CODE: Final = (
     "Ask an operator for a code from `postseal device invite --add-key`, and run `postseal device init --code CODE`."
-    f" {NEW_NAME}"
+    f" {NEW_NAME} A second copy of a device also needs a new name, because copies with one name block each other."
 )
 
 
