@@ -44,12 +44,12 @@ def read_private(file: Path, max_bytes: int) -> bytes:
         return opened.read(max_bytes)
 
 
-def close_to_group(file: Path | int) -> None:
+def close_to_group(file: Path | int, *, and_others: bool = False) -> None:
     """Remove group permissions if possible. With `fsGroup`, Kubernetes adds them at every mount."""
     with suppress(OSError):  # The file may be read-only or owned by root.
         mode = os.stat(file).st_mode  # noqa: PTH116 - a descriptor is no Path
-        if mode & 0o070:
-            os.chmod(file, stat.S_IMODE(mode) & ~0o070)  # noqa: PTH101 - the same
+        if unwanted := mode & (0o077 if and_others else 0o070):
+            os.chmod(file, stat.S_IMODE(mode) & ~unwanted)  # noqa: PTH101 - the same
 
 
 def open_private(file: Path, flags: int = 0) -> int:

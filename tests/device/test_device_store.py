@@ -99,6 +99,21 @@ def test_home_on_a_group_accessible_volume_is_made_private(home: Path, opened: O
     assert stat.S_IMODE(home.stat().st_mode) & 0o077 == 0
 
 
+@pytest.mark.parametrize("action", ["open", "enrol"])
+def test_a_home_that_was_restored_without_its_modes_is_made_private(plane: Plane, home: Path, action: str):
+    """Regression: all users could read the credential in the database."""
+    home.chmod(0o755)
+    Device.inspect(home) if action == "open" else plane.enrol(home, "sensor", adds_key=True)
+    assert stat.S_IMODE(home.stat().st_mode) == 0o700
+
+
+def test_a_shared_folder_that_is_mistaken_for_a_home_stays_open_to_others(tmp_path: Path):
+    (tmp_path / "keys").mkdir()
+    tmp_path.chmod(0o755)
+    Device.inspect(tmp_path)
+    assert tmp_path.stat().st_mode & 0o007 == 0o005
+
+
 @pytest.mark.parametrize("name", ["device.db", "device.db-wal", "keys"])
 def test_a_file_of_another_account_is_named(home: Path, name: str):
     """Regression: after a restore by root, the error reported a full disk or asked for a new code."""

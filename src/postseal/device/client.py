@@ -47,7 +47,6 @@ from postseal.errors import (
     require_seconds,
     require_type,
 )
-from postseal.private_files import close_to_group
 
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
 UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `receive` uploads.
@@ -94,7 +93,7 @@ class Device:
         self._home = Home(home)
         if self._home.is_new():
             raise NotEnrolled(f"{self._home.root}: {NO_DEVICE}")
-        close_to_group(self._home.root)
+        self._home.make_private()
         self._keys = keys = KeyStore(self._home)
         self._store = store = Store(self._home.database)
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.

@@ -252,7 +252,7 @@ class Home:
             self.root.parent.mkdir(parents=True, exist_ok=True)
             make_private_folder(self.root)
             if not self.is_new():
-                close_to_group(self.root)
+                self.make_private()
             if sys.platform != "win32" and self.root.stat().st_mode & 0o077:
                 advice = f"Run `chmod 700` on it, or choose a separate folder such as {self.root / 'device'}."
                 raise HomeUnusable(f"other users can access {self.root}", advice)
@@ -260,6 +260,11 @@ class Home:
             failure = file_error(self.root, "created", error)
             advice = f"{failure.advice} To use another folder, pass --home or set {HOME_VARIABLE}."
             raise HomeUnusable(failure.problem, advice) from None
+
+    def make_private(self) -> None:
+        """Close the directory to other users if possible. A restore may have lost its mode."""
+        # Without a database, the directory may be a shared folder that was named by mistake.
+        close_to_group(self.root, and_others=os.path.exists(self.database))  # noqa: PTH110 - `Path.exists` can raise
 
     def show_activity(self, activity: str) -> None:
         """Reset `idle_s`. The file is not opened, because closing it would release its lock."""
