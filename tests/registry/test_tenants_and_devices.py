@@ -145,7 +145,7 @@ REFUSALS = [
     (invite_device, "acme", NewInvitation("d9", APOLLO, "A"), INVALID, "account: expected"),
     (invite_device, "acme", NewInvitation("d9", ["nope"]), NOT_FOUND, "tenant 'acme' has no project 'nope'"),
     (invite_device, "acme", NewInvitation("d9", []), INVALID, "projects: expected"),
-    (invite_device, "acme", NewInvitation("d9", APOLLO, adds_key=True), NOT_FOUND, "has no device 'd9'"),
+    (invite_device, "acme", NewInvitation("d9", APOLLO, adds_key=True), NOT_FOUND, "no device 'd9'.*omit --add-key"),
     (invite_device, "acme", NewInvitation("d0", APOLLO, adds_key=True), CONFLICT, "'d0' is retired"),
     (invite_device, "acme", NewInvitation("d1", APOLLO, "other", adds_key=True), CONFLICT, "account 'owner-1'"),
     (retire_device, "acme", DeviceName("d9"), NOT_FOUND, "has no device 'd9'"),

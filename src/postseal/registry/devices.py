@@ -92,13 +92,13 @@ async def require_visible(operator: Operator, device: str) -> None:
         raise _not_found(operator.tenant, device)
 
 
-async def require_owned(operator: Operator, device: str) -> StoredDevice:
+async def require_owned(operator: Operator, device: str, *, if_missing: str = "") -> StoredDevice:
     """Lock a device, so that it joins no more projects, and require that all its projects are the operator's."""
     found = await lock(operator.connection, operator.tenant, device)
     # This comes first so that a device of other projects gives the same error as a missing one.
     operator.require_all(await projects_of(operator.connection, operator.tenant, device))
     if found is None:
-        raise _not_found(operator.tenant, device)
+        raise _not_found(operator.tenant, device, if_missing)
     return found
 
 
@@ -109,8 +109,9 @@ async def lock_with_streams(operator: Operator, device: str) -> StoredDevice:
     return found
 
 
-def _not_found(tenant: str, device: str) -> AdminError:
-    return AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no device {device!r}: see `postseal device list`")
+def _not_found(tenant: str, device: str, advice: str = "") -> AdminError:
+    advice = advice or "see `postseal device list`"
+    return AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no device {device!r}: {advice}")
 
 
 def new_code() -> str:
@@ -194,7 +195,8 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
     device, projects = request.device, sorted(set(request.projects))
     refuse_reserved(device, request.account)
     if request.adds_key:
-        existing = await require_owned(operator, device)
+        advice = "check the name. If the device is new, or a restore has lost it, omit --add-key (`addsKey` over HTTP)"
+        existing = await require_owned(operator, device, if_missing=advice)
         account = existing.account
         if existing.retired:
             raise AdminError(Reason.CONFLICT, f"device {device!r} is retired: enrol a new one")
