@@ -95,6 +95,10 @@ def application(plane: Plane, code: str, name: str) -> dict[str, str]:
     return {"code": code, "device": name, **SigningKey(ed25519.generate()).registration(plane.tenant, name, code)}
 
 
+def codes(home: Path) -> list[str]:
+    return [each.code for each in Device.inspect(home).conditions]
+
+
 def usage(plane: Plane) -> tuple[str, int]:
     [code] = plane.operate(list_fleet_codes, FleetCodeQuery()).items
     return code.state, code.enrolled
@@ -484,8 +488,22 @@ def test_a_boot_command_succeeds_while_a_gateway_strips_the_credential(
     assert "no proxy changes the Authorization header" in capsys.readouterr().err
     with pytest.raises(NotEnrolled):
         enrol(Home(tmp_path / "home"), url=plane.url, tenant=plane.tenant, device="kiosk", code="pse_" + "0" * 43)
-    assert Device.inspect(tmp_path / "home").conditions == []
+    assert codes(tmp_path / "home") == ["credential_refused"]
     for attempt in (partial(plane.enrol, tmp_path / "home", "kiosk", adds_key=True), boot):
         with suppress(NotEnrolled):  # The service has accepted the invitation. A later refusal must not hide that.
             attempt()
-        assert [each.code for each in Device.inspect(tmp_path / "home").conditions] == ["enrolment_unfinished"]
+        assert codes(tmp_path / "home") == ["credential_refused", "enrolment_unfinished"]
+
+
+@pytest.mark.parametrize("next_step", ["boot", "sync"])
+def test_a_boot_command_shows_a_refused_credential_until_it_works_again(
+    plane: Plane, tmp_path: Path, opened: Opened, capsys: pytest.CaptureFixture[str], next_step: str
+):
+    """Regression: a status without any problem followed the refusal."""
+    boot = boot_command(plane, tmp_path / "home")
+    plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s")
+    boot()
+    assert "! the service does not accept this device's credential" in capsys.readouterr().out
+    plane.query("UPDATE credentials SET revoked_at = NULL WHERE tenant = %s")
+    boot() if next_step == "boot" else opened(tmp_path / "home").sync()
+    assert codes(tmp_path / "home") == []

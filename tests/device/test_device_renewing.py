@@ -280,8 +280,9 @@ def test_a_service_that_lost_two_rotations_learns_the_key(device: Device):
     assert device.sync().acknowledged == 1
 
 
-def test_the_limit_of_keys_is_named(device: Device, monkeypatch: pytest.MonkeyPatch):
+def test_the_limit_of_keys_is_named(plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
     """The error asked for a new code, which does not help."""
     monkeypatch.setattr("postseal.registry.enrolment.MAX_KEYS", 1)
-    with pytest.raises(NotEnrolled, match="revoke old ones"):
-        device.rotate_key()
+    for add_key in (device.rotate_key, device.recover, lambda: plane.enrol(home, "sensor", adds_key=True)):
+        with pytest.raises(NotEnrolled, match=r"too many keys.*revoke old ones"):
+            add_key()

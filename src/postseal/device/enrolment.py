@@ -281,10 +281,16 @@ def _is_enrolled(
     session = StoredSession(store, KeyStore(home), identity)
     try:
         _ask_within(CHECK_WAIT_S if is_brief else None, session, lambda http: http.get("/v1/device/kinds"))
-    except (NotEnrolled, IdentityChanged):  # After a change by another process, `enrol` asks again.
+    except IdentityChanged:  # After a change by another process, `enrol` asks again.
+        return False
+    except NotEnrolled as error:  # No sync follows a boot's check. The next report ends this condition.
+        home.conditions.report("reporting", error.code, error.problem, error.advice)
         return False
     except Unreachable as error:
         _log.warning("this home is enrolled, but the service did not confirm that: %s", error.problem)
+    else:
+        if (earlier := home.conditions.get("reporting")) and earlier.code == "credential_refused":
+            home.conditions.clear("reporting")
     return True
 
 
@@ -522,7 +528,7 @@ def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) 
         return CodeRefused(
             "the code is wrong, expired, already used, or not for this tenant and device:"
             " ask an operator for a new one. If that fails too, the device may be retired or have too many keys",
-            NEW_NAME,
+            f"If it has too many keys, ask the operator to revoke old ones. {NEW_NAME}",
         )
     if is_own_name:
         return CodeRefused(
