@@ -505,10 +505,10 @@ def test_two_clients_share_a_proxy_that_allows_one_tunnel(
         assert [client.post(path, {}).body for client in clients * 2] == [b"{}"] * 4
 
 
-@pytest.mark.parametrize("status", [403, 429])
-def test_a_session_pauses_while_a_gateway_refuses_everything(monkeypatch: pytest.MonkeyPatch, status: int):
+@pytest.mark.parametrize(("status", "burst"), [(403, 8), (429, 8), (503, 1), (302, 1)])
+def test_a_session_pauses_while_a_gateway_refuses_everything(monkeypatch: pytest.MonkeyPatch, status: int, burst: int):
     """Regression: the device's own retries kept it above a limit that also counts refused requests."""
-    monkeypatch.setattr(http, "REFUSAL_PAUSE_S", 600.0)
+    monkeypatch.setattr(http, "REFUSAL_PAUSE_S", 8 * 600.0)
     requests = list[bytes]()
 
     def count_requests(calls: int) -> int:
@@ -520,8 +520,9 @@ def test_a_session_pauses_while_a_gateway_refuses_everything(monkeypatch: pytest
 
     with calling(recording(requests, answer(f"{status} X", LOGIN))) as first:
         assert count_requests(http.REFUSALS_BEFORE_PAUSE + 5) == http.REFUSALS_BEFORE_PAUSE
+        assert first.session.refusals.paused_until_s <= time.monotonic() + burst * 600
         first.session.refusals.paused_until_s = 0.0
-        assert count_requests(http.REFUSALS_AFTER_PAUSE + 5) == http.REFUSALS_AFTER_PAUSE
+        assert count_requests(burst + 5) == burst
 
 
 FOREIGN = "Content-Type: application/json"

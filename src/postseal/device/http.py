@@ -43,6 +43,8 @@ CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
 LIMIT_STATUSES: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
+# A gateway gives these statuses after it has admitted the request. It may have replaced the service's refusal.
+ADMITTED_STATUSES: Final = (401, 404, 409, 502, 504)
 REFUSALS_BEFORE_PAUSE: Final = 30
 REFUSALS_AFTER_PAUSE: Final = 8  # Enough to split a batch and send a probe, in case a filter is the cause.
 REFUSAL_PAUSE_S: Final = LONGEST_PAUSE_S
@@ -88,10 +90,12 @@ def upkeep_pause_s(started_s: float) -> float:
 
 
 class Refusals:
-    """Pauses the retries of a session while a gateway responds only with 403 or 429.
+    """Pauses the retries of a session while a gateway refuses every request.
 
     Some rate limits also count refused requests. The projects, claims and settlements of a device retry separately, so
     together they would stay above such a limit for ever.
+    A status outside LIMIT_STATUSES may be an outage. The same rate then applies to single requests, so that the pauses
+    delay the recovery by only a few seconds.
     """
 
     def __init__(self) -> None:
@@ -112,11 +116,12 @@ class Refusals:
         """Count a refusal, and return whether it is one. A response of the service ends the series."""
         if isinstance(outcome, Response):
             self._count, self.paused_until_s = 0, 0.0
-        elif isinstance(outcome, ForeignResponse) and outcome.status in LIMIT_STATUSES:
+        elif isinstance(outcome, ForeignResponse) and outcome.status not in ADMITTED_STATUSES:
             self._count, self._status = self._count + 1, outcome.status
             if self._count >= REFUSALS_BEFORE_PAUSE:
-                self._count -= REFUSALS_AFTER_PAUSE
-                self.paused_until_s = time.monotonic() + REFUSAL_PAUSE_S
+                requests = REFUSALS_AFTER_PAUSE if outcome.status in LIMIT_STATUSES else 1
+                self._count -= requests
+                self.paused_until_s = time.monotonic() + REFUSAL_PAUSE_S * requests / REFUSALS_AFTER_PAUSE
             return True
         return False
 
