@@ -312,7 +312,7 @@ def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
         send(device, number, idempotency_key=LONG_KEY if number == 3 else None)
     small, large = (device.outbox.pending_sizes("apollo", 3)[number] for number in (1, 3))
     with through(device, plane, refusing((small + large) // 2, answer("413 X", PAGE))):
-        with pytest.raises(Unreachable, match="event 3 of apollo: a proxy refuses"):
+        with pytest.raises(Unreachable, match="event 3 of apollo is not acknowledged: a proxy refuses"):
             device.sync(retry_for_s=0)
         assert plane.cursor("sensor") == (2, 29)
         [condition] = device.status().conditions
@@ -353,7 +353,7 @@ def test_a_short_fault_rejects_nothing_although_the_window_is_full(
     """Regression: a gateway's disk was full for seconds, and large events were rejected."""
     device.send_all([Event("acme.note", {"text": "x" * 20_000}), *[Event("heartbeat", beat(1))] * 1_030])
     with through(device, plane, lambda body: response if b"eHh4eHh4eHh4" in body else None):
-        with pytest.raises(Unreachable, match=f"event 1 of apollo: .*{cause}"):
+        with pytest.raises(Unreachable, match=f"event 1 of apollo is not acknowledged: .*{cause}"):
             device.sync(retry_for_s=0)
         assert cause in str(device.status().conditions)
     device.sync()
@@ -650,7 +650,7 @@ def test_the_message_names_the_first_of_several_oversized_events(plane: Plane, d
         for _ in range(2):
             sync_repeatedly(device, 1)
             [condition] = device.status().conditions
-            assert condition.text.startswith("sending: event 1 of apollo: a proxy refuses")
+            assert condition.text.startswith("sending: event 1 of apollo is not acknowledged: a proxy refuses")
             assert f"the event has {sizes[-1]:,} bytes" in condition.text
 
 

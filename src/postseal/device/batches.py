@@ -331,7 +331,7 @@ class Batcher:
             advice = error.advice + self._advise_on_size(len(event.envelope), is_slow=elapsed_s >= FAST_BATCH_S)
             self.failure = error = RequestLost(error.problem, error.retry_after_s, advice, code=error.code)
         self._losses[event.number] += 1
-        problem = f"event {event.sequence} of {event.project}: {error.problem}"
+        problem = f"event {event.sequence} of {event.project} is not acknowledged: {error.problem}"
         named = RequestLost(problem, None, error.advice, code=error.code)
         if self.is_probing:
             self._threshold_bytes, self._ceiling_until_s = MAX_BATCH_BYTES, 0.0  # The size was not the cause.

@@ -29,6 +29,7 @@ CONNECT_TIMEOUT_S: Final = 10.0
 NEXT_ADDRESS_S: Final = 0.25  # How long one address has in a race before the next one is tried as well.
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # For TLS, and for a proxy's tunnel.
 MAX_IDLE_S: Final = 15.0  # A NAT may silently forget a connection that has been idle for longer.
+LIMITED_REUSE_S: Final = 600.0  # How long connections carry fewer requests after a reused one has timed out.
 MIN_BYTES_PER_S: Final = 600  # At this rate, a TLS record of 16 KiB arrives within 30 s.
 MAX_UNREPORTED_BYTES: Final = 32_768  # Progress outside the body: a head and a TLS record. An endless head times out.
 TCP_INFO: Final = struct.Struct("120xQQ")  # Linux's `tcpi_bytes_acked` and `tcpi_bytes_received`.
@@ -111,6 +112,8 @@ class Connection:
         self._group = group
         self._awake_s = 0.0  # When a thread last watched a deadline. Between requests, the end of the latest one.
         self._url = ""
+        self._requests = 0  # On the current socket.
+        self._max_requests, self._limited_until_s = 0, 0.0
         self.addresses = deque[str]()  # Of the service or the proxy. The first is in use. A failure moves it last.
         self.skipped: list[str] = []  # The addresses that the latest attempt to connect has passed over.
         self._connection: http.client.HTTPConnection | None = None
@@ -204,6 +207,8 @@ class Connection:
             if time.monotonic() >= deadline_s:
                 watcher.join()  # The watcher must not shut down the socket of the next request.
         if time.monotonic() >= deadline_s:
+            if self._requests > 1:  # Some firewalls stall each connection after a few kilobytes.
+                self._max_requests, self._limited_until_s = self._requests // 2, time.monotonic() + LIMITED_REUSE_S
             raise TimeoutError  # A truncated response can look complete.
 
     def _detect_suspension(self) -> None:
@@ -228,11 +233,14 @@ class Connection:
 
     def open(self, url: str) -> http.client.HTTPConnection:
         """Reuse the connection to `url`, or open one. Raises OSError, or Unreachable for a proxy or a TLS setting."""
-        is_recent = system.uptime_s() - self._awake_s < MAX_IDLE_S
+        is_used_up = self._requests >= self._max_requests and time.monotonic() < self._limited_until_s
+        may_reuse = self._url == url and system.uptime_s() - self._awake_s < MAX_IDLE_S and not is_used_up
         # An idle connection is readable only if the peer has closed it.
-        if self._connection is not None and self._url == url and is_recent and not _is_ready(self._connection.sock, 0):
+        if self._connection is not None and may_reuse and not _is_ready(self._connection.sock, 0):
+            self._requests += 1
             return self._connection
         self.disconnect()
+        self._requests = 1
         target = urlsplit(url)
         host, is_https = target.hostname or "", target.scheme == "https"
         port = target.port or (http.client.HTTPS_PORT if is_https else http.client.HTTP_PORT)

@@ -26,7 +26,7 @@ from postseal.device.batches import Batcher, Pause, Verdict, post_batch
 from postseal.device.database import Inode, Unrepairable
 from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, condition_log
-from postseal.device.http import NEW_CODE, NEW_NAME, Backoff, HttpClient
+from postseal.device.http import NEW_CODE, NEW_NAME, RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import RESTORED, Outbox, Stream
@@ -511,7 +511,10 @@ class Sender:
             except RequestLost as error:
                 if job.stop.is_set():  # An abandoned request says nothing about the events.
                     raise
-                self.batcher.on_lost(events, time.monotonic() - started_s, error)
+                elapsed_s = time.monotonic() - started_s
+                if elapsed_s >= RESPONSE_TIMEOUT_S and not self.error:  # If the next one arrives, no condition remains.
+                    condition_log.warning("%s: a batch was lost after %.0f s: %s", self.project, elapsed_s, error)
+                self.batcher.on_lost(events, elapsed_s, error)
                 return None
         self.batcher.on_delivered(events, time.monotonic() - started_s, job.http.connection.link_s)
         return result
