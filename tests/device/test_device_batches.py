@@ -149,6 +149,39 @@ def test_a_rate_limit_that_lets_every_fourth_request_pass_does_not_shrink_batche
     assert min(sizes[:-4]) > batches.FIRST_BATCH_BYTES // 2
 
 
+@pytest.mark.parametrize(
+    ("call", "status", "ending"),
+    [
+        (BATCH, 403, "allow POST /v1/envelopes/batch with the content type application/x-ndjson."),
+        (BATCH, 429, "use `--follow` or `connected()` instead of short runs."),
+        (BATCH, 502, "unchanged."),
+        (b"GET /v1/projects", 403, "allow GET /v1/projects/*/streams/sensor."),
+        (b"GET /v1/projects", 302, "between this machine and the service."),
+        (b"GET /v1/projects", 511, "between this machine and the service."),
+        (b"GET /v1/projects", 407, "the login into HTTPS_PROXY."),
+    ],
+)
+def test_advice_names_the_request_only_if_a_filter_is_likely(
+    plane: Plane, device: Device, call: bytes, status: int, ending: str
+):
+    send(device, 1)
+    with through(device, plane, lambda _: answer(f"{status} X", PAGE), call), pytest.raises(Unreachable) as raised:
+        device.sync(retry_for_s=0)
+    assert raised.value.advice.endswith(ending)
+
+
+def test_a_timeout_is_logged_although_the_next_batch_arrives(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    """Regression: the device spent nearly all its time in timeouts, and reported nothing."""
+    monkeypatch.setattr(sender, "RESPONSE_TIMEOUT_S", 0.0)
+    send(device, 1, 2)
+    losses = [b"", b""]
+    with through(device, plane, lambda _: losses.pop() if losses else None):
+        assert device.sync(retry_for_s=0).acknowledged == 2
+    assert caplog.text.count("apollo: a batch was lost after") == 1
+
+
 def test_a_pause_after_refusals_does_not_hold_up_a_project_without_failures(device: Device):
     [uploader] = device._workers.syncer._idle
     uploader.session.refusals.paused_until_s = time.monotonic() + 600

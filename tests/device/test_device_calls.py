@@ -604,6 +604,28 @@ def test_a_connection_is_not_reused_after_a_long_pause(
         assert (client.connection._socket is first) == is_reused
 
 
+def test_connections_carry_fewer_requests_after_a_reused_one_has_timed_out():
+    """Regression: a firewall stalled each connection after 16 kB, so a timeout followed every few requests."""
+    sockets = list[object]()
+    with calling(responding(answer("200 OK", b"{}"))) as client:
+
+        def count_connections(requests: int) -> int:
+            sockets.clear()
+            for _ in range(requests):
+                client.get("/")
+                sockets.append(client.connection._socket)
+            return len(set(sockets))
+
+        assert count_connections(3) == 1
+        client.max_timeout_s = 0.0
+        with pytest.raises(RequestLost, match=r"timed out.*firewall that stalls connections"):
+            client.get("/")
+        client.max_timeout_s = WAIT_LIMIT_S
+        assert count_connections(6) == 3
+        client.connection._limited_until_s = 0.0
+        assert count_connections(6) == 1
+
+
 def test_previous_credential_is_tried_once(device: Device):
     requests: list[bytes] = []
     device._store.write("UPDATE device SET credential = 'ps_new', credential_before = 'ps_old'")
@@ -620,13 +642,44 @@ def test_https_to_a_plain_http_port_names_the_remedy(plane: Plane, tmp_path: Pat
         plane.enrol(tmp_path / "home", "sensor", url=plane.url.replace("http:", "https:"))
 
 
+@pytest.mark.parametrize("alert", [40, 49, 80])
+def test_a_tls_alert_is_not_taken_for_plain_http(alert: int):
+    def refuse(connection: socket.socket) -> None:
+        connection.recv(65536)
+        connection.sendall(bytes([21, 3, 3, 0, 2, 2, alert]))
+
+    with (
+        listening(refuse) as port,
+        closing(client_of(port, "https")) as client,
+        pytest.raises(Unreachable, match=r"_ALERT_.*firewall that blocks it"),
+    ):
+        client.get("/")
+
+
+def test_a_demand_for_a_client_certificate_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    authority = make_authority(tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
+    context = authority.serving("IP:127.0.0.1")
+    context.verify_mode = ssl.CERT_REQUIRED
+
+    def demand(connection: socket.socket) -> None:  # The connection stays open, so that no reset overtakes the alert.
+        context.wrap_socket(connection.dup(), server_side=True).close()
+
+    with (
+        listening(demand) as port,
+        closing(client_of(port, "https")) as client,
+        pytest.raises(Unreachable, match="it demands a client certificate"),
+    ):
+        client.get("/")
+
+
 @pytest.mark.parametrize(("name", "is_right"), [("IP:127.0.0.1", True), ("DNS:other.example.net", False)])
 def test_tls_is_verified_before_anything_is_sent(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_right: bool
 ):
     authority, requests = make_authority(tmp_path), list[bytes]()
     with calling(recording(requests, answer("200 OK", b"{}")), authority.serving(name)) as client:
-        with pytest.raises(Unreachable, match="certificate is not valid"):
+        with pytest.raises(Unreachable, match=r"certificate is not valid.*SSL_CERT_FILE"):
             client.get("/")
         assert requests == []
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
@@ -666,7 +719,9 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
             assert client.get("/").read(dict[str, int]) == {}
         with listening(forwarding(requests)) as proxy, closing(client_of(port, "https")) as client:
             monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy}")
-            with pytest.raises(Unreachable, match=r"proxy 127.0.0.1 cannot be used: .* \(status 407\)"):
+            with pytest.raises(
+                Unreachable, match=r"proxy 127.0.0.1 cannot be used: .* login \(status 407\).*USER:PASS"
+            ):
                 client.get("/")
             for wrong in (
                 "http://127.0.0.1:abc",

@@ -13,7 +13,15 @@ from postseal.device.connection import MIN_BYTES_PER_S
 from postseal.device.events import PendingEvent
 from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
-from postseal.device.responses import RateLimited, Throttled, TooLarge, Unsigned, printable
+from postseal.device.responses import (
+    ForeignResponse,
+    RateLimited,
+    Throttled,
+    TooLarge,
+    Unsigned,
+    advise_on_request,
+    printable,
+)
 from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unreachable
 from postseal.wire.envelope import unwrap
 
@@ -61,10 +69,14 @@ class Verdict(msgspec.Struct, frozen=True, rename="camel"):
 
 def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float) -> tuple[list[Verdict], int]:
     """Return the verdicts and the service's time. Raises Unreachable and NotEnrolled."""
+    path, media_type = "/v1/envelopes/batch", "application/x-ndjson"
     body = b"\n".join(event.envelope for event in events)
     http.upload_s, http.connection.link_s = upload_s, 0.0  # A batch through NATS measures nothing.
     try:
-        response = http.send("/v1/envelopes/batch", body, "application/x-ndjson")
+        response = http.send(path, body, media_type)
+    except ForeignResponse as error:
+        advice = advise_on_request(error, f"POST {path} with the content type {media_type}")
+        raise type(error)(error.status, advice) from None
     finally:
         http.upload_s = 0.0
 

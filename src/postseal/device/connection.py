@@ -421,6 +421,11 @@ class Connection:
             with self.deadline(HANDSHAKE_TIMEOUT_S), _FinalResponse(sock, method="CONNECT") as response:
                 sock.sendall("\r\n".join([*request, "", ""]).encode())
                 response.begin()
+                if response.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+                    remedy = "put a valid login into HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT"
+                    raise _proxy_error(
+                        f"the proxy {proxy.hostname} cannot be used: it demands a login (status 407)", remedy
+                    )
                 if response.status != HTTPStatus.OK:
                     raise ConnectionRefusedError(None, f"it does not connect to {target} (status {response.status})")
         except (OSError, http.client.HTTPException) as error:
@@ -475,8 +480,8 @@ def _proxy_for(host: str, address: str) -> SplitResult | None:
     raise _proxy_error(f"HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128 ({rules})")
 
 
-def _proxy_error(problem: str) -> Unreachable:
-    return Unreachable(problem, advice=f"{RETRIES} check HTTPS_PROXY, NO_PROXY and the proxy.", code="proxy_failed")
+def _proxy_error(problem: str, remedy: str = "check HTTPS_PROXY, NO_PROXY and the proxy") -> Unreachable:
+    return Unreachable(problem, advice=f"{RETRIES} {remedy}.", code="proxy_failed")
 
 
 def network_error(host: str | None, error: Exception, *, is_connected: bool) -> Unreachable:
@@ -484,14 +489,25 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
     cause, remedy = _describe(error), "check this machine's network"
     if getattr(error, "errno", None) == errno.EMFILE:
         remedy = "close files in this process, or raise its limit: `ulimit -n`"
+    elif isinstance(error, TimeoutError) and is_connected:
+        remedy += ", and look for a firewall that stalls connections"
     elif isinstance(error, ssl.SSLCertVerificationError):
         remedy = (
-            "check the host name in the URL, this machine's clock and CA certificates, and whether the network has a"
-            " login page. If they are right, ask an operator to check the service's certificate"
+            "check the host name in the URL, this machine's clock, and whether the network has a login page."
+            " For a private CA or a proxy that inspects TLS, set SSL_CERT_FILE to a file with its CA certificate."
+            " Otherwise ask an operator to check the service's certificate"
         )
+    elif (reason := getattr(error, "reason", "")) == "TLSV13_ALERT_CERTIFICATE_REQUIRED":
+        cause, is_connected = "it demands a client certificate", False  # TLS 1.3 reports this after the handshake.
+        remedy = "ask an operator to turn that demand off in the gateway, because this client has no certificate"
     elif type(error) is ssl.SSLError and not is_connected:
-        cause = f"the TLS handshake failed ({getattr(error, 'reason', error)})"
+        cause = f"the TLS handshake failed ({reason or error})"
         remedy = "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
+        if "_ALERT_" in str(reason):  # The peer speaks TLS.
+            remedy = (
+                "check the host name in the URL, and look for a firewall that blocks it. Ask an operator whether the"
+                " gateway has a certificate for this name, and whether it demands a client certificate"
+            )
     failure = RequestLost if is_connected else Unreachable
     return failure(f"{host} cannot be reached: {cause}", advice=f"{RETRIES} {remedy}.")
 

@@ -35,7 +35,7 @@ from postseal.device.identity import (
 from postseal.device.logs import get_logger
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.repair import can_repair, discard_snapshot
-from postseal.device.responses import ForeignResponse, Response
+from postseal.device.responses import ForeignResponse, Response, advise_on_request
 from postseal.device.results import Results, write_waiting
 from postseal.device.sender import explain_blocked, read_stream
 from postseal.device.settlements import confirm_settlements
@@ -482,7 +482,7 @@ def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) 
         except Unreachable as error:
             problem = f"the stream of project {project} cannot be read: {error.problem}"
             if project not in sequences:
-                advice = f"{error.advice} A proxy must allow GET {path}.".lstrip()
+                advice = advise_on_request(error, f"GET {path}")
                 raise Unreachable(problem, error.retry_after_s, advice, code=error.code) from None
             _log.warning("%s. The device keeps its own sequence. A proxy must allow GET %s.", problem, path)
             unread += 1

@@ -20,7 +20,7 @@ import msgspec
 from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error, reraise_interrupt
 from postseal.device.http import NEW_CODE, HttpClient, Session
 from postseal.device.repair import Row, select_all
-from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, try_each
+from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request, try_each
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import (
     DeviceError,
@@ -367,7 +367,7 @@ class StoredSession(Session):
         except Repaired:
             raise
         except RequestLost as error:  # The caller must not take this for the loss of its own request.
-            advice = f"{error.advice} A proxy must allow POST {RECOVERY_PATH} without an Authorization header."
+            advice = advise_on_request(error, f"POST {RECOVERY_PATH} without an Authorization header")
             raise Unreachable(f"{NO_NEW_CREDENTIAL}: {error.problem}", None, advice, code=error.code) from None
         except (OutboxFull, HomeUnusable) as error:
             advice = f"{error.advice} If the service then still refuses it: {NEW_CODE}"

@@ -150,10 +150,13 @@ _STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
     ),
     403: (HiddenRefusal, " Check that its allow list has this machine's address. A proxy may also hide a refusal."),
     404: (HiddenRefusal, ""),
+    407: (ForeignResponse, " A proxy demands a login. Put its URL and the login into HTTPS_PROXY."),
     409: (HiddenConflict, ""),
     429: (RateLimited, _LIMITS_HINT),
     503: (Throttled, _LIMITS_HINT),
 }
+_LOGIN_STATUSES: Final = (HTTPStatus.PROXY_AUTHENTICATION_REQUIRED, HTTPStatus.NETWORK_AUTHENTICATION_REQUIRED)
+_GENERAL_STATUSES: Final = (*range(300, 400), *_LOGIN_STATUSES, 502, 504)  # They rarely depend on the request.
 
 
 def try_each(attempt: Callable[[T], bool], candidates: Iterable[T]) -> bool:
@@ -179,9 +182,17 @@ def foreign_response(status: int) -> RequestLost:
     if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT):
         advice = f"The service may be down. {RETRIES} ask its operator to check the service and its gateway or proxy."
     failure, hint = _STATUS_HINTS.get(status, (ForeignResponse, ""))
-    if status >= HTTPStatus.BAD_REQUEST:
-        advice += f"{hint} A proxy must pass the service's error responses through unchanged."
-    return failure(status, advice)
+    if status >= HTTPStatus.BAD_REQUEST and status not in _LOGIN_STATUSES:
+        hint += " A proxy must pass the service's error responses through unchanged."
+    return failure(status, advice + hint)
+
+
+def advise_on_request(error: Unreachable, request: str) -> str:
+    """Return the advice for a device's failed request. It names the request if a filter may have refused it."""
+    status = error.status if isinstance(error, ForeignResponse) else 0
+    if status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
+        return f"{error.advice} Under a strict rate limit, use `--follow` or `connected()` instead of short runs."
+    return error.advice if status in _GENERAL_STATUSES else f"{error.advice} A proxy must allow {request}.".lstrip()
 
 
 def is_problem_document(headers: http.client.HTTPMessage) -> bool:

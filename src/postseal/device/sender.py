@@ -30,7 +30,7 @@ from postseal.device.http import NEW_CODE, NEW_NAME, RESPONSE_TIMEOUT_S, Backoff
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import RESTORED, Outbox, Stream
-from postseal.device.responses import HiddenRefusal, Response, Unsigned
+from postseal.device.responses import HiddenRefusal, Response, Unsigned, advise_on_request
 from postseal.device.store import Store, retry_repaired
 from postseal.device.system import start_timer
 from postseal.errors import (
@@ -431,9 +431,7 @@ class Sender:
         except RequestLost as error:
             problem = f"events wait until the stream check succeeds, because it detects restores: {error.problem}"
             path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
-            raise RequestLost(
-                problem, None, f"{error.advice} A proxy must allow GET {path}.", code=error.code
-            ) from None
+            raise RequestLost(problem, None, advise_on_request(error, f"GET {path}"), code=error.code) from None
         self.is_retired = bool(remote and remote.retired)
         if remote is None or remote.highest > max(stream.next - 1, remote.replay_floor):
             self._outbox.block(project, Reason.SEQUENCE_CONFLICT if remote else Reason.ROUTE_MISMATCH)

@@ -14,7 +14,7 @@ import msgspec
 
 from postseal.device.claims import Claims
 from postseal.device.http import HttpClient
-from postseal.device.responses import Response
+from postseal.device.responses import Response, advise_on_request
 from postseal.device.system import uptime_s
 from postseal.errors import DeviceError, RequestLost, Unreachable
 
@@ -81,7 +81,7 @@ class Settlements:
             left = [each for each in (*left[1:], left[0]) if not self._claims.is_hopeless(error, each[0])]
             if not isinstance(error, RequestLost):
                 raise
-            advice = f"{error.advice} A proxy must allow POST {SETTLE_PATH}."
+            advice = advise_on_request(error, f"POST {SETTLE_PATH}")
             raise RequestLost(f"a command cannot be settled: {error.problem}", advice=advice, code=error.code) from None
         finally:
             del self.unconfirmed[project]

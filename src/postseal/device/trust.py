@@ -12,7 +12,7 @@ import msgspec
 from postseal.device.home import Conditions
 from postseal.device.http import NEW_CODE, HttpClient
 from postseal.device.identity import Identity, read_identity
-from postseal.device.responses import Response
+from postseal.device.responses import Response, advise_on_request
 from postseal.device.store import Store
 from postseal.device.system import uptime_s
 from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Reason, Refused, RequestLost, Unreachable
@@ -127,7 +127,7 @@ class TrustedKeys:
             latest = self._fetch(identity, is_optional=is_optional)
         except RequestLost as error:  # The device would miss the revocation of a key.
             problem = f"commands wait until the signing keys are refreshed: {error.problem}"
-            advice = f"{error.advice} A proxy must allow GET /v1/keys and GET /v1/keyset."
+            advice = advise_on_request(error, "GET /v1/keys and GET /v1/keyset")
             raise RequestLost(problem, advice=advice, code=error.code) from None
         except keyset.KeysetUntrusted:
             self._is_replaced = True
