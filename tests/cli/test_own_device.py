@@ -267,6 +267,8 @@ def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine,
     assert device("outbox", "list", "--json").document == {"events": [], "next": None}
     assert device("outbox", "drop", 1).why.startswith("postseal: there is no rejected event 1. See ")
     assert "has not left project apollo" in device("outbox", "drop", "--project", "apollo").why
+    assert device("outbox", "drop", "--project", "apollo", "--rejected").text == "events of apollo deleted: 0\n"
+    assert "has no project zeus" in device("outbox", "drop", "--project", "zeus", "--rejected").why
     assert operator("stream", "show", tenant, "apollo", "d1", "--json").document["missing"] == []
 
 
@@ -536,6 +538,7 @@ def test_error_is_one_line_without_a_traceback(machine: Machine, case: str):
         "outbox",
         "outbox drop",
         "outbox drop 1 --project apollo",
+        "outbox drop 1 --rejected",
         f"outbox drop {2**63}",
         "receive --wait 31",
         "send x",

@@ -4,6 +4,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -137,7 +138,7 @@ def test_a_disk_full_of_pending_events_is_repaired_on_a_larger_disk(
         return
     enrol(plane, small_home)
     count = fill(small_home, [LARGE] * 2)
-    with pytest.raises(OutboxFull, match=r"too full to repair it.*move .* to a larger"):
+    with pytest.raises(OutboxFull, match=r"too full to repair it.*about \d MiB.*move .* to a larger"):
         repair(plane, small_home)
     assert not list(small_home.glob("*.repaired*"))
     with Device(shutil.move(small_home, tmp_path / "larger")) as device:
@@ -189,12 +190,73 @@ def test_a_disk_full_of_pending_events_is_renamed_on_a_larger_disk(
         return
     enrol(plane, small_home)
     count, code = fill(small_home, [LARGE] * 2), plane.invite("renamed")
-    with pytest.raises(OutboxFull, match=r"move .* to a larger"):
+    with pytest.raises(OutboxFull, match=r"new name.*about \d MiB.*move .* to a larger") as raised:
         rename_unsynced(plane, small_home, code)
+    assert str(raised.value) in map(str, Device.inspect(small_home).conditions)
     shutil.move(small_home, larger := tmp_path / "larger")
     rename_unsynced(plane, larger, code)
     with Device(larger) as device:
-        assert device.sync().acknowledged == count
+        assert (device.sync().acknowledged, device.status().conditions) == (count, [])
+
+
+@pytest.mark.parametrize("cause", ["rejected", "rejected later"])
+def test_a_stuck_project_leaves_room_for_another(plane: Plane, small_home: Path | None, cause: str):
+    """Regression: its events took the whole disk, so every send to a healthy project failed."""
+    if not small_home:
+        return
+    plane = plane.with_tenant("apollo", "zeus")
+    plane.enrol(small_home, "sensor", "apollo", "zeus")
+    plane.operate(put_kind, NewKind(infer_schema([{"kind": LARGE.kind, **LARGE.data}])))
+    bad, good = replace(LARGE, kind="acme.unknown", project="apollo"), replace(LARGE, project="zeus")
+    with Device(small_home) as device:
+        first, stored = device.send_all([replace(bad, idempotency_key="first")]), 1
+        for _ in range(55):  # The stuck project must not get the space that the other project's uploads free.
+            with suppress(OutboxFull):
+                stored += len(device.send_all([bad]))
+            if cause == "rejected":
+                device.send_all([good])
+                device.sync()
+        device.sync()
+        with pytest.raises(OutboxFull, match=f"apollo has {stored} rejected.*drop --project apollo --rejected"):
+            device.send_all([bad])
+        assert device.send_all([replace(bad, idempotency_key="first")]) == [replace(first[0], again=True)]
+        for _ in range(10):
+            device.send_all([good] * 2)
+            assert device.sync().acknowledged == 2
+        assert "drop --project apollo --rejected" in str(device.status().conditions)
+        device.send_all([replace(bad, project="zeus")])
+        device.sync()
+        device.send_all([good])
+        assert device.outbox.drop_rejected("apollo") == stored
+        assert [(each.rejected, each.pending) for each in device.outbox.streams()] == [(0, 0), (1, 1)]
+        device.send_all([bad] * 5)
+        assert [each.code for each in device.status().conditions] == ["events_rejected"]
+
+
+def test_acknowledged_events_do_not_reduce_the_share_of_a_project(plane: Plane, small_home: Path | None):
+    if not small_home:
+        return
+    plane.with_tenant("apollo", "zeus").enrol(small_home, "sensor", "apollo", "zeus")
+    with Device(small_home) as device, (small_home.parent / "log").open("ab", buffering=0) as log:
+        for _ in range(20):
+            device.send_all([replace(LARGE, project="zeus")])
+            device._store.write("UPDATE events SET state = 'acknowledged' WHERE state = 'pending'")
+        log.write(bytes(shutil.disk_usage(small_home).free - (1 << 20)))
+        for _ in range(10):
+            device.send_all([replace(LARGE, project="apollo")])
+
+
+def test_a_full_disk_names_the_rejected_events(plane: Plane, small_home: Path | None):
+    if not small_home:
+        return
+    plane.enrol(small_home, "sensor")
+    count = fill(small_home, [LARGE] * 2)
+    with Device(small_home) as device:
+        assert device.sync().rejected == count
+        with pytest.raises(OutboxFull, match=f"is full. Rejected events take up space, and apollo has {count}"):
+            device.send_all([LARGE] * 5)
+        assert device.outbox.drop_rejected(PROJECT) == count
+        device.send_all([LARGE] * 5)
 
 
 def test_a_restored_service_gets_every_event_that_a_full_disk_has(

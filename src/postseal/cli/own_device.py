@@ -182,6 +182,11 @@ def parser() -> ArgumentParser:
 
     add("status", _status)
     add("rotate-key", _rotate_key)
+    _add_outbox_commands(add)
+    return root
+
+
+def _add_outbox_commands(add: Callable[..., Callable[..., object]]) -> None:
     add("outbox", None)
     event_number = _between(0, 2**63 - 1)
     option = add("outbox list", _list, "List rejected events, or the events in another state.")
@@ -193,7 +198,7 @@ def parser() -> ArgumentParser:
     option = add("outbox drop", _drop, "Delete rejected events, or pending events of a project that the device left.")
     option("numbers", metavar="NUMBER", type=event_number, nargs="*", help="An event number from `outbox list`.")
     option("--project", help="Delete this project's unsent and possibly lost events. The device must have left it.")
-    return root
+    option("--rejected", action="store_true", help="Delete only the rejected events of --project, which may be in use.")
 
 
 def _between(low: int, high: int) -> Callable[[str], int]:
@@ -604,9 +609,11 @@ def _retry(args: Namespace) -> None:
 def _drop(args: Namespace) -> None:
     if bool(args.numbers) == bool(args.project):
         args.usage_error("give either event numbers or --project")
+    if args.rejected and not args.project:
+        args.usage_error("--rejected needs --project")
     with Device(args.home) as device:
         if args.project:
-            count = device.outbox.drop_project(args.project)
+            count = (device.outbox.drop_rejected if args.rejected else device.outbox.drop_project)(args.project)
             _print(args, {"deleted": count}, f"events of {args.project} deleted: {count}")
         for number in args.numbers:
             device.outbox.drop(number)

@@ -424,6 +424,8 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
         return any(stream.blocked for stream in streams if stream.project == project)
     if condition.subject == "recovery":
         return any(stream.blocked == Reason.SEQUENCE_CONFLICT for stream in streams)
+    if condition.subject == "renaming":
+        return os.path.exists(home.enrolling)  # noqa: PTH110 - `Path.exists` raises on an I/O error
     if prefix == "program in":
         return FileLock(home.program_lock(project)).is_held()
     if (condition.subject, condition.code) == ("outbox", "outbox_full"):  # Only the application knows its limit.

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Generator
 from concurrent.futures import Future, wait
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from http import HTTPStatus
@@ -34,16 +34,16 @@ from postseal.device.identity import (
 )
 from postseal.device.logs import get_logger
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
-from postseal.device.repair import can_repair, discard_snapshot
+from postseal.device.repair import PAGE, can_repair, discard_snapshot
 from postseal.device.responses import ForeignResponse, Response, advise_on_request
 from postseal.device.results import Results, write_waiting
 from postseal.device.sender import explain_blocked, read_stream
 from postseal.device.settlements import confirm_settlements
-from postseal.device.store import Store, retry_repaired
+from postseal.device.store import Store, advise_on_copy, retry_repaired
 from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
 from postseal.device.trust import fetch_keyset
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason, Unreachable
 from postseal.private_files import replace_private
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
@@ -151,7 +151,7 @@ def _enrol(
             own = [] if previous is None or is_replacement else _own_keyids(store)
             if key.keyid in attempts.values() and (len(own) > 1 or len(attempts) > 1):
                 identity = replace(identity, rotating=keys.generate().keyid)
-            with store.transaction() as database:
+            with _naming_needed_room(home, store) if is_renamed else nullcontext(), store.transaction() as database:
                 if not is_same_tenant:
                     _require_empty_outbox(database)
                 is_restored = restored or code.startswith(FLEET_CODE_PREFIX)  # Only a restore frees a name again.
@@ -376,6 +376,20 @@ def _make_room(store: Store, keys: KeyStore, *, is_same_tenant: bool) -> None:
             with store.reading() as database:
                 _require_empty_outbox(database)
         Outbox(store, keys).drop_acknowledged()
+
+
+@contextmanager
+def _naming_needed_room(home: Home, store: Store) -> Generator[None]:
+    """Explain a full disk during a rename, whose WAL holds a copy of every pending event."""
+    [[pages]] = store.query("SELECT page_count - freelist_count FROM pragma_page_count, pragma_freelist_count")
+    try:
+        yield
+    except OutboxFull as error:
+        problem = f"the pending events cannot be signed under the new name: {error.problem}"
+        advice = f"{advise_on_copy(pages * PAGE)} Then run `postseal device init` again with the same code."
+        store.disconnect_if_idle()  # Closing deletes the WAL, which has taken the room for the condition.
+        home.conditions.report("renaming", "no_room_to_rename", problem, advice)
+        raise OutboxFull(problem, advice, code=error.code) from None
 
 
 def _require_empty_outbox(database: sqlite3.Connection) -> None:

@@ -128,8 +128,11 @@ class EventWriter:
         """Return the first row of a statement, or None."""
         return self._database.execute(statement, values).fetchone()
 
-    def add(self, event: Event, max_pending: int) -> Sent:
-        """Store an event under the next sequence, unless it is a repeat. See `Device.send` for the errors."""
+    def add(self, event: Event, max_pending: int, refusals: Mapping[str, OutboxFull]) -> Sent:
+        """Store an event under the next sequence, unless it is a repeat. See `Device.send` for the errors.
+
+        `refusals` has an error for each project that may take no more disk space.
+        """
         for name in ("kind", "idempotency_key", "project"):
             if not isinstance(value := getattr(event, name), str | None):
                 raise EventInvalid(f"an event's {name} must be a string, not {type(value).__name__}")
@@ -146,8 +149,10 @@ class EventWriter:
             raise EventInvalid("the member `kind` is reserved for the event's kind: rename it in the data")
         if duplicate := self._find_duplicate(project, event):
             return duplicate
+        if project in refusals:
+            raise refusals[project]
         if counts[project] >= max_pending:
-            advice = "Let the device sync. `postseal device outbox list` shows rejected events."
+            advice = "Let the device sync its pending events."
             raise OutboxFull(f"the outbox of {project} is full ({counts[project]} events): nothing was stored", advice)
         return self._insert(project, self._next_sequence(project), event)
 

@@ -4,6 +4,7 @@ Acknowledged events are retained for a while, so that they can be resent to a se
 This module selects events, sizes the transactions and manages the disk space. `events.py` builds and signs each event.
 """
 
+import math
 import sqlite3
 import sys
 import time
@@ -36,6 +37,9 @@ CHUNK_ROWS: Final = 1_000
 FILLER_ROWS: Final = 100  # Fillers per transaction.
 STEP_BYTES: Final = RESERVE_BYTES // 4
 """The size of a transaction. Even a deletion needs that room in the WAL, and a full disk has only the reserve."""
+SHARED_BYTES: Final = 4 << 20  # The most disk space that a project's unsent events leave for the other projects.
+SHARE_RATIO: Final = 3  # Below that limit, a project leaves one byte for this many bytes of its unsent events.
+ROW_BYTES: Final = 512  # The approximate size of an event's other columns and its index entries.
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
 RESTORED: Final = "service_restored"
@@ -120,7 +124,7 @@ def _change_step(database: sqlite3.Connection, change: str, select: str, **value
 
 
 class Outbox:
-    """The events of one device. Applications use `streams`, `entries`, `retry`, `drop` and `drop_project`."""
+    """The events of one device. Applications use `streams`, `entries`, `retry` and the methods that drop events."""
 
     def __init__(self, store: Store, keys: KeyStore, *, max_pending: int = MAX_PENDING) -> None:
         self._store, self._keys, self._max_pending = store, keys, max_pending
@@ -182,13 +186,24 @@ class Outbox:
             database.execute(_UNBLOCK_LEFT)
 
     @retry_repaired
+    def drop_rejected(self, project: str) -> int:
+        """Delete all rejected events of a project, and return their count. Raises DeviceError for an unknown name."""
+        if self.find_stream(project) is None:
+            raise DeviceError(f"this device has no project {project}", "See `postseal device status`.")
+        select = f"{_SIZED} INDEXED BY events_rejected WHERE state = 'rejected' AND project = :project"
+        count = self._change_all(_DELETE, select, project=project)
+        self._store.write(_UNBLOCK_LEFT)  # This durable write also saves the deletions and the snapshot's counter.
+        self._store.shrink()
+        return count
+
+    @retry_repaired
     def drop_project(self, project: str) -> int:
         """Delete the unsent and possibly lost events of a project that the device has left, and return their count.
 
         If the project is added again, fillers take their sequences. Raises DeviceError for any other project.
         """
         if not (rows := self._store.query("SELECT blocked FROM streams WHERE project = ? AND NOT open", project)):
-            advice = "Check the name. To leave a project, enrol again with a code that omits it."
+            advice = "To delete only rejected events, add --rejected. To leave it, enrol with a code that omits it."
             raise DeviceError(f"this device has not left project {project}", advice)
         count = 0
         for state in get_args(State) if rows[0][0] == RESTORED else ("pending", "rejected"):
@@ -200,10 +215,66 @@ class Outbox:
     @retry_repaired
     def add(self, events: Sequence[Event]) -> list[Sent]:
         """Store all events durably, or none. See `Device.send` for the errors."""
-        self._make_room(sum(map(_estimate_pages, events)), ignores_shutdown=True)
-        with self._store.growing(ignores_shutdown=True) as database:
-            writer = EventWriter(database, self._keys)
-            return [writer.add(event, self._max_pending) for event in events]
+        pages, refusals = sum(map(_estimate_pages, events)), dict[str, OutboxFull]()
+        try:
+            self._make_room(pages, ignores_shutdown=True)
+            for stream in self._list_competing(pages * PAGE):
+                if own := [event for event in events if event.project == stream.project]:
+                    refusals |= self._claim_share(stream, sum(_estimate_bytes(event) + ROW_BYTES for event in own))
+            with self._store.growing(ignores_shutdown=True) as database:
+                writer = EventWriter(database, self._keys)
+                return [writer.add(event, self._max_pending, refusals) for event in events]
+        except OutboxFull as error:
+            raise self._name_rejected(error) from None
+
+    def _list_competing(self, new_bytes: int = 0) -> list[Stream]:
+        """Return the open streams if there are several, and the disk is nearly full."""
+        if self._store.spare_bytes(RESERVE_BYTES, new_bytes) >= SHARED_BYTES + new_bytes:
+            return []
+        streams = [Stream(*row) for row in self._store.query(f"{_STREAMS} WHERE open")]
+        return streams if len(streams) > 1 else []
+
+    def _count_missing_pages(self, stream: Stream, new_bytes: int = 0) -> int:
+        """Return how many more free pages a project needs to store `new_bytes` and leave room for the other projects.
+
+        Pending events count too, because the service may reject them all later. The limit keeps the query short.
+        """
+        select = """
+            SELECT total(size + ?1), (SELECT freelist_count FROM pragma_freelist_count) FROM (
+                SELECT length(payload) AS size FROM events WHERE state = 'pending' AND project = ?2
+                UNION ALL SELECT length(payload) FROM events INDEXED BY events_rejected
+                WHERE ?3 AND state = 'rejected' AND project = ?2 LIMIT ?4)"""
+        limit = SHARED_BYTES * SHARE_RATIO // ROW_BYTES
+        [[own_bytes, free_pages]] = self._store.query(select, ROW_BYTES, stream.project, stream.rejected, limit)
+        needed_bytes = new_bytes + min((own_bytes + new_bytes) / SHARE_RATIO, SHARED_BYTES)
+        return math.ceil(max(0, needed_bytes - max(0, self._store.spare_bytes())) / PAGE) - free_pages
+
+    def _claim_share(self, stream: Stream, new_bytes: int) -> dict[str, OutboxFull]:
+        """Delete acknowledged events to make room for a project. If that is not enough, return its refusal."""
+        if (missing := self._count_missing_pages(stream, new_bytes)) > 0:
+            [[free_pages]] = self._store.query("PRAGMA freelist_count")
+            self._make_room(free_pages + missing, ignores_shutdown=True)
+        # If the project has no unsent events, it has taken no room. Only a full disk refuses it.
+        if missing <= 0 or not stream.pending + stream.rejected or self._count_missing_pages(stream, new_bytes) <= 0:
+            return {}
+        problem = (
+            f"the disk is nearly full, and {stream.project} has {stream.rejected} rejected and {stream.pending} pending"
+            " events. The remaining space is kept for other projects: nothing was stored"
+        )
+        advice = "Unblock this project as `postseal device status` says" if stream.blocked else "Let the device sync"
+        return {stream.project: OutboxFull(problem, f"{advice}, or free some space." if stream.pending else "")}
+
+    def _name_rejected(self, error: OutboxFull) -> OutboxFull:
+        """Add advice on rejected events, because a sync never frees their space."""
+        select = "SELECT project, rejected FROM streams WHERE rejected > 0 ORDER BY rejected DESC LIMIT 1"
+        with suppress(DeviceError):  # Without a database file, the query would repeat a repair that has no room.
+            for project, count in self._store.query(select) if self._store.inode else ():
+                advice = (
+                    f"Rejected events take up space, and {project} has {count}: see `postseal device outbox list`."
+                    f" To delete them, run `postseal device outbox drop --project {project} --rejected`."
+                )
+                return OutboxFull(error.problem, f"{advice} {error.advice}".rstrip(), code=error.code)
+        return error
 
     @interruptible
     def adding_result(self, result: Event, substitute: Event) -> Generator[sqlite3.Connection]:
@@ -537,9 +608,13 @@ class Outbox:
             update = "UPDATE events SET ended_ms = :now WHERE id = :id"
             self._change_all(update, future, -MAX_INTEGER, project=project, now=now_ms)
 
+    @retry_repaired
     def is_full(self) -> bool:
-        """Whether any project has reached `max_pending`."""
-        return any(stream.pending + stream.rejected >= self._max_pending for stream in self.streams())
+        """Whether any project has reached `max_pending`, or a stuck project has no room for a large event."""
+        if any(stream.pending + stream.rejected >= self._max_pending for stream in self.streams()):
+            return True
+        stuck = (stream for stream in self._list_competing(MAX_PAYLOAD_BYTES) if stream.rejected or stream.blocked)
+        return any(self._count_missing_pages(stream, MAX_PAYLOAD_BYTES) > 0 for stream in stuck)
 
     @retry_repaired
     def pending_age_s(self, project: str) -> float:
@@ -550,9 +625,13 @@ class Outbox:
 
 
 def _estimate_pages(event: Event) -> int:
+    return 1 + _estimate_bytes(event) // PAGE
+
+
+def _estimate_bytes(event: Event) -> int:
     with suppress(TypeError, ValueError, RecursionError):  # The writer reports invalid data.
-        return 1 + min(len(msgspec.json.encode(event.data)), MAX_PAYLOAD_BYTES) // PAGE
-    return 1
+        return min(len(msgspec.json.encode(event.data)), MAX_PAYLOAD_BYTES)
+    return 0
 
 
 def _find_gaps(database: sqlite3.Connection, project: str, missing: Ranges) -> Iterator[int]:

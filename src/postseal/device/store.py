@@ -94,6 +94,12 @@ def retry_repaired(function: Callable[P, T]) -> Callable[P, T]:
     return run
 
 
+def advise_on_copy(size_bytes: int) -> str:
+    """Return the advice for an operation that has no room to copy a database of this size."""
+    mebibytes = math.ceil((size_bytes * 1.1 + RESERVE_BYTES) / (1 << 20))  # Pages may split, and WAL frames are larger.
+    return f"This needs about {mebibytes} MiB of free space. {DISK_ADVICE[errno.ENOSPC]}"
+
+
 class _Probe(NamedTuple):
     """The result of a search for a quota."""
 
@@ -731,7 +737,9 @@ class Store:
             if isinstance(error, OSError) and error.errno not in NO_SPACE:
                 raise file_error(self._file, "repaired", error) from None
             problem = f"{self._file} is damaged, and the disk is too full to repair it"
-            raise OutboxFull(problem, DISK_ADVICE[errno.ENOSPC], code="disk_full") from None
+            moved = self._folder / "damaged"
+            size_bytes = sum(_size(moved / path.name) or _size(path) for path in (self._file, self._wal))
+            raise OutboxFull(problem, advise_on_copy(size_bytes), code="disk_full") from None
 
 
 _stores_lock: Final = threading.RLock()
