@@ -701,9 +701,9 @@ PROBLEMS = {
         "! by this machine's clock, the credential has expired. Sync. .*postseal device init",
     ),
     "ends": ({"credential_renews_ms": 1}, "! by this machine's clock, the credential expires in 9 days. Sync before"),
-    "fast": ({"skew_ms": 120_000}, "! at the last contact, this machine's clock was 120 s ahead of the service's"),
+    "fast": ({"skew_ms": 120_000}, "! at the last contact, this machine's clock was 2 minutes ahead of the service's"),
     "far": ({"skew_ms": -YEAR_MS}, "! at the last contact, this machine's clock was 365 days behind the service's"),
-    "slow": ({"skew_ms": -120_000}, "! at the last contact, this machine's clock was 120 s behind the service's"),
+    "slow": ({"skew_ms": -120_000}, "! at the last contact, this machine's clock was 2 minutes behind the service's"),
 }
 
 

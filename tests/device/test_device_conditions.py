@@ -101,18 +101,20 @@ def test_a_retired_device_without_events_says_so(
     assert problems(device) == {}
 
 
-def test_next_success_clears_the_condition_of_an_exited_process(plane: Plane, device: Device):
-    """No receiver is left to clear it."""
+def test_only_a_claim_clears_the_failed_claim_of_an_exited_process(plane: Plane, device: Device):
+    """Regression: each sync hid the failure of a timer's `receive` that had no HTTPS_PROXY."""
     set_url(device, "http://127.0.0.1:1")
     run_program(device._home.root, "Device(home).receive(print)", exit_code=1)
-    assert problems(device) == {"receiving": "unreachable"}
     set_url(device, plane.url)
     device.sync()
+    assert problems(device) == {"receiving": "unreachable"}
+    device.receive(print)
     assert problems(device) == {}
 
 
 @pytest.mark.parametrize(
-    ("subject", "code"), [("sending", "unreachable"), ("receiving", "not_the_service"), ("receiving", "disk_full")]
+    ("subject", "code"),
+    [("sending", "unreachable"), ("settling in apollo", "unreachable"), ("receiving", "disk_full")],
 )
 def test_a_job_does_not_hide_the_failure_of_another(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, subject: str, code: str
@@ -120,7 +122,7 @@ def test_a_job_does_not_hide_the_failure_of_another(
     """A timer runs `sync` and `receive` in turn, and a proxy or a lack of space stops only one of them."""
     monkeypatch.setattr(home_module.Home, "can_store_file", lambda _self: code != "disk_full")
     run_program(home, f"Device(home)._home.conditions.report({subject!r}, {code!r}, 'refused')")
-    other_job = device.sync if subject == "receiving" else lambda: device.receive(print)
+    other_job = device.sync if subject != "sending" else lambda: device.receive(print)
     other_job()
     assert problems(device) == {subject: code}
     os.utime(home / f"condition.{subject}", (0, 0))
@@ -177,7 +179,10 @@ def test_the_status_promises_no_retry_of_a_process_that_has_exited(home: Path, d
     set_url(device, "http://127.0.0.1:1")
     run_program(home, "Device(home).receive(print)", 1)
     [condition] = [each for each in device.status().conditions if each.subject == "receiving"]
-    assert condition.advice.startswith("The next run retries.")
+    assert "The next run retries." in condition.advice
+    os.utime(home / "condition.receiving", (time.time() - 3.5 * 3_600,) * 2)
+    [condition] = [each for each in device.status().conditions if each.subject == "receiving"]
+    assert condition.advice.startswith("A run last reported this 3 hours ago. The next run retries.")
 
 
 def test_hung_process_is_a_condition_but_a_busy_one_is_not(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):

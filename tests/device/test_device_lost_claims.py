@@ -1,6 +1,7 @@
 """A lost claim, a lost settlement or a slow download costs no attempt, and starts no outdated command."""
 
 import json
+import os
 import re
 import socket
 import threading
@@ -9,12 +10,13 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from urllib.parse import urlsplit
 from uuid import uuid4
 
 import pytest
 from hostile import answer, between, forward, listening, problem, read_request
-from plane import Opened, Plane, run_program, set_url
+from plane import Opened, Plane, set_url
 
 from postseal.device import (
     Command,
@@ -29,7 +31,7 @@ from postseal.device import (
     system,
     trust,
 )
-from postseal.device.connection import Connection
+from postseal.device.connection import Connection, network_error
 from postseal.device.home import IdentityChanged
 from postseal.device.system import uptime_s
 from postseal.registry import keys, signing_keys
@@ -382,11 +384,64 @@ def test_a_throttled_settlement_backs_off_and_claims_wait_for_it(
     assert 2 < waits[-1] <= 22
 
 
-def test_a_sync_clears_the_failed_settlement_of_a_process_that_has_ended(home: Path, device: Device):
-    run_program(home, 'Device(home)._home.conditions.report("settling in apollo", "unreachable", "no response")')
-    assert len(device.status().conditions) == 1
-    device.sync()
+def test_a_blocked_settlement_stays_in_the_status_while_its_lease_runs(
+    plane: Plane, home: Path, device: Device, opened: Opened
+):
+    """Regression: the next run's claim was empty because the lease still ran, and it cleared the condition."""
+    plane.deliver("sensor")
+    with listening(between(plane.url, lambda request: FORBIDDEN if b"/settle" in request else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for run in (device, opened(home)):
+            with suppress(Unreachable):
+                run.receive(print)
+            assert ["cannot be settled" in each.text for each in device.status().conditions] == [True]
+    set_url(device, plane.url)
+    plane.make_due()
+    assert (opened(home).receive(print).duplicates, device.status().conditions) == (1, [])
+
+
+def test_a_blocked_command_leaves_the_status_a_lease_after_its_end(
+    plane: Plane, home: Path, device: Device, opened: Opened
+):
+    """Regression: the warning about a cancelled command stayed for two hours."""
+
+    def block(request: bytes) -> bytes:
+        return FORBIDDEN if b'"envelope"' in (response := forward(plane.url, request)) else response
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, block)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.receive(print)
+    set_url(device, plane.url)
+    opened(home).receive(print)
+    assert ["destination disable" in each.advice for each in device.status().conditions] == [True]
+    plane.query("UPDATE queue SET expires_at = now() WHERE tenant = %s")
+    plane.make_due()
+    os.utime(home / "condition.commands of apollo", (time.time() - 2 * Settings().lease_s,) * 2)
+    opened(home).receive(print)
     assert device.status().conditions == []
+
+
+def test_a_claim_that_times_out_is_reported_before_its_recovery(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the recovery's own timeouts delayed the report by 90 s."""
+    post, shown = claims.Claims.post, list[list[str]]()
+
+    def record(_command: object = None) -> None:
+        shown.append([each.text for each in device.status().conditions])
+
+    def time_out_once(*arguments: Any, **options: Any) -> responses.Response:
+        if len(shown) < 2:
+            record()
+        if len(shown) == 1:
+            raise network_error("host", TimeoutError(), is_connected=True)
+        return post(*arguments, **options)
+
+    monkeypatch.setattr(claims.Claims, "post", time_out_once)
+    plane.deliver("sensor")
+    device.receive(record)
+    assert shown == [[], ["receiving: host cannot be reached: timed out"], []]
 
 
 def test_a_change_of_identity_ends_a_settlement_quietly(plane: Plane, device: Device):

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext, suppress
@@ -11,7 +12,7 @@ from uuid import uuid4
 
 import pytest
 from hostile import answer, between, forward, listening, problem
-from plane import Opened, Plane, set_url
+from plane import Opened, Plane, program, set_url
 
 from postseal.cli import own_device
 from postseal.device import Command, Device, Unreachable, background, claims, client
@@ -213,6 +214,38 @@ def test_a_lost_command_stays_in_the_status_until_it_arrives(
     assert ["lost in transit" in each.text for each in device.status().conditions] == [True]
     plane.make_due()
     assert (opened(home).receive(print).handled, codes(device)) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("step", "code", "line"),
+    [(b'"renew"', "interrupted", "was stopped while it waited"), (b"/v1/keys?", "unreachable", "timed out")],
+    ids=["no timeout yet", "after a timeout"],
+)
+def test_a_run_that_is_stopped_during_a_recovery_says_why(
+    home: Path, device: Device, proxy: Proxy, may_end: threading.Event, *, step: bytes, code: str, line: str
+):
+    """Regression: the run printed nothing, and left no condition."""
+    is_waiting = threading.Event()
+
+    def hang(request: bytes) -> bytes | None:
+        if step in request:
+            is_waiting.set()
+            may_end.wait(WAIT_LIMIT_S)
+        return b"" if b"/claim" in request else None
+
+    proxy(hang)
+    script = f"""
+from postseal.cli import own_device
+from postseal.device import connection
+own_device.EXIT_WAIT_S = {WAIT_LIMIT_S}
+if {line!r} == "timed out":  # A closed connection stands in for a timeout.
+    connection._describe = lambda _: "timed out"
+own_device.run(["receive", "--home", home])"""
+    with subprocess.Popen(program(home, script), stderr=subprocess.PIPE, text=True) as run:
+        is_waiting.wait(WAIT_LIMIT_S)
+        run.terminate()
+        assert run.communicate()[1].count(line) == 1
+    assert codes(device) == [code]
 
 
 def test_an_interrupted_claim_stays_in_the_status_while_its_leases_may_run(home: Path, device: Device):

@@ -51,7 +51,15 @@ MEMORY_FOLDER = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S
 REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 RELEASE_WAIT_S = 6.0  # The service offers a released command again within 5 s.
-RECEIVE_SUBJECTS = ("signing keys", "destination", "commands of ", "failed command ", "program in ", "results")
+RECEIVE_SUBJECTS = (
+    "signing keys",
+    "destination",
+    "commands of ",
+    "failed command ",
+    "program in ",
+    "results",
+    "settling",
+)
 STUCK_SYNC = ("sending", "stuck")
 LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
@@ -345,10 +353,17 @@ class _Receiver(Device):
         return [c for c in known.values() if c.subject.startswith(RECEIVE_SUBJECTS) and c.code != "handler_failed"]
 
     def on_terminated(self, number: int, frame: object) -> NoReturn:
-        """Exit, and record a claim that was in flight."""
-        if not _programs and (receiver := self._workers.receiver).is_awaiting_response:
-            with suppress(DeviceError):  # The interrupted code may hold a lock that the report needs.
-                start_timer(0, receiver.report_interruption, "`postseal device receive` was stopped").join(EXIT_WAIT_S)
+        """Record a request that was in flight, print the problems that the log has left out, and exit."""
+
+        def report() -> None:
+            if not _programs and (receiver := self._workers.receiver).is_awaiting_response:
+                receiver.report_interruption("`postseal device receive` was stopped")
+            for subject, condition in self._home.conditions.logged.copy().items():
+                if subject.startswith(("receiving", *RECEIVE_SUBJECTS)):
+                    say(str(condition).replace(RETRIES, NEXT_RUN_RETRIES))
+
+        with suppress(DeviceError):  # The interrupted code may hold a lock that the report needs.
+            start_timer(0, report).join(EXIT_WAIT_S)
         _exit_now(number, frame)
 
 
@@ -389,7 +404,7 @@ def _receive(args: Namespace) -> None:
         has_stuck_results = _report_pending_results(device, home)
     problems = device.list_problems()
     for problem in problems:
-        say(str(problem))
+        say(str(problem).replace(RETRIES, NEXT_RUN_RETRIES))
     if deferred:
         fail(f"commands to be retried later: {deferred}")
     if has_stuck_results or any(problem.pid == os.getpid() for problem in problems):

@@ -111,7 +111,7 @@ class Claims:
         self.max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self.short_polls_until_s = 0.0  # No long polls until then: a gateway may allow only one connection.
         self.lease_s = 60.0  # The service's lease duration.
-        self.response_due_s = math.inf  # When the wait of the claim in flight ends, by `uptime_s`.
+        self.poll_ends_s = 0.0  # When the wait of the claim in flight ends, by `uptime_s`.
         self.lost: _SentClaim | None = None
         self.downloads: dict[str, Download] = {}  # The unfinished ones, by project.
         self._to_repeat: dict[str, Any] | None = None  # The request of rule 5.
@@ -124,7 +124,7 @@ class Claims:
         """Claim with the `skip` or `only` in `projects`. Return None if the service treats the claim as a repeat."""
         request, started_s = self._to_repeat or self._describe_claim(), uptime_s()
         try:
-            self.response_due_s = started_s + wait_s
+            self.poll_ends_s = started_s + wait_s
             if self._to_repeat:
                 response = self.post(CLAIM_PATH, request | projects | {"wait": wait_s}, wait_s)
                 self._to_repeat = None
@@ -151,7 +151,7 @@ class Claims:
                 self.size, self.max_wait_s = max(1, self.size // 2), max(1, wait_s // 2)
             raise
         finally:
-            self.response_due_s = math.inf
+            self.poll_ends_s = 0.0
         self._was_throttled, self._succeeded_s, self._latest = False, started_s, _SentClaim(request, started_s)
         if claim.omitted:  # A repeat has left out a project that the first request included.
             self.lost = self._latest

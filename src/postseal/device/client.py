@@ -56,6 +56,7 @@ UNATTENDED_S: Final = 3_600.0
 INTERRUPTED_ADVICE: Final = (
     "The next sync sends them. If this persists, call `sync()` or run `postseal device sync`, and allow it two minutes."
 )
+RECENT_S: Final = 120  # The status states the age of an older failure whose process has exited.
 MAX_SKEW_S: Final = 10
 REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}
 
@@ -435,10 +436,13 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
     return condition.code not in {"stuck", "handler_hangs"}  # `Home.find_stuck` and `check_handlers` check the locks.
 
 
-def _correct_advice(condition: Condition) -> Condition:
-    """Remove the promise of automatic retries if the process that reported the condition has exited."""
+def _correct_advice(condition: Condition, home: Home) -> Condition:
+    """If the process that reported the condition has exited, no automatic retry follows, and the cause may be gone."""
     if condition.pid and not system.is_running(condition.pid):
-        return msgspec.structs.replace(condition, advice=condition.advice.replace(RETRIES, NEXT_RUN_RETRIES))
+        retries = NEXT_RUN_RETRIES
+        if (age_s := int(home.conditions.read_age_s(condition.subject))) > RECENT_S:
+            retries = f"A run last reported this {_format_duration(age_s)} ago. {retries}"
+        return msgspec.structs.replace(condition, advice=condition.advice.replace(RETRIES, retries))
     return condition
 
 
@@ -452,7 +456,7 @@ def _status(
     has_room: bool = False,
 ) -> Status:
     hangs, rejected = check_handlers(home), sum(stream.rejected for stream in streams)
-    stored = map(_correct_advice, home.conditions.current())
+    stored = [_correct_advice(each, home) for each in home.conditions.current()]
     conditions = [each for each in stored if _is_current(each, home, streams, has_room=has_room)]
     sending = next((each for each in conditions if each.subject == "sending"), None)
     conditions += [*hangs, *home.find_stuck(pending_age_s)]
@@ -464,6 +468,11 @@ def _status(
         conditions = [advise(each) if each.code == Reason.SEQUENCE_CONFLICT else each for each in conditions]
     if sending:
         conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]
+    if receiving := next((each for each in conditions if each.subject == "receiving"), None):
+        problem = receiving.text.removeprefix("receiving")  # A call ends with the error of its failed settlement.
+        conditions = [
+            each for each in conditions if not each.subject.startswith("settling") or problem not in each.text
+        ]
     if failure and failure.code not in {condition.code for condition in conditions}:
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
     if identity:
@@ -513,7 +522,7 @@ def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition
 
 
 def _format_duration(seconds: int) -> str:
-    for unit, length in (("days", 86_400), ("hours", 3_600)):
+    for unit, length in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
         if seconds >= 2 * length:
             return f"{seconds // length} {unit}"
     return f"{seconds} s"

@@ -32,8 +32,6 @@ GIVE_WAY_S: Final = 5 * LOCK_POLL_S  # Long enough for a waiting process to take
 STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no activity, probably hangs.
 # A successful request does not disprove these conditions, because it may not have used the key.
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
-# A successful sync disproves these causes of a failure to receive. A sync may succeed on a full disk.
-SHARED_CODES: Final = ("unreachable", "proxy_failed", "credential_refused")
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
 # A sparse file needs no block, so on a full disk its size stores one of these codes, counted from 1. Only append.
@@ -566,11 +564,16 @@ class Conditions:
         if was_reported:
             condition_log.info("%s works again", subject, extra={"subject": subject})
 
+    def read_age_s(self, subject: str) -> float:
+        """Return the seconds since the subject's condition last changed, or 0 if unknown."""
+        with suppress(OSError):
+            return abs(time.time() - self._file(subject).stat().st_mtime)
+        return 0.0
+
     def expire(self, subject: str, age_s: float) -> None:
         """Remove the subject's condition if it has not changed for `age_s` seconds."""
-        with suppress(OSError):
-            if abs(time.time() - self._file(subject).stat().st_mtime) > age_s:
-                self.clear(subject)
+        if self.read_age_s(subject) > age_s:
+            self.clear(subject)
 
     @contextmanager
     def watch(self, subject: str, stop: threading.Event) -> Generator[None]:
@@ -595,12 +598,10 @@ class Conditions:
             with suppress(OSError):
                 others += [file.name.removeprefix("condition.") for file in self._folder.glob("condition.settling*")]
             for other in others:
-                # A process that has exited cannot clear its own condition.
+                # A process that has exited cannot clear its own condition. This success does not disprove it either,
+                # because that job may have another environment, or a filter may refuse only its requests.
                 stale = self.get(other)
                 if stale and stale.code not in KEY_CODES and not (stale.pid and system.is_running(stale.pid)):
-                    # A full disk or another PID namespace leaves no process id. That process may still be failing.
-                    if stale.pid and other != "sending" and stale.code in SHARED_CODES:
-                        self.clear(other)
                     self.expire(other, ABANDONED_S)
 
     def _log_once(self, condition: Condition) -> None:

@@ -28,7 +28,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from postseal import tracing
-from postseal.device.claims import Claim, Claims, Delivery, Download
+from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delivery, Download
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
@@ -65,6 +65,11 @@ DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored se
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
     " A large command on a slow link can need ten minutes."
+)
+# The device cannot settle a command that it has not seen. Each lease runs out, and the next one follows at once.
+CANCEL_ADVICE: Final = (
+    "To cancel the command, an operator runs `postseal destination disable`, waits for the lease to end, cancels the"
+    " command, and enables the destination again."
 )
 
 _Ended = tuple[str, Claim | None]  # A thread's project, and the claim that it has downloaded.
@@ -117,6 +122,7 @@ class _Call:
     handler: Handlers | None = None
     report: ReceiveReport = field(default_factory=ReceiveReport)
     has_threads: bool = False
+    is_running: bool = False
     upload: Callable[[], object] | None = None  # Sends the stored results.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
@@ -155,8 +161,8 @@ class Receiver:
 
     @property
     def is_awaiting_response(self) -> bool:
-        """Whether a claim is in flight, and is not just waiting for a command."""
-        return uptime_s() >= self._claims.response_due_s
+        """Whether a call is running, and waits neither for a handler nor for a new command."""
+        return self._call.is_running and not self.is_handling and uptime_s() >= self._claims.poll_ends_s
 
     def receive(
         self,
@@ -187,7 +193,7 @@ class Receiver:
             self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
         ):
             if is_locked:
-                self._call, self._claims.stop = _Call(handler, report, in_threads, upload), stop
+                self._call, self._claims.stop = _Call(handler, report, in_threads, is_running=True, upload=upload), stop
                 self._watcher.resume()
                 self._settlements.connections.clear()  # A forked child inherits these, but not the threads.
                 try:
@@ -199,7 +205,10 @@ class Receiver:
                     self._claim_and_handle(wait_s)
                     self._settle_at_next_address()
                 finally:
-                    self._follow_threads()
+                    try:
+                        self._follow_threads()
+                    finally:
+                        self._call.is_running = False
                 if error := next(iter(self._call.errors.values()), None):
                     raise error
         if is_short_poll and not report.claimed:
@@ -207,8 +216,8 @@ class Receiver:
         return report
 
     def report_interruption(self, cause: str) -> None:
-        """Report an abandoned claim. A short run may end before any request times out, and would leave no condition."""
-        if not self._conditions.get("receiving"):
+        """Report an abandoned call. A short run may end before any request times out, and would leave no condition."""
+        if "receiving" not in self._conditions.logged:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
 
@@ -278,6 +287,7 @@ class Receiver:
             try:
                 claim = self._claim(0 if count else wait_s)
             except Unreachable as error:
+                self._report_timeout(error)
                 if not self._recover_from(error, address, count, wait_s):
                     raise
                 continue
@@ -311,6 +321,17 @@ class Receiver:
             except Unreachable as error:  # The caller must still upload the results, and report the first fault.
                 errors |= {name: failed[name] if name in self._settlements.unconfirmed else error for name in failed}
                 return
+
+    def _report_timeout(self, error: Unreachable) -> None:
+        """Report a claim's timeout before the recovery, whose own timeouts can add up to minutes."""
+        is_excused = self._claims.stop.is_set() or self._http.connection.was_suspended
+        if error.problem.endswith("timed out") and not is_excused:
+            self._conditions.report("receiving", error.code, f"receiving: {error.problem}", error.advice)
+
+    def _clear_failure(self, claim: Claim) -> None:
+        """Clear the condition once a valid command arrives. The call ends only after the handlers, or is stopped."""
+        if self._conditions.get("receiving") and not self._is_damaged(claim.items[0]):
+            self._conditions.clear("receiving")
 
     def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
         """Return whether to claim again. `count` claims preceded the failed one, and `address` had worked last."""
@@ -355,12 +376,14 @@ class Receiver:
     def _forget_ended_commands(self, unchecked: set[str]) -> None:
         """After an empty claim, clear the conditions about overdue commands outside the `unchecked` projects."""
         self._watcher.expire_crashes(unchecked, RETRY_OVERDUE_S)
+        unsettled_s = self._claims.lease_s + LEASE_MARGIN_S  # An unsettled command is due as soon as its lease ends.
         for condition in self._conditions.current():
             prefix, _, project = condition.subject.rpartition(" ")
             if prefix == "settling in" and project not in {*unchecked, *self._settlements.unconfirmed}:
-                self._conditions.clear(condition.subject)
+                self._conditions.expire(condition.subject, unsettled_s)
             if prefix.startswith(("commands of", "failed command ")) and project not in unchecked:
-                self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
+                is_unsettled = condition.code == "command_blocked"
+                self._conditions.expire(condition.subject, unsettled_s if is_unsettled else RETRY_OVERDUE_S)
 
     def _claim(self, wait_s: int) -> Claim | None:
         call = self._call
@@ -492,7 +515,7 @@ class Receiver:
             code = "command_blocked"
             advice = "Look for a very slow link, or a firewall or proxy that refuses its size or content."
         advice = advice.replace(RETRIES, "If this persists,")
-        advice = f"The device tries again {retry}. {advice} An operator can cancel the command."
+        advice = f"The device tries again {retry}. {advice} {CANCEL_ADVICE}"
         self._report_failure(attempt, code, problem, advice)
 
     def _secure_leases(self, claim: Claim) -> list[_Lease]:
@@ -518,6 +541,7 @@ class Receiver:
         return leases
 
     def _handle_claim(self, claim: Claim) -> None:
+        self._clear_failure(claim)
         leases, report, has_started = self._secure_leases(claim), self._call.report, False
         report.projects.update(delivery.project for delivery in claim.items)
 
@@ -635,7 +659,8 @@ class Receiver:
                 self._start_thread(project, lambda: None)
                 continue
             try:
-                self._settlements.send(project, self._http)
+                with self._conditions.watch(f"settling in {project}", self._claims.stop):
+                    self._settlements.send(project, self._http)
                 self._call.errors.pop(project, None)
             except Unreachable as error:
                 self._call.errors[project] = error
