@@ -233,6 +233,33 @@ def test_a_stuck_project_leaves_room_for_another(plane: Plane, small_home: Path 
         assert [each.code for each in device.status().conditions] == ["events_rejected"]
 
 
+def test_a_send_to_another_project_does_not_hide_a_refused_backlog(plane: Plane, small_home: Path | None):
+    """Regression: each such send cleared the condition, and logged that the outbox works again."""
+    if not small_home:
+        return
+    plane = plane.with_tenant("apollo", "zeus")
+    plane.enrol(small_home, "sensor", "apollo", "zeus")
+    plane.operate(put_kind, NewKind(infer_schema([{"kind": LARGE.kind, **LARGE.data}])))
+    fill(small_home, [replace(LARGE, project="apollo")])
+    with Device(small_home) as device:
+        device.send_all([replace(SMALL, project="zeus")])
+        assert "kept for other projects" in str(device.status().conditions)
+        device.sync()
+        device.send_all([replace(LARGE, project="apollo")])
+        assert device.status().conditions == []
+
+
+def test_the_limit_of_a_project_does_not_blame_the_events_of_another(plane: Plane, tmp_path: Path):
+    """Regression: the error advised deleting rejected events that did not count towards the limit."""
+    plane.with_tenant("apollo", "zeus").enrol(home := tmp_path / "limited", "sensor", "apollo", "zeus")
+    with Device(home, max_pending=1) as device:
+        device.send_all([replace(SMALL, project="zeus")])
+        assert device.sync().rejected == 1
+        with pytest.raises(OutboxFull, match="apollo is full") as raised:
+            device.send_all([replace(SMALL, project="apollo")] * 2)
+    assert "zeus" not in str(raised.value)
+
+
 def test_acknowledged_events_do_not_reduce_the_share_of_a_project(plane: Plane, small_home: Path | None):
     if not small_home:
         return

@@ -206,7 +206,7 @@ def _add_outbox_commands(add: Callable[..., Callable[..., object]]) -> None:
     option = add("outbox drop", _drop, "Delete rejected events, or pending events of a project that the device left.")
     option("numbers", metavar="NUMBER", type=event_number, nargs="*", help="An event number from `outbox list`.")
     option("--project", help="Delete this project's unsent and possibly lost events. The device must have left it.")
-    option("--rejected", action="store_true", help="Delete only the rejected events of --project, which may be in use.")
+    option("--rejected", action="store_true", help="Delete only the rejected events. Works with any --project.")
 
 
 def _between(low: int, high: int) -> Callable[[str], int]:

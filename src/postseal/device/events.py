@@ -152,7 +152,7 @@ class EventWriter:
         if project in refusals:
             raise refusals[project]
         if counts[project] >= max_pending:
-            advice = "Let the device sync its pending events."
+            advice = "Let the device sync. Rejected events count too: see `postseal device outbox list`."
             raise OutboxFull(f"the outbox of {project} is full ({counts[project]} events): nothing was stored", advice)
         return self._insert(project, self._next_sequence(project), event)
 

@@ -38,7 +38,7 @@ FILLER_ROWS: Final = 100  # Fillers per transaction.
 STEP_BYTES: Final = RESERVE_BYTES // 4
 """The size of a transaction. Even a deletion needs that room in the WAL, and a full disk has only the reserve."""
 SHARED_BYTES: Final = 4 << 20  # The most disk space that a project's unsent events leave for the other projects.
-SHARE_RATIO: Final = 3  # Below that limit, a project leaves one byte for this many bytes of its unsent events.
+SHARE_RATIO: Final = 3  # Up to that limit, a project leaves the size of its unsent events divided by this number.
 ROW_BYTES: Final = 512  # The approximate size of an event's other columns and its index entries.
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
@@ -203,7 +203,7 @@ class Outbox:
         If the project is added again, fillers take their sequences. Raises DeviceError for any other project.
         """
         if not (rows := self._store.query("SELECT blocked FROM streams WHERE project = ? AND NOT open", project)):
-            advice = "To delete only rejected events, add --rejected. To leave it, enrol with a code that omits it."
+            advice = "To leave a project, enrol with a code that omits it. To delete rejected events, add --rejected."
             raise DeviceError(f"this device has not left project {project}", advice)
         count = 0
         for state in get_args(State) if rows[0][0] == RESTORED else ("pending", "rejected"):
@@ -225,7 +225,9 @@ class Outbox:
                 writer = EventWriter(database, self._keys)
                 return [writer.add(event, self._max_pending, refusals) for event in events]
         except OutboxFull as error:
-            raise self._name_rejected(error) from None
+            if error.code == "disk_full":
+                raise self._name_rejected(error) from None
+            raise
 
     def _list_competing(self, new_bytes: int = 0) -> list[Stream]:
         """Return the open streams if there are several, and the disk is nearly full."""
@@ -262,7 +264,8 @@ class Outbox:
             " events. The remaining space is kept for other projects: nothing was stored"
         )
         advice = "Unblock this project as `postseal device status` says" if stream.blocked else "Let the device sync"
-        return {stream.project: OutboxFull(problem, f"{advice}, or free some space." if stream.pending else "")}
+        refusal = OutboxFull(problem, f"{advice}, or free some space." if stream.pending else "")
+        return {stream.project: self._name_rejected(refusal)}
 
     def _name_rejected(self, error: OutboxFull) -> OutboxFull:
         """Add advice on rejected events, because a sync never frees their space."""
@@ -610,11 +613,11 @@ class Outbox:
 
     @retry_repaired
     def is_full(self) -> bool:
-        """Whether any project has reached `max_pending`, or a stuck project has no room for a large event."""
+        """Whether any project has reached `max_pending`, or its unsent events leave it no room for a large event."""
         if any(stream.pending + stream.rejected >= self._max_pending for stream in self.streams()):
             return True
-        stuck = (stream for stream in self._list_competing(MAX_PAYLOAD_BYTES) if stream.rejected or stream.blocked)
-        return any(self._count_missing_pages(stream, MAX_PAYLOAD_BYTES) > 0 for stream in stuck)
+        streams = (stream for stream in self._list_competing(MAX_PAYLOAD_BYTES) if stream.pending + stream.rejected)
+        return any(self._count_missing_pages(stream, MAX_PAYLOAD_BYTES) > 0 for stream in streams)
 
     @retry_repaired
     def pending_age_s(self, project: str) -> float:
