@@ -107,11 +107,12 @@ def test_a_home_that_was_restored_without_its_modes_is_made_private(plane: Plane
     assert stat.S_IMODE(home.stat().st_mode) == 0o700
 
 
-def test_a_shared_folder_that_is_mistaken_for_a_home_stays_open_to_others(tmp_path: Path):
-    (tmp_path / "keys").mkdir()
-    tmp_path.chmod(0o755)
+@pytest.mark.parametrize(("name", "mode"), [("keys", 0o755), ("device.db", 0o1777)])
+def test_a_shared_folder_that_is_mistaken_for_a_home_stays_open_to_others(tmp_path: Path, name: str, mode: int):
+    (tmp_path / name).mkdir()
+    tmp_path.chmod(mode)
     Device.inspect(tmp_path)
-    assert tmp_path.stat().st_mode & 0o007 == 0o005
+    assert tmp_path.stat().st_mode & 0o007 == mode & 0o007
 
 
 @pytest.mark.parametrize("name", ["device.db", "device.db-wal", "keys"])

@@ -4,6 +4,7 @@ import errno
 import math
 import os
 import re
+import stat
 import sys
 import tempfile
 import threading
@@ -261,8 +262,10 @@ class Home:
 
     def make_private(self) -> None:
         """Close the directory to other users if possible. A restore may have lost its mode."""
-        # Without a database, the directory may be a shared folder that was named by mistake.
-        close_to_group(self.root, and_others=os.path.exists(self.database))  # noqa: PTH110 - `Path.exists` can raise
+        with suppress(OSError):
+            # A shared folder may have been named by mistake. It has no database, or is sticky like /tmp.
+            is_own = self.database.exists() and not self.root.stat().st_mode & stat.S_ISVTX
+            close_to_group(self.root, and_others=is_own)
 
     def show_activity(self, activity: str) -> None:
         """Reset `idle_s`. The file is not opened, because closing it would release its lock."""
