@@ -626,6 +626,21 @@ def test_connections_carry_fewer_requests_after_a_reused_one_has_timed_out():
         assert count_connections(6) == 1
 
 
+def test_a_timeout_during_a_suspension_does_not_limit_the_reuse_of_connections(monkeypatch: pytest.MonkeyPatch):
+    """Regression: after the process resumed, each request had a handshake of its own for ten minutes."""
+    with calling(responding(answer("200 OK", b"{}"))) as client:
+        client.get("/")
+        monkeypatch.setattr("postseal.device.connection.SUSPENSION_S", 0.0)
+        client.max_timeout_s = 0.0
+        with pytest.raises(RequestLost, match="timed out"):
+            client.get("/")
+        client.max_timeout_s = WAIT_LIMIT_S
+        client.get("/")
+        first = client.connection._socket
+        client.get("/")
+        assert client.connection._socket is first
+
+
 def test_previous_credential_is_tried_once(device: Device):
     requests: list[bytes] = []
     device._store.write("UPDATE device SET credential = 'ps_new', credential_before = 'ps_old'")

@@ -422,10 +422,11 @@ def test_a_blocked_command_leaves_the_status_a_lease_after_its_end(
     assert device.status().conditions == []
 
 
-def test_a_claim_that_times_out_is_reported_before_its_recovery(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("wait_s", "expected"), [(0, ["receiving: host cannot be reached: timed out"]), (20, [])])
+def test_only_a_short_claim_that_times_out_is_reported_before_its_recovery(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, wait_s: int, expected: list[str]
 ):
-    """Regression: the recovery's own timeouts delayed the report by 90 s."""
+    """Regression: the recovery delayed the report by 90 s. Later, each long poll that a NAT dropped was a warning."""
     post, shown = claims.Claims.post, list[list[str]]()
 
     def record(_command: object = None) -> None:
@@ -440,8 +441,8 @@ def test_a_claim_that_times_out_is_reported_before_its_recovery(
 
     monkeypatch.setattr(claims.Claims, "post", time_out_once)
     plane.deliver("sensor")
-    device.receive(record)
-    assert shown == [[], ["receiving: host cannot be reached: timed out"], []]
+    device.receive(record, wait_s=wait_s)
+    assert shown == [[], expected, []]
 
 
 def test_a_change_of_identity_ends_a_settlement_quietly(plane: Plane, device: Device):

@@ -236,10 +236,10 @@ def test_a_run_that_is_stopped_during_a_recovery_says_why(
     proxy(hang)
     script = f"""
 from postseal.cli import own_device
-from postseal.device import connection
+from postseal.device import connection, http
 own_device.EXIT_WAIT_S = {WAIT_LIMIT_S}
 if {line!r} == "timed out":  # A closed connection stands in for a timeout.
-    connection._describe = lambda _: "timed out"
+    http.network_error = lambda host, _, **options: connection.network_error(host, TimeoutError(), **options)
 own_device.run(["receive", "--home", home])"""
     with subprocess.Popen(program(home, script), stderr=subprocess.PIPE, text=True) as run:
         is_waiting.wait(WAIT_LIMIT_S)

@@ -42,6 +42,10 @@ TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other su
 NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 
 
+class TimedOut(RequestLost):
+    """A request had a connection, and got no complete response in time."""
+
+
 class _FinalResponse(http.client.HTTPResponse):
     """Skips interim responses such as 103. The base class skips only 100."""
 
@@ -207,7 +211,7 @@ class Connection:
             if time.monotonic() >= deadline_s:
                 watcher.join()  # The watcher must not shut down the socket of the next request.
         if time.monotonic() >= deadline_s:
-            if self._requests > 1:  # Some firewalls stall each connection after a few kilobytes.
+            if self._requests > 1 and not self.was_suspended:  # Some firewalls stall a connection after a few kB.
                 self._max_requests, self._limited_until_s = self._requests // 2, time.monotonic() + LIMITED_REUSE_S
             raise TimeoutError  # A truncated response can look complete.
 
@@ -490,7 +494,8 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
     if getattr(error, "errno", None) == errno.EMFILE:
         remedy = "close files in this process, or raise its limit: `ulimit -n`"
     elif isinstance(error, TimeoutError) and is_connected:
-        remedy += ", and look for a firewall that stalls connections"
+        advice = f"{RETRIES} {remedy}, and look for a firewall that stalls connections."
+        return TimedOut(f"{host} cannot be reached: {cause}", advice=advice)
     elif isinstance(error, ssl.SSLCertVerificationError):
         remedy = (
             "check the host name in the URL, this machine's clock, and whether the network has a login page."

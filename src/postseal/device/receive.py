@@ -30,6 +30,7 @@ from typing import Any, Final
 from postseal import tracing
 from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delivery, Download
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
+from postseal.device.connection import TimedOut
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt, Watcher, end_overdue_orphan
@@ -287,7 +288,8 @@ class Receiver:
             try:
                 claim = self._claim(0 if count else wait_s)
             except Unreachable as error:
-                self._report_timeout(error)
+                if isinstance(error, TimedOut) and (count or not wait_s):  # A NAT may drop long polls regularly.
+                    self._report_timeout(error)
                 if not self._recover_from(error, address, count, wait_s):
                     raise
                 continue
@@ -322,10 +324,9 @@ class Receiver:
                 errors |= {name: failed[name] if name in self._settlements.unconfirmed else error for name in failed}
                 return
 
-    def _report_timeout(self, error: Unreachable) -> None:
+    def _report_timeout(self, error: TimedOut) -> None:
         """Report a claim's timeout before the recovery, whose own timeouts can add up to minutes."""
-        is_excused = self._claims.stop.is_set() or self._http.connection.was_suspended
-        if error.problem.endswith("timed out") and not is_excused:
+        if not (self._claims.stop.is_set() or self._http.connection.was_suspended):
             self._conditions.report("receiving", error.code, f"receiving: {error.problem}", error.advice)
 
     def _clear_failure(self, claim: Claim) -> None:
