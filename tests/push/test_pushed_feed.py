@@ -432,13 +432,14 @@ async def test_repeated_timeouts_and_lost_connections_shrink_the_batch(project: 
 
 
 @pytest.mark.parametrize(("quick_s", "last_batches"), [(0.0, [[1, 2], [3, 4]]), (3600.0, [[1, 2, 3, 4]])])
+@pytest.mark.parametrize("failure", [response(500), response(502, "Retry-After: 1")])
 async def test_server_errors_shrink_the_batch_only_if_they_are_slow(
-    project: Project, monkeypatch: pytest.MonkeyPatch, quick_s: float, last_batches: list[list[int]]
+    project: Project, monkeypatch: pytest.MonkeyPatch, failure: Script, quick_s: float, last_batches: list[list[int]]
 ):
     """Behind nginx, a receiver's timeout appears as 502. After an outage, it got the same full batch for ever."""
     monkeypatch.setattr(pusher, "QUICK_S", quick_s)
     await project.send(4)
-    async with receiving(response(502), response(500), NO_CONTENT) as receiver:
+    async with receiving(response(502), failure, NO_CONTENT) as receiver:
         await project.create(receiver)
         for _ in range(3):
             project.pass_time(10)

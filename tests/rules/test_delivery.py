@@ -132,6 +132,16 @@ def test_a_rate_limits_503_is_refunded_for_three_days(attempt: int, failing_long
     assert decision == (refund if is_refunded else Decision(Verdict.DEAD, Code.STATUS_5XX))
 
 
+def test_a_gateways_error_with_retry_after_backs_off_and_ends_as_a_dead_letter():
+    """A payload that crashed the receiver was retried every five seconds forever, and paused the others each time."""
+    failure = AttemptResult(Code.STATUS_5XX, 1.0, status=502)
+    decisions = [decide(failure, attempt=each, attempt_limit=each, backoff=BACKOFF, random=0) for each in (3, 81)]
+    assert decisions == [
+        Decision(Verdict.RETRY, Code.STATUS_5XX, 20, is_refunded=True),
+        Decision(Verdict.DEAD, Code.STATUS_5XX),
+    ]
+
+
 @pytest.mark.parametrize(
     ("status", "is_ordered", "attempt", "delay_s"),
     [(503, True, 1, 0.5), (503, True, 2, 10), (500, True, 1, 5), (503, False, 1, 5)],

@@ -467,7 +467,8 @@ async def settle(
     delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
     delay_s = max(delay_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
     # A gateway may report the receiver's timeout with any 5xx status.
-    is_slow_error = result.code is Code.STATUS_5XX and lease.slowness == QUICK_IN_A_ROW and not result.throttled
+    is_error = result.is_server_error or (result.code is Code.STATUS_5XX and not result.throttled)
+    is_slow_error = is_error and lease.slowness == QUICK_IN_A_ROW
     may_be_size = is_slow_error or result.code in SHRINKING_CODES or result.status in SHRINKING_STATUSES
     # The first retry keeps the batch's size, and so its `webhook-id`.
     is_too_large = may_be_size and lease.failures > 0 and items > 0

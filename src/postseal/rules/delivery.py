@@ -125,6 +125,11 @@ class AttemptResult(Struct, frozen=True):
         return self.code is Code.RATE_LIMITED
 
     @property
+    def is_server_error(self) -> bool:
+        """Whether the status is a 5xx other than 503. The payload may be its cause, even with `Retry-After`."""
+        return self.code is Code.STATUS_5XX and self.status not in (None, HTTPStatus.SERVICE_UNAVAILABLE)
+
+    @property
     def may_be_gateway_timeout(self) -> bool:
         """Whether a gateway may have stopped waiting for the receiver. Some gateways just close the connection."""
         return not self.throttled and (self.status in GATEWAY_STATUSES or self.code is Code.ANSWER_INVALID)
@@ -179,18 +184,20 @@ def decide(
     Throttling and failures on our side pause the whole destination, so they do not count and get the shortest delay.
     After three days of failures (`failing_long`) they do count, unless the failure is certainly on our side.
 
-    `is_rate_limit` marks a 503 that `Flow` takes for a rate limit. The payload may still be the cause, and
-    `failing_long` stays false while other deliveries succeed. The backoff therefore grows, and the refunds are limited.
+    Two results may come from a rate limit or from the payload: a 503 that `Flow` has marked with `is_rate_limit`, and a
+    server error with `Retry-After`. They are refunded at most MAX_REFUNDED_RETRIES times, and their backoff grows.
+    `failing_long` cannot end these refunds alone, because it stays false while other deliveries succeed.
     """
     if attempted.code is None:
         return Decision(Verdict.DELIVERED)
     counts = failing_long and attempted.code not in (Code.SECRET_UNUSABLE, Code.SENDER_FAILED)
-    if (attempted.ours or attempted.throttled) and not counts:
+    if (attempted.ours or (attempted.throttled and not attempted.is_server_error)) and not counts:
         delay_s = backoff.delay_s(1, random)
         if is_ordered and attempted.throttled:  # Later deliveries wait for this one, so do not outlast the pause.
             delay_s = min(delay_s, FIRST_PAUSE_S)
         return Decision(Verdict.RELEASE, attempted.code, delay_s)
-    is_refunded = is_rate_limit and not failing_long and attempt - schedule_attempt <= MAX_REFUNDED_RETRIES
+    may_be_limit = is_rate_limit or attempted.throttled
+    is_refunded = may_be_limit and not failing_long and attempt - schedule_attempt <= MAX_REFUNDED_RETRIES
     if attempted.code in (Code.REJECTED, Code.INVALID) or (attempt >= attempt_limit and not is_refunded):
         return Decision(Verdict.DEAD, attempted.code)
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
