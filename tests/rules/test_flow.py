@@ -320,6 +320,16 @@ def test_one_success_closes_the_circuit_breaker():
     assert (flow.is_probing, flow.room(8.0, 0)) == (False, 3)
 
 
+@pytest.mark.parametrize("later", [AttemptResult(Code.SEND_TIMEOUT), REFUSED, THROTTLED])
+def test_the_circuit_breaker_also_closes_if_its_probes_fail_in_another_way(later: AttemptResult):
+    """The breaker stayed open, so the worker sent only the newest deliveries and no retries."""
+    flow, now_s = make_warm_flow(), 1.0
+    for failure in [AttemptResult(Code.STATUS_5XX, status=502)] * 32 + [later] * 7:
+        now_s = max(now_s, flow.paused_until_s)
+        flow.record(failure, began_s=now_s, now_s=now_s)
+    assert not flow.is_probing
+
+
 def send_to_shared_receiver(flow: Flow, work_s: float) -> tuple[int, int]:
     """Send for 20 minutes to a receiver that divides its time between all requests. Count successes and timeouts."""
     step_s, timeout_s, delivered, timeouts = 0.05, 15.0, 0, 0

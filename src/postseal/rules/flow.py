@@ -20,8 +20,12 @@ TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
 ISOLATED_REFUSAL_S = 2.0  # a refusal is isolated after this long without one; shorter than a delivery's first backoff
 BREAKER_OPEN = (range(32, 39), range(300, 315))
-"""The counts of consecutive failures that cause a pause. The ranges outlast rate limit windows of 1 and 5 minutes."""
-BREAKER_CYCLE = 1_000  # the count starts again after this many failures
+"""The circuit breaker is open while the number of failures since the last success is in one of these ranges.
+
+Each failure in a range causes a pause, which doubles from 1 to 30 seconds. The pauses add up to 91 seconds in the first
+range and to 331 in the second. They outlast the rate limit windows of one minute and of five minutes.
+"""
+BREAKER_CYCLE = 1_000  # the number of failures returns to zero here, so that the breaker opens again
 
 
 class Pause(NamedTuple):
@@ -88,10 +92,10 @@ class Flow:
             return None
         self.shared.on_failure(attempted, began_s, now_s, saw_success=began_s < self._succeeded_s)
         has_own_rule = attempted.throttled or attempted.ours or attempted.code in {*UNREACHABLE, Code.SEND_TIMEOUT}
-        if not has_own_rule and began_s > self._paused_s:
+        if (self.is_probing or not has_own_rule) and began_s > self._paused_s:  # Every failed probe counts.
             self._failures = (self._failures + 1) % BREAKER_CYCLE
             for counts in BREAKER_OPEN:
-                if self._failures in counts:
+                if self._failures in counts and not has_own_rule:
                     self._limit, self._paused_s = 1, now_s
                     self.paused_until_s = now_s + _grow_pause(counts.index(self._failures))
                     return None
