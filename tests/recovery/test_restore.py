@@ -72,6 +72,7 @@ def test_restore_reproduces_rows_schema_and_grants(shared_access: Access, taken:
             "postsealVersion": manifest.postseal_version,
             "sha256": manifest.sha256,
             "violations": 0,
+            "skipped": 0,
         }
     ]
     assert restored.report.holds
@@ -113,6 +114,13 @@ def test_restore_skips_the_additions_of_an_administrator(
     back_up(access, archive)
     assert restore(target, archive, "os:tester").skipped == ["devices.a note", "devices.more", "devices_copy"]
     assert contents(target)["devices"] == devices
+    assert [event["skipped"] for event in events(target, "database.restore")] == [3]
+
+
+def test_skipping_a_column_does_not_hold_a_whole_row_in_memory():
+    """A small archive can expand to a row of many gigabytes."""
+    selected = module._skip_columns([b"a\tb", b"b\tc", b"c", b"c\nd\t", b"e\tf\n"], {1})
+    assert list(selected) == [b"a", b"\tc", b"c", b"c\nd", b"\tf\n"]
 
 
 def test_concurrent_write_is_kept_and_the_restore_is_refused(
@@ -244,7 +252,14 @@ def with_deep_intent(archive: Path) -> None:
     rewrite_manifest(archive)
 
 
+def with_renamed_column(archive: Path) -> None:
+    """Rename a column that has a default."""
+    rows = gzip.decompress((archive / ROWS).read_bytes())
+    forged(gzip.compress(rows.replace(b"_at\t", b"_on\t", 1)))(archive)
+
+
 DAMAGE |= {
+    "a renamed column": (with_renamed_column, "rows of devices do not fit the table"),
     "too deep": (with_deep_intent, "rows of intents do not fit the table"),
     "no gzip": (forged(b"no gzip"), f"{ROWS} cannot be decompressed"),
     "half a gzip": (forged(gzip.compress(b"x" * 99)[:-9]), f"{ROWS} cannot be decompressed"),

@@ -13,16 +13,17 @@ Tables, their order and sequences come from the catalogue, so a new table needs 
 
 import hashlib
 import os
+import re
 import shutil
 import stat
 import zlib
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Container, Generator, Iterable
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from graphlib import TopologicalSorter
 from importlib import metadata
-from itertools import chain, compress
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, LiteralString
 
@@ -425,6 +426,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
                 "postsealVersion": manifest.postseal_version,
                 "sha256": manifest.sha256,
                 "violations": report.counts.total(),
+                "skipped": len(skipped),
             }
             await record_event(connection, tenant=None, account=account, action="database.restore", detail=detail)
             missing_logins = [login async for (login,) in await connection.execute(MISSING_LOGINS)]
@@ -476,8 +478,8 @@ async def _load_table(connection: Connection, table: str, archive: Path, manifes
     chunks = _decompress(archive / f"{table}{ROWS_SUFFIX}", manifest)
     first = next(chunks, b"")
     header, rows = first.partition(b"\n")[0].decode(errors="replace").split("\t"), chain([first], chunks)
-    if skipped := [name for name in header if name not in columns]:
-        rows = _select_columns(rows, [name in columns for name in header])
+    if skipped := {index: name for index, name in enumerate(header) if name not in columns}:
+        rows = _skip_columns(rows, skipped)
     statement = sql.SQL("COPY postseal.{} FROM STDIN (HEADER MATCH)").format(sql.Identifier(table))
     async with connection.cursor() as cursor:
         try:
@@ -495,16 +497,20 @@ async def _load_table(connection: Connection, table: str, archive: Path, manifes
             ) from None
         if (count := cursor.rowcount) != manifest.rows[table]:
             raise ArchiveError(f"{count} rows of {table} were loaded, but the manifest says {manifest.rows[table]}.")
-    return skipped
+    return list(skipped.values())
 
 
-def _select_columns(chunks: Iterable[bytes], is_kept: list[bool]) -> Generator[bytes]:
-    """Filter COPY's text format, which escapes the tabs and line feeds in values."""
-    rest = b""
+def _skip_columns(chunks: Iterable[bytes], indexes: Container[int]) -> Generator[bytes]:
+    """Remove values, each with the tab before it. COPY's text format escapes the tabs and line feeds in values."""
+    index = 0
     for chunk in chunks:
-        *rows, rest = (rest + chunk).split(b"\n")
-        yield b"".join(b"\t".join(compress(row.split(b"\t"), is_kept)) + b"\n" for row in rows)
-    yield rest
+        kept = bytearray()
+        for match in re.finditer(rb"([\t\n]?)[^\t\n]*", chunk):
+            if separator := match[1]:
+                index = index + 1 if separator == b"\t" else 0
+            if index not in indexes:
+                kept += match[0]
+        yield bytes(kept)
 
 
 def _decompress(path: Path, manifest: Manifest) -> Generator[bytes]:
