@@ -117,7 +117,11 @@ async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Pat
         assert [shown(service, name) for name in ("overdue_seconds", "dead_letters", "intents")] == [0, 0, 0]
 
 
-async def test_a_webhook_without_a_worker_counts_as_overdue(access: Access, tmp_path: Path):
+@pytest.mark.parametrize("max_rows", [0, 1])
+async def test_a_webhook_within_the_row_limit_counts_as_overdue(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_rows: int
+):
+    monkeypatch.setattr("postseal.service.status.MAX_SUBSCRIPTIONS", max_rows)
     make_destination(access, queued=1, stage="retry", due_in_s=3600)
     with as_owner(access) as owner:
         owner.execute("""
@@ -130,7 +134,7 @@ async def test_a_webhook_without_a_worker_counts_as_overdue(access: Access, tmp_
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
         await service.sampler.sample_backlog()
-        assert (shown(service, "overdue_seconds") or 0) >= 3600
+        assert ((shown(service, "overdue_seconds") or 0) >= 3600) == bool(max_rows)
 
 
 async def test_failing_claims_make_the_process_unready(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

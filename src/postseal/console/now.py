@@ -154,7 +154,7 @@ async def page(visit: Visit, query: NowQuery) -> Page:
     history = await History.read(visit, projects, PERIODS[query.period])
     webhooks = await visit.run(list_webhooks, list_webhooks.request_type(visit.project))
     [overdue] = await visit.fetch(
-        _Overdue, f"{WEBHOOKS_OVERDUE} WHERE (w.tenant, w.project) = (%(tenant)s, %(project)s)"
+        _Overdue, WEBHOOKS_OVERDUE.format(scope="WHERE (tenant, project) = (%(tenant)s, %(project)s)")
     )
     return Page(
         "now.html",

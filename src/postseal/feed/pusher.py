@@ -319,12 +319,12 @@ c.position < f.head AND (
     OR w.claimed_at > clock_timestamp() + interval '1 minute' OR w.retry_at > clock_timestamp() + interval '61 minutes'
 )
 """
-# The longest time for which a webhook has been due. A caller can add a WHERE clause on `w`.
+# The longest time for which a webhook has been due. The caller replaces {scope} with a WHERE or LIMIT clause.
 WEBHOOKS_OVERDUE: LiteralString = """
 SELECT greatest(extract(epoch FROM clock_timestamp() - min(
            greatest(r.appended_at, w.claimed_at, w.leased_until, w.retry_at)
        )), 0)::float8 AS overdue_s
-FROM webhooks w
+FROM (SELECT * FROM webhooks {scope}) AS w
 CROSS JOIN LATERAL (
     SELECT c.position FROM subscription_cursors c
     WHERE (c.tenant, c.project, c.subscription) = (w.tenant, w.project, w.subscription) LIMIT 1

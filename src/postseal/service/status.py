@@ -182,7 +182,8 @@ async def read_outbound_backlog(connection: Connection) -> Gauges:
     intents = await _one_row(connection, READ_INTENTS, {"limit": MAX_INTENTS})
     await connection.execute(f"SELECT {SET_PLANS}")
     overdue = await _one_row(connection, READ_OVERDUE, {"limit": MAX_QUEUED_STREAMS})
-    webhooks = await _one_row(connection, WEBHOOKS_OVERDUE, {})
+    statement = WEBHOOKS_OVERDUE.format(scope="LIMIT %(limit)s")
+    webhooks = await _one_row(connection, statement, {"limit": MAX_SUBSCRIPTIONS})
     overdue["overdue_s"] = max(overdue["overdue_s"], webhooks["overdue_s"])
     dead_letters = await _one_row(connection, READ_DEAD, {"limit": MAX_DEAD})
     return pending | intents | overdue | dead_letters
