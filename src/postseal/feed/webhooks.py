@@ -198,7 +198,7 @@ async def change_webhook(operator: Operator, request: WebhookChange) -> None:
     show="webhook {subscription} is due now",
 )
 async def send_webhook_now(operator: Operator, request: SubscriptionName) -> None:
-    """Retry a failing or paused webhook now, and restart its backoff."""
+    """Retry a webhook now, and restart its backoff."""
     await operator.execute(CHANGE, stream=await _lock(operator, request), url=None, max_items=None)
     await operator.audit("webhook.send-now", request.project, subscription=request.subscription)
 
