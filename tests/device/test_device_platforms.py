@@ -1,6 +1,7 @@
 """The device commands on simulated Windows and macOS, against a real service."""
 
 import json
+import os
 import subprocess
 import sys
 from functools import partial
@@ -42,6 +43,7 @@ def test_a_windows_device_enrols_sends_repairs_and_receives(
     assert "2 waiting events were saved" in device("status")
     stale = home / "condition.receiving"
     stale.write_text(json.dumps({"subject": "receiving", "code": "unreachable", "text": "", "pid": 1 << 30}))
+    os.utime(stale, (0, 0))  # A sync removes an old condition if its process has exited.
     with Home(home).lock("syncing"):
         assert "is still syncing" in device("sync", "--retry-for", "0", code=1)
     device("sync")
