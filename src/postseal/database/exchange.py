@@ -102,7 +102,7 @@ async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result
     pgconn.exit_pipeline_mode()
     for index, result in enumerate(results):
         if result.status not in _SUCCESS:
-            if prepared:  # The server has prepared no statement from the error on.
+            if prepared:  # The server has not prepared the failed statement or any later one.
                 prepared.difference_update(preparing[index:])
             raise errors.error_from_result(result)
     return [Result(connection, result) for result, name in zip(results, preparing, strict=True) if name is None]

@@ -361,7 +361,7 @@ class Concurrency:
         return flow
 
     def find_troubled(self, tenant: str, streams: Sequence[int]) -> dict[int, Flow]:
-        """Return the flows that have a limit for all workers together or an open circuit breaker, by stream."""
+        """Return, by stream, the flows that have an open circuit breaker or a limit that all workers share."""
         flows = ((stream, self._flows.get((tenant, stream))) for stream in streams)
         return {stream: flow for stream, flow in flows if flow and (flow.shared.limit or flow.is_probing)}
 

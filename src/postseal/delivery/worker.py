@@ -401,7 +401,8 @@ class Worker:
             in_flight = max(leased, self._concurrency.count_permits(tenant, stream))
             flow, due = flows[stream], by_stream[stream]
             flow.shared.on_counted(in_flight, self._clock(), is_failing=due.is_failing)
-            if flow.is_probing and due.fresh_due:  # The newest delivery is the least likely to share a payload's fault.
+            # Bad payloads may have caused the failures, so probe with the newest delivery.
+            if flow.is_probing and due.fresh_due:
                 by_stream[stream] = msgspec.structs.replace(due, fresh_from_ms=newest_ms, retries_due=False)
             # The oldest payloads may hang the receiver, or the newest. Trying both ends finds a delivery that works.
             elif flow.shared.suspects_payloads and self._chance() < NEWEST_SHARE:

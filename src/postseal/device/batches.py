@@ -116,9 +116,11 @@ class Batcher:
     A batch that times out or is lost repeatedly is resent in smaller parts. If a single event is lost, the smallest
     other event is sent as a probe. If the probe arrives, the first event is paused with backoff and others continue.
     Otherwise no further event is paused, because the cause may be an outage.
-    A filter may also refuse a series of events, so each lost probe reverses the direction. In reverse, the newest
-    small events go first, as probes and while an event is paused. Their distance from the cursor is at most `reach`.
     A large event cannot be split, so it gets more time after a timeout. The events that are pending then go first.
+
+    A filter may refuse many consecutive events, so each lost probe switches between oldest first and newest first.
+    Newest first applies only to probes, and to batches while an event is paused. It selects small events that are at
+    most `reach` sequences past the stream's cursor.
 
     A short-lived process has time for only a few timeouts, so the outbox remembers the `stuck` events: events that
     failed while others arrived, or that needed extra time. They are sent after the backlog, and a large event gets its
@@ -133,7 +135,7 @@ class Batcher:
         self.stuck: dict[int, int] = {}  # By event number, the losses that count towards MIN_LOSSES so far.
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
-        self.reach = 0  # In reverse, an estimate of the service's window. 0 means the normal direction.
+        self.reach = 0  # An estimate of the service's window while sending newest first. 0 means oldest first.
         self.had_more_time = False  # Whether the last lost request had extra time, from `upload_s` or for its progress.
         self._outbox = outbox
         self._tried_probes = set[int]()  # The first lost probe of each process, by event number.
@@ -352,9 +354,10 @@ class Batcher:
                 self._tried_probes.add(event.number)
             self._lost_probes += 1
             self.reach = 0 if self.reach else PROBE_WINDOW
-            first = next((pause.error for pause in self.suspects.values()), named)  # Unlike the probe, it is constant.
+            # Report the first suspect, because the probe changes from one attempt to the next.
+            first = next((pause.error for pause in self.suspects.values()), named)
             self.suspects = {number: self.paused[number] for number in self.suspects if number in self.paused}
-            raise first if isinstance(error, TooLarge) else error  # An outage is no fault of an event.
+            raise first if isinstance(error, TooLarge) else error  # Do not blame an event for an outage.
         if pause := self.paused.get(event.number):
             pause.error = named
         self.suspects[event.number], self.is_probing = Pause(named, Backoff()), True

@@ -56,7 +56,7 @@ UNATTENDED_S: Final = 3_600.0
 INTERRUPTED_ADVICE: Final = (
     "The next sync sends them. If this persists, call `sync()` or run `postseal device sync`, and allow it two minutes."
 )
-RECENT_S: Final = 120  # The status states the age of an older failure whose process has exited.
+RECENT_S: Final = 120  # If an exited process reported a failure longer ago than this, the status shows its age.
 MAX_SKEW_S: Final = 10
 REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}
 
@@ -469,7 +469,8 @@ def _status(
     if sending:
         conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]
     if receiving := next((each for each in conditions if each.subject == "receiving"), None):
-        problem = receiving.text.removeprefix("receiving")  # A call ends with the error of its failed settlement.
+        # A failed settlement also fails the `receive` call. Show that error only once.
+        problem = receiving.text.removeprefix("receiving")
         conditions = [
             each for each in conditions if not each.subject.startswith("settling") or problem not in each.text
         ]

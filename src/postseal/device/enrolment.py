@@ -283,7 +283,8 @@ def _is_enrolled(
         _ask_within(CHECK_WAIT_S if is_brief else None, session, lambda http: http.get("/v1/device/kinds"))
     except IdentityChanged:  # After a change by another process, `enrol` asks again.
         return False
-    except NotEnrolled as error:  # No sync follows a boot's check. The next report ends this condition.
+    except NotEnrolled as error:
+        # `init` does not sync after this check, so record the refusal here. The next successful report clears it.
         home.conditions.report("reporting", error.code, error.problem, error.advice)
         return False
     except Unreachable as error:
@@ -387,7 +388,7 @@ def _naming_needed_room(home: Home, store: Store) -> Generator[None]:
     except OutboxFull as error:
         problem = f"the pending events cannot be signed under the new name: {error.problem}"
         advice = f"{advise_on_copy(pages * PAGE)} Then run `postseal device init` again with the same code."
-        store.disconnect_if_idle()  # Closing deletes the WAL, which has taken the room for the condition.
+        store.disconnect_if_idle()  # Closing deletes the WAL, which frees the space to store the condition.
         home.conditions.report("renaming", "no_room_to_rename", problem, advice)
         raise OutboxFull(problem, advice, code=error.code) from None
 

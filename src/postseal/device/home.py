@@ -601,8 +601,8 @@ class Conditions:
             with suppress(OSError):
                 others += [file.name.removeprefix("condition.") for file in self._folder.glob("condition.settling*")]
             for other in others:
-                # A process that has exited cannot clear its own condition. This success does not disprove it either,
-                # because that job may have another environment, or a filter may refuse only its requests.
+                # A process that has exited cannot clear its own condition. Our success does not prove that the problem
+                # is gone. That process may have had another environment, or a filter may refuse only its requests.
                 stale = self.get(other)
                 if stale and stale.code not in KEY_CODES and not (stale.pid and system.is_running(stale.pid)):
                     self.expire(other, ABANDONED_S)

@@ -94,8 +94,8 @@ class Refusals:
 
     Some rate limits also count refused requests. The projects, claims and settlements of a device retry separately, so
     together they would stay above such a limit for ever.
-    A status outside LIMIT_STATUSES may be an outage. The same rate then applies to single requests, so that the pauses
-    delay the recovery by only a few seconds.
+    A status outside LIMIT_STATUSES may be an outage. The session then pauses briefly after each request, instead of
+    longer after several. The average rate is the same, but the recovery is delayed by only a few seconds.
     """
 
     def __init__(self) -> None:

@@ -310,8 +310,8 @@ class StoredSession(Session):
     def switch_credential(self, refused: str) -> None:
         """Fall back to the previous credential and renew it early. A restored service may know only that one.
 
-        A gateway may drop the credential, so the renewal waits until MIN_RENEWAL_INTERVAL_MS after the last one.
-        Its time is stored negated, so that further refusals do not move it.
+        The cause may also be a gateway that strips the credential, so renewals stay MIN_RENEWAL_INTERVAL_MS apart.
+        The renewal's time is stored negated, so that further refusals do not move it.
         On an unwritable disk, only this session switches, and each later contact tries the write again.
         """
         # `3 * renews - 2 * expires` inverts `renewal_time_ms`, and gives the time of the last renewal.

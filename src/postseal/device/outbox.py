@@ -38,7 +38,7 @@ FILLER_ROWS: Final = 100  # Fillers per transaction.
 STEP_BYTES: Final = RESERVE_BYTES // 4
 """The size of a transaction. Even a deletion needs that room in the WAL, and a full disk has only the reserve."""
 SHARED_BYTES: Final = 4 << 20  # The most disk space that a project's unsent events leave for the other projects.
-SHARE_RATIO: Final = 3  # Up to that limit, a project leaves the size of its unsent events divided by this number.
+SHARE_RATIO: Final = 3  # A project leaves 1 byte free per SHARE_RATIO bytes of unsent events, up to SHARED_BYTES.
 ROW_BYTES: Final = 512  # The approximate size of an event's other columns and its index entries.
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
@@ -270,7 +270,8 @@ class Outbox:
     def _name_rejected(self, error: OutboxFull) -> OutboxFull:
         """Add advice on rejected events, because a sync never frees their space."""
         select = "SELECT project, rejected FROM streams WHERE rejected > 0 ORDER BY rejected DESC LIMIT 1"
-        with suppress(DeviceError):  # Without a database file, the query would repeat a repair that has no room.
+        with suppress(DeviceError):
+            # If the database file is missing, a query would start another repair, and the disk has no room for it.
             for project, count in self._store.query(select) if self._store.inode else ():
                 advice = (
                     f"Rejected events take up space, and {project} has {count}: see `postseal device outbox list`."

@@ -330,7 +330,7 @@ class Receiver:
             self._conditions.report("receiving", error.code, f"receiving: {error.problem}", error.advice)
 
     def _clear_failure(self, claim: Claim) -> None:
-        """Clear the condition once a valid command arrives. The call ends only after the handlers, or is stopped."""
+        """Clear the `receiving` condition as soon as a valid command arrives, without waiting for the handlers."""
         if self._conditions.get("receiving") and not self._is_damaged(claim.items[0]):
             self._conditions.clear("receiving")
 

@@ -333,7 +333,7 @@ class Sender:
         self.batcher.stuck = {}  # Stuck events go after the backlog, and `_unrecorded` would then skip them.
         while True:
             self.batcher.suspects, self.batcher.failure, self.unrecorded_error = {}, None, None
-            self.batcher.reach = 0  # In reverse, `_unrecorded` would skip the older events.
+            self.batcher.reach = 0  # With newest first, `_unrecorded` would skip the older events.
             try:
                 return self._attempt_unrecorded(job)
             except DeviceError as error:
@@ -510,7 +510,8 @@ class Sender:
                 if job.stop.is_set():  # An abandoned request says nothing about the events.
                     raise
                 elapsed_s = time.monotonic() - started_s
-                if elapsed_s >= RESPONSE_TIMEOUT_S and not self.error:  # If the next one arrives, no condition remains.
+                # Log the loss now, because no condition records it if the next batch arrives.
+                if elapsed_s >= RESPONSE_TIMEOUT_S and not self.error:
                     condition_log.warning("%s: a batch was lost after %.0f s: %s", self.project, elapsed_s, error)
                 self.batcher.on_lost(events, elapsed_s, error)
                 return None

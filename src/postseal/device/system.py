@@ -346,7 +346,7 @@ def disk_bytes(folder: Path) -> tuple[int, int]:
     """Return the size of a folder's disk, and the space that this user can still fill. Raises OSError."""
     disk = shutil.disk_usage(folder)
     if sys.platform != "win32" and os.geteuid() == 0:
-        # Root may use the reserved blocks. ext4 reports its own reserve among them: 2% of the partition, up to a limit.
+        # Root may use the reserved blocks, except for ext4's internal reserve: 2% of the partition, up to a limit.
         return disk.total, max(disk.free, disk.total - disk.used - min(disk.total // 40, MAX_EXT4_RESERVE_BYTES))
     return disk.total, disk.free
 

@@ -218,7 +218,7 @@ class FeedEndpoints:
             reader = FeedReader(self._service.reads, feed, selection, with_envelopes=query.envelope)
             try:
                 return await reader.read(after, check, query.limit)
-            finally:  # A position is refused only after the scan.
+            finally:  # Charge for a refused position too, because the scan has already run.
                 authenticator.charge_caller(request.caller, int(reader.permits))
 
         page = await read(after, query.check)

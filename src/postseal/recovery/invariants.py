@@ -81,7 +81,7 @@ _NUMBERS_BEHIND: LiteralString = """'numbers_behind', NULL, NULL, NULL, NULL, NU
 # The service may call nextval between our nextval and setval. The margin keeps setval from moving the sequence back.
 _ADVANCE: LiteralString = "%1$L, setval(%1$L, greatest(nextval(%1$L), used) + 1000000)"
 ADVANCE_SEQUENCES: LiteralString = f"{_COLUMNS} SELECT {_SEQUENCES_BEHIND.replace('{result}', _ADVANCE)}"
-"""Returns the statement that repairs every `numbers_behind`, and that lists the sequences with their new values."""
+"""Builds a statement that repairs every `numbers_behind`. That statement returns each sequence and its new value."""
 CATALOGUE_CHECKS: LiteralString = f"""{_COLUMNS}
 SELECT 'id sequences', {_SEQUENCES_BEHIND.replace("{result}", _NUMBERS_BEHIND)}
 UNION ALL

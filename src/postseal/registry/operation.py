@@ -378,7 +378,10 @@ class Operator:
             await self.transact(lambda step: step.execute("SELECT pg_current_xact_id()"))
 
     async def lock_credential(self) -> None:
-        """Lock and check the credential. Call this before appending to a feed, or ingest would share the wait."""
+        """Lock and check the credential.
+
+        Call this before appending to a feed. Otherwise the feed stays locked during the wait, which blocks ingest.
+        """
         if self.credential_uuid is None:
             return
         cursor = await self.connection.execute(LOCK_CREDENTIAL, (self.credential_uuid, self.tenant_filter))

@@ -372,7 +372,8 @@ def _no_active_key(tenant: str) -> AdminError:
 
 
 # One statement, so that the version matches the keys. It reads the stored state, not STATE_NOW, because the content
-# of a version must not change with time. A full set omits the earliest revocations: clients distrust an absent key too.
+# of a version must not change with time.
+# A full set omits the keys that were revoked first. That is safe, because clients do not trust an unlisted key.
 READ_KEYSET: LiteralString = """
 SELECT coalesce(s.version, 0), k.keyid, k.public_key, k.state, k.accept_until
 FROM (

@@ -42,8 +42,9 @@ class Flow:
     * A refusal (429, 503, or another status with `Retry-After`) pauses the destination and lowers its rate.
     * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
     * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
-    * So does a long run of other failures (a circuit breaker), because a rate limit may count refused requests too.
-      If these pauses do not help, the payloads may be at fault. Requests then resume, to reach the other deliveries.
+    * A long run of other failures opens a circuit breaker, which pauses and probes in the same way. The cause may be a
+      rate limit that also counts refused requests. If the pauses do not help, the payloads may be at fault. Requests
+      then resume, to reach the other deliveries.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
