@@ -544,14 +544,28 @@ async def test_retry_after_pauses_all_workers_until_an_operator_resumes(
 
 async def test_frequent_503s_cost_no_attempts(access: Access, database: Database):
     """Behind `limit_req` of nginx, deliveries with few attempts became dead letters."""
-    make_destination(access, queued=1, limit=2)
-    clock = StillClock()
+    destination, clock = make_destination(access, queued=1, limit=2), StillClock()
     one = batch_worker(database, answering(AttemptResult(Code.STATUS_5XX, status=503)), clock=clock)
+    flow = one._concurrency.get_flow(destination.tenant, destination.stream)
+    for earlier in (AttemptResult(Code.STATUS_5XX, status=503),) * 2 + (AttemptResult(),):
+        flow.record(earlier, began_s=clock.now_s, now_s=clock.now_s)
+        clock.now_s += 1.5
     for _ in range(4):
         assert await run_batch(one) == Counts(claimed=1, retried=1)
         make_all_due(access)
         clock.now_s += 1.5
-    assert sql(access, "SELECT attempt, attempt_limit, schedule_attempt FROM queue") == [(4, 5, 0)]
+    assert sql(access, "SELECT attempt, attempt_limit, schedule_attempt FROM queue") == [(4, 6, 0)]
+
+
+async def test_the_attempt_limit_applies_while_every_response_is_503(access: Access, database: Database):
+    """An outage counted as a rate limit, so the delivery outlived its limit by three days."""
+    make_destination(access, queued=1, limit=3)
+    clock = StillClock()
+    one = batch_worker(database, answering(AttemptResult(Code.STATUS_5XX, status=503)), clock=clock)
+    for expected in (Counts(claimed=1, retried=1), Counts(claimed=1, retried=1), Counts(claimed=1, dead=1)):
+        assert await run_batch(one) == expected
+        make_all_due(access)
+        clock.now_s += 1.5
 
 
 async def test_the_circuit_breaker_probes_with_the_newest_delivery(access: Access, database: Database):

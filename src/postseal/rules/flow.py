@@ -59,6 +59,7 @@ class Flow:
         self._limit = min(INITIAL_CONCURRENCY, concurrency)
         self._pauses = self._failures = 0  # since the last success
         self._paused_s = self._slowed_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
+        self._limited_s = -inf  # the time of the first success after the latest pause for a refusal
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
 
     @property
@@ -67,8 +68,11 @@ class Flow:
         return any(self._failures in counts for counts in BREAKER_OPEN)
 
     def is_rate_limit(self, attempted: AttemptResult, now_s: float) -> bool:
-        """Return whether a recorded result is a 503 from a receiver whose refusals have recently caused a pause."""
-        return attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and now_s - self._slowed_s <= FORGET_PAUSE_S
+        """Return whether a recorded result is a 503 from a receiver that recently accepted a request after a pause.
+
+        Without that success, the 503 may be an outage, in which the attempt limit must apply.
+        """
+        return attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and now_s - self._limited_s <= FORGET_PAUSE_S
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
@@ -116,6 +120,8 @@ class Flow:
             self.record(AttemptResult(Code.RATE_LIMITED, pause_s), began_s=now_s, now_s=now_s)
 
     def _on_success(self, began_s: float, now_s: float) -> None:
+        if self._slowed_s > self._succeeded_s:
+            self._limited_s = now_s
         self._pauses, self._failures, self._succeeded_s = 0, 0, now_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, self._limit + 1)
