@@ -333,6 +333,12 @@ def test_a_malformed_name_is_refused_with_the_rule(option: str, name: str):
         Feed("http://127.0.0.1:1", "credential", **options)
 
 
+def test_an_empty_kind_is_refused():
+    """The service took it for no filter, so the reader got the events of all kinds."""
+    with pytest.raises(ValueError, match="kind is empty"):
+        Feed("http://127.0.0.1:1", "credential", project="apollo", kind="")
+
+
 def test_an_async_function_for_missing_events_is_refused():
     """Its body never ran, and the feed acknowledged the missing events."""
 
@@ -379,6 +385,7 @@ def test_a_feed_names_an_argument_of_a_wrong_type(wrong: dict[str, Any]):
         ("wait_s", lambda commands, _: commands.call("a", "valve.set", wait_s=None)),
         ("wait_s", lambda commands, _: commands.result("id", wait_s="1")),
         ("data", lambda commands, _: commands.send("a", "valve.set", "{}")),
+        ("data", lambda commands, _: commands.send("a", "valve.set", {"valve": object()})),
         ("expires_in", lambda commands, _: commands.send("a", "valve.set", expires_in="1")),
         ("expires_in", lambda commands, _: commands.send("a", "valve.set", expires_in=float("inf"))),
         ("expires_in", lambda commands, _: commands.send("a", "valve.set", expires_in=float("nan"))),

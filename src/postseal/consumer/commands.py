@@ -282,7 +282,10 @@ class Commands:
             document["expiresInS"] = math.ceil(expires_in)
         if replace_key is not None:
             document["replaceKey"] = replace_key
-        body = encode(document)
+        try:
+            body = encode(document)
+        except TypeError as error:
+            raise ValueError(f"The command's data must be JSON: {error}. Convert the value first.") from None
         if b"null" in body:  # msgspec also writes null for NaN and infinity.
             try:
                 json.dumps(to_builtins(document["data"], enc_hook=repr), allow_nan=False)

@@ -107,6 +107,8 @@ class _Reader:
             case _:
                 raise ValueError("partition must be a pair of whole numbers, such as (1, 4).")
         require_names(subscription=subscription, device=device)
+        if kind == "":
+            raise ValueError("The kind is empty. Name a kind, or pass None to read all kinds.")
         if not 1 <= partition[0] <= partition[1]:
             raise ValueError("Partitions count from 1. Pass partition=(i, n) with 1 <= i <= n.")
         if subscription is not None and check:
