@@ -18,7 +18,7 @@ from postseal.database.pool import Connection
 from postseal.delivery import sweep as sql
 from postseal.delivery.sweep import Counts, Swept, composed_sweep, running_sweep
 from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable
-from postseal.feed.streams import ClosedRange, EnvelopeRow, read_page
+from postseal.feed.streams import ClosedRange, ExpiredEnvelope, RetainedEnvelope, read_page
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.service.compose import Service
@@ -74,12 +74,12 @@ async def sweep(access: Access) -> Counts:
         return await sweeper.once()
 
 
-async def read(service: Service, device: Device, *, after: int = 0, limit: int = 100) -> list[EnvelopeRow]:
+async def read(service: Service, device: Device) -> list[RetainedEnvelope | ExpiredEnvelope]:
     """Read as a consumer of the project. These tests never produce a closed range."""
     known = VerifiedIdentity(device.tenant, ACCOUNT, None, Role.CONSUMER, "c", frozenset({device.project}))
-    page = await read_page(service.reads, known, device.project, device.name, after=after, limit=limit)
+    page = await read_page(service.reads, known, device.project, device.name, after=0, limit=100)
     assert not [item for item in page.items if isinstance(item, ClosedRange)]
-    return [item for item in page.items if isinstance(item, EnvelopeRow)]
+    return [item for item in page.items if not isinstance(item, ClosedRange)]
 
 
 async def test_a_swept_event_is_still_a_duplicate(service: Service, device: Device, access: Access) -> None:
@@ -114,9 +114,8 @@ async def test_a_payload_is_unreadable_from_its_expiry_on(service: Service, devi
         owner.execute("UPDATE payloads SET expires_at = now() WHERE sequence = 1")
     for _ in range(2):
         [first, second] = await read(service, device)
-        assert (first.sequence, first.payload, first.signature) == (1, None, None)
-        assert first.event_identity == whole.event_identity
-        assert second.payload is not None
+        assert first == ExpiredEnvelope(1, whole.event_identity)
+        assert isinstance(second, RetainedEnvelope)
         await sweep(access)
     assert stored(access, device).payloads == {2}
 
@@ -131,10 +130,10 @@ async def test_a_legal_hold_keeps_expired_payloads_readable(service: Service, de
     for name in ("case-1", "case-2"):
         assert (await sweep(access)).swept == (name == "case-1")
         [kept] = await read(service, device)
-        assert kept.payload is not None
-        assert (await read(service, other))[0].payload is None
+        assert isinstance(kept, RetainedEnvelope)
+        assert isinstance((await read(service, other))[0], ExpiredEnvelope)
         await release_hold(local_operator(service.admin), Release(name, reason="settled"))
-    assert (await read(service, device))[0].payload is None
+    assert isinstance((await read(service, device))[0], ExpiredEnvelope)
     assert (await sweep(access)).swept == 1
     assert payloads(access) == 0
 
@@ -178,7 +177,7 @@ async def test_a_batch_blocks_neither_ingest_nor_readers(service: Service, devic
     add_expired(access, device, 5)
     async with paused(sweep(access)) as batch:
         assert await send(service, device, device.envelope(2)) is Outcome.ACCEPTED
-        assert [row.payload is not None for row in await read(service, device)] == [True, True]
+        assert [type(row) for row in await read(service, device)] == [RetainedEnvelope] * 2
         assert not batch.done()
     assert (await batch).swept == 5
     assert stored(access, device).payloads == {1, 2}
@@ -221,7 +220,7 @@ async def test_a_concurrent_reader_sees_every_envelope(
             for _ in range(order.randint(2, 5)):
                 rows = await read(service, device)
                 assert [row.sequence for row in rows] == list(range(1, 101))
-                seen = {row.sequence for row in rows if row.payload is None}
+                seen = {row.sequence for row in rows if isinstance(row, ExpiredEnvelope)}
                 assert expired <= seen
                 expired = seen
             assert expired == set(range(1, first + 20))

@@ -2,6 +2,7 @@
 
 import base64
 import threading
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -206,6 +207,23 @@ def test_page_is_limited_in_bytes_but_holds_at_least_one_item(
     page = read(site, device, consumer).document
     assert 1 < len(page["items"]) < 5
     assert page["next"] == page["items"][-1]["sequence"]
+
+
+def test_an_event_that_is_archived_during_the_read_is_closed(
+    site: Site, device: Device, consumer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(site, device, 1, 2)
+    read_stored = reading.read_stored
+
+    async def archive_first(*arguments: Any) -> Any:
+        with as_owner(site.access) as owner:
+            for table in ("payloads", "identities"):
+                owner.execute(f"DELETE FROM {table} WHERE stream = {device.stream} AND sequence = 1".encode())  # noqa: S608
+        return await read_stored(*arguments)
+
+    monkeypatch.setattr(reading, "read_stored", archive_first)
+    closed, retained = read(site, device, consumer).document["items"]
+    assert (closed, retained["sequence"]) == ({"from": 1, "to": 1, "closed": True}, 2)
 
 
 def test_long_poll_returns_a_new_envelope(site: Site, device: Device, consumer: str) -> None:

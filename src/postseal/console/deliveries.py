@@ -19,6 +19,7 @@ from postseal.delivery.deliveries import DeliveryDetails, TenantDelivery, show_d
 from postseal.delivery.intents import list_intents
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError
+from postseal.feed.events import read_stored
 from postseal.http.responses import Response
 from postseal.registry.operation import EPOCH, Id, Request
 from postseal.rules.delivery import Code
@@ -229,18 +230,12 @@ async def delivery_page(visit: Visit, name: TenantDelivery) -> Page | Response:
     return Page("delivery.html", delivery=delivery, command=command, data=await _read_data(visit, delivery))
 
 
-READ_PAYLOAD: LiteralString = """
-SELECT payload FROM payloads p WHERE tenant = %s AND stream = %s AND sequence = %s
-  AND (coalesce(now() < expires_at, true) OR EXISTS (SELECT FROM holds WHERE tenant = p.tenant))
-"""
-
-
 async def _read_data(visit: Visit, delivery: DeliveryDetails) -> Any:
     """Return the redacted data, or None if it has expired or is not signed yet. The admin role cannot read it."""
     tenant = visit.operator.tenant
 
     async def read_payload(connection: Connection) -> Any:
-        row = await (await connection.execute(READ_PAYLOAD, (tenant, delivery.stream, delivery.sequence))).fetchone()
-        return row and msgspec.json.decode(row[0])["data"]
+        [row] = await read_stored(connection, tenant, [(delivery.stream, delivery.sequence)])
+        return row.payload and msgspec.json.decode(row.payload)["data"]
 
     return visit.redact(await visit.read_payloads(read_payload), "data")

@@ -1,16 +1,14 @@
 """The Events pages: the feed or one device's stream, newest first. Their queries run as the ingest role."""
 
-from math import ceil
 from typing import Any, Final, LiteralString, NamedTuple
 
 import msgspec
 from msgspec import Raw, Struct
 
 from postseal.console.visit import PAGE_ROWS, Page, Visit
-from postseal.database import clock
 from postseal.database.pool import Connection
 from postseal.errors import Reason, Refused
-from postseal.feed.events import MAX_EVENTS, PAGE_BYTES, READ_EVENTS, KindFilter, Position
+from postseal.feed.events import MAX_EVENTS, KindFilter, Position, StoredEvent, read_stored
 from postseal.feed.subscriptions import list_subscriptions
 from postseal.feed.webhooks import list_webhooks
 from postseal.registry.operation import Id, Request, Time, milliseconds
@@ -87,7 +85,8 @@ async def search(visit: Visit, query: EventQuery, limit: int) -> EventPage:
 
 
 async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
-    scope = {"tenant": visit.operator.tenant, "project": visit.project, "device": query.device}
+    tenant = visit.operator.tenant
+    scope = {"tenant": tenant, "project": visit.project, "device": query.device}
     max_scanned = MAX_EVENTS if query.kind else limit
 
     async def scan(connection: Connection, before: int, rows: int) -> list[tuple[Any, ...]]:
@@ -111,9 +110,7 @@ async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
         if before == END and query.until_ms is not None:
             before = await find_time(connection, query.until_ms)
         places = await scan(connection, before, max_scanned)
-        wanted = {"streams": [place[2] for place in places], "sequences": [place[3] for place in places]}
-        bounds = {"max_bytes": PAGE_BYTES, "now_s": ceil(clock.unix_time())}
-        stored = await (await connection.execute(READ_EVENTS, scope | wanted | bounds)).fetchall()
+        stored = await read_stored(connection, tenant, [place[2:4] for place in places])
         events = list(map(_decode, places, stored))
         matches = [event for event in events if query.kind in (None, event.kind)][:limit]
         if len(matches) == limit:
@@ -129,14 +126,13 @@ class _Payload(Struct, rename="camel"):
     """The members stay encoded, because a list shows only the start of each."""
 
 
-def _decode(place: tuple[Any, ...], stored: tuple[Any, ...]) -> Event:
+def _decode(place: tuple[Any, ...], row: StoredEvent) -> Event:
     cursor, device, _, sequence, _ = place
-    event_id, identity, accepted_at_ms, keyid, payload, signature, _ = stored
-    event = Event(cursor, device, sequence, event_id, identity.hex(), accepted_at_ms, keyid)
-    if payload is not None:
-        decoded = msgspec.json.decode(payload, type=_Payload)
+    event = Event(cursor, device, sequence, row.event_id, row.identity.hex(), row.accepted_at_ms, row.keyid)
+    if row.payload is not None:
+        decoded = msgspec.json.decode(row.payload, type=_Payload)
         event.kind, event.issued_at_ms = msgspec.json.decode(decoded.data.pop("kind")), decoded.issued_at_ms
-        event.data, event.envelope = decoded.data, Raw(wrap(payload, keyid, signature))
+        event.data, event.envelope = decoded.data, Raw(wrap(row.payload, row.keyid, row.signature))
     return event
 
 

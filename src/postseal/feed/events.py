@@ -35,6 +35,7 @@ RANGES_PER_PERMIT = 32
 MAX_PARTITIONS: Final = 64
 
 Position = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
+EncodedEnvelope = Annotated[Any, Meta(extra_json_schema={"$ref": "#/components/schemas/Envelope"})]
 KindFilter = Annotated[
     Annotated[str, Meta(pattern=r"^[!-~]+\Z", max_length=128)] | None, doc("Only events of this kind.")
 ]
@@ -58,7 +59,7 @@ class FeedItem(Result):
     issued_at_ms: int | UnsetType = UNSET
     kind: str | UnsetType = UNSET
     data: Annotated[Any, Meta(extra_json_schema={"type": "object"})] = UNSET
-    envelope: Annotated[Any, Meta(extra_json_schema={"$ref": "#/components/schemas/Envelope"})] = UNSET
+    envelope: EncodedEnvelope = UNSET
 
 
 class FeedPage(Result):
@@ -154,6 +155,27 @@ ORDER BY number
 """
 _READ_RANGES = Statement(READ_RANGES)
 _READ_EVENTS = Statement(READ_EVENTS)
+
+
+class StoredEvent(NamedTuple):
+    """A row of READ_EVENTS. An expired event has no payload, and a delivery has no identity."""
+
+    event_id: str
+    identity: bytes
+    accepted_at_ms: int
+    keyid: str
+    payload: bytes | None
+    signature: bytes
+    traceparent: str | None
+
+
+async def read_stored(
+    connection: Connection, tenant: str, places: Sequence[tuple[int | None, ...]], max_bytes: int = PAGE_BYTES
+) -> list[StoredEvent]:
+    """Return a row for each pair of stream and sequence, up to the row that brings the payloads to `max_bytes`."""
+    wanted = {"streams": [stream for stream, _ in places], "sequences": [sequence for _, sequence in places]}
+    values = wanted | {"tenant": tenant, "max_bytes": max_bytes, "now_s": ceil(clock.unix_time())}
+    return list(map(StoredEvent._make, await (await connection.execute(READ_EVENTS, values)).fetchall()))
 
 
 class _Payload(Struct, rename="camel"):

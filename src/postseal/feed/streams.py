@@ -4,23 +4,19 @@ The router has checked the caller's role and project. A device can read only its
 Functions raise AdminError (`not_found`) and Unavailable.
 """
 
-from collections.abc import Iterator
-from dataclasses import dataclass
-from datetime import datetime
 from typing import Literal, LiteralString
 
-from msgspec import UNSET, Struct, UnsetType, field
+from msgspec import UNSET, Raw, Struct, UnsetType, field
 
-from postseal.database import clock
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.feed.events import EncodedEnvelope, read_stored
 from postseal.registry import streams
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.keys import ACCEPT_UNTIL_NOW, STATE_NOW
 from postseal.registry.operation import Result, milliseconds, out_of_scope
 from postseal.registry.streams import Stream
-from postseal.rules.stream import StreamKey
-from postseal.wire.envelope import to_base64url
+from postseal.wire.envelope import to_base64url, wrap
 
 PAGE_PAYLOAD_BYTES = 256 * 1024
 """A page ends with the envelope that brings its payloads to this size."""
@@ -50,17 +46,21 @@ async def read_stream(database: Database, caller: VerifiedIdentity, project: str
     )
 
 
-@dataclass(frozen=True, slots=True)
-class EnvelopeRow:
-    """A retained envelope. `payload` and `signature` are None once they have expired."""
+class RetainedEnvelope(Result):
+    """An accepted envelope with its original payload and signature."""
 
     sequence: int
-    event_identity: bytes
-    accepted_at: datetime
-    keyid: str
-    fits: bool  # False if earlier rows have used up PAGE_PAYLOAD_BYTES
-    payload: bytes | None
-    signature: bytes | None
+    event_identity: str
+    accepted_at_ms: int
+    envelope: EncodedEnvelope
+
+
+class ExpiredEnvelope(Result):
+    """An envelope whose payload and signature have expired."""
+
+    sequence: int
+    event_identity: str
+    expired: Literal[True] = True
 
 
 class ClosedRange(Struct, frozen=True):
@@ -71,80 +71,51 @@ class ClosedRange(Struct, frozen=True):
     closed: Literal[True] = True
 
 
-@dataclass(frozen=True, slots=True)
-class Page:
+class Page(Struct, frozen=True):
     """Envelopes and closed ranges in order, up to the contiguous cursor. No sequence is skipped."""
 
-    stream: StreamKey
-    items: list[EnvelopeRow | ClosedRange]
-    contiguous: int
+    stream: Stream
+    items: list[RetainedEnvelope | ExpiredEnvelope | ClosedRange]
     next_after: int
 
 
-# The innermost LIMIT bounds the rows before their sizes are summed. An expired payload is hidden even before the sweep
-# deletes it, unless the tenant has a legal hold.
-READ_ENVELOPES: LiteralString = """
-SELECT sequence, event_identity, accepted_at, keyid, fits,
-       CASE WHEN fits THEN payload END, CASE WHEN fits THEN signature END
-FROM (
-    SELECT *, coalesce(sum(octet_length(payload)) OVER before, 0) < %(max_bytes)s AS fits
-    FROM (
-        SELECT i.sequence, i.event_identity, i.accepted_at, i.keyid, p.payload, p.signature
-        FROM identities i
-        LEFT JOIN payloads p ON p.tenant = i.tenant AND p.stream = i.stream AND p.sequence = i.sequence
-                            AND (p.expires_at IS NULL
-                                 OR least(clock_timestamp(), to_timestamp(%(now_s)s)) < p.expires_at
-                                 OR EXISTS (SELECT FROM holds h WHERE h.tenant = %(tenant)s))
-        WHERE i.tenant = %(tenant)s AND i.stream = %(stream)s
-          AND %(after)s < i.sequence AND i.sequence <= %(through)s
-        ORDER BY i.sequence LIMIT %(limit)s
-    ) AS page
-    WINDOW before AS (ORDER BY sequence ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
-) AS measured
-ORDER BY sequence
+LIST_SEQUENCES: LiteralString = """
+SELECT sequence FROM identities WHERE tenant = %s AND stream = %s AND %s < sequence AND sequence <= %s
+ORDER BY sequence LIMIT %s
 """
 
 
 async def read_page(
     database: Database, caller: VerifiedIdentity, project: str, producer: str, *, after: int, limit: int
 ) -> Page:
-    """Return up to `limit` items that follow the sequence `after`."""
+    """Return up to `limit` items that follow the sequence `after`. Below the cursor, every gap is a closed range."""
 
     async def work(connection: Connection) -> Page:
         stream = await _find(connection, caller, project, producer)
-        contiguous = stream.cursor.contiguous
-        parameters = {
-            "tenant": stream.key.tenant,
-            "stream": stream.key.stream,
-            "after": after,
-            "through": contiguous,
-            "limit": limit,
-            "max_bytes": PAGE_PAYLOAD_BYTES,
-            "now_s": clock.unix_time(),
-        }
-        rows = [EnvelopeRow(*row) for row in await (await connection.execute(READ_ENVELOPES, parameters)).fetchall()]
-        items = list(_in_order(rows, after=after, through=contiguous, limit=limit))[:limit]
-        return Page(stream.key, items, contiguous, _end(items[-1]) if items else after)
+        key, through = stream.key, stream.cursor.contiguous
+        cursor = await connection.execute(LIST_SEQUENCES, (key.tenant, key.stream, after, through, limit))
+        places = [(key.stream, sequence) for (sequence,) in await cursor.fetchall()]
+        rows = await read_stored(connection, key.tenant, places, PAGE_PAYLOAD_BYTES)
+
+        items, last = list[RetainedEnvelope | ExpiredEnvelope | ClosedRange](), after
+        for (_, sequence), row in zip(places, rows, strict=False):
+            if not row.identity:  # The event was archived between the two statements.
+                continue
+            if last + 1 < sequence:
+                items.append(ClosedRange(last + 1, sequence - 1))
+            if row.payload is None:
+                items.append(ExpiredEnvelope(sequence, row.identity.hex()))
+            else:
+                envelope = Raw(wrap(row.payload, row.keyid, row.signature))
+                items.append(RetainedEnvelope(sequence, row.identity.hex(), row.accepted_at_ms, envelope))
+            last = sequence
+        if len(rows) == len(places) < limit and last < through:
+            items.append(ClosedRange(last + 1, through))
+        if not (items := items[:limit]):
+            return Page(stream, items, after)
+        return Page(stream, items, items[-1].last if isinstance(items[-1], ClosedRange) else items[-1].sequence)
 
     return await database.transact(work, tenant=caller.tenant)
-
-
-def _in_order(rows: list[EnvelopeRow], *, after: int, through: int, limit: int) -> Iterator[EnvelopeRow | ClosedRange]:
-    """Yield the rows that fit, and a ClosedRange for each gap. Below the cursor, every gap is a closed one."""
-    expected = after + 1
-    for row in rows:
-        if not row.fits:
-            return
-        if expected < row.sequence:
-            yield ClosedRange(expected, row.sequence - 1)
-        yield row
-        expected = row.sequence + 1
-    if len(rows) < limit and expected <= through:
-        yield ClosedRange(expected, through)
-
-
-def _end(item: EnvelopeRow | ClosedRange) -> int:
-    return item.last if isinstance(item, ClosedRange) else item.sequence
 
 
 class ProducerKey(Result):

@@ -2,18 +2,18 @@
 
 import time
 from functools import partial
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final
 
-import msgspec
 from msgspec import Meta, Struct
 
-from postseal.feed.streams import ClosedRange, EnvelopeRow, ProducerKey, read_keys, read_page, read_stream, read_streams
-from postseal.http.routing import ApiRequest, Nothing, RawEnvelope, Route, Router, WaitSeconds, any_of
+from postseal.feed import streams
+from postseal.feed.streams import ClosedRange, ExpiredEnvelope, ProducerKey, RetainedEnvelope
+from postseal.http.routing import ApiRequest, Nothing, Route, Router, WaitSeconds, any_of
 from postseal.registry.authentication import Role
-from postseal.registry.operation import DEFAULT_LIMIT, Limit, milliseconds
+from postseal.registry.operation import DEFAULT_LIMIT, Limit
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
 from postseal.service.compose import Service
-from postseal.wire.envelope import MAX_INTEGER, wrap
+from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import ID
 
 
@@ -30,23 +30,6 @@ class EnvelopesQuery(Struct, frozen=True):
     after: Annotated[int, Meta(ge=0, le=MAX_INTEGER)] = 0
     limit: Limit = DEFAULT_LIMIT
     wait: WaitSeconds = 0
-
-
-class RetainedEnvelope(Struct, frozen=True, rename="camel"):
-    """An accepted envelope with its original payload and signature."""
-
-    sequence: int
-    event_identity: str
-    accepted_at_ms: int
-    envelope: RawEnvelope
-
-
-class ExpiredEnvelope(Struct, frozen=True, rename="camel"):
-    """An envelope whose payload and signature have expired."""
-
-    sequence: int
-    event_identity: str
-    expired: Literal[True] = True
 
 
 ITEM_TYPES: Final = (RetainedEnvelope, ExpiredEnvelope, ClosedRange)
@@ -75,11 +58,11 @@ class StreamEndpoints:
 
     def routes(self, router: Router) -> list[Route]:
         """Return the routes."""
-        streams, keys = "/v1/projects/{project}/streams", "/v1/projects/{project}/producers/{producer}/keys"
-        stream, envelopes = streams + "/{producer}", streams + "/{producer}/envelopes"
+        listed, keys = "/v1/projects/{project}/streams", "/v1/projects/{project}/producers/{producer}/keys"
+        stream, envelopes = listed + "/{producer}", listed + "/{producer}/envelopes"
         readers, consumers = (Role.DEVICE, Role.CONSUMER), (Role.CONSUMER,)
         return [
-            router.route("GET", streams, self.list_streams, readers, {200: StreamList}, query=StreamsQuery),
+            router.route("GET", listed, self.list_streams, readers, {200: StreamList}, query=StreamsQuery),
             router.route("GET", stream, self.get_stream, readers, {200: StreamStatus}),
             router.route("GET", envelopes, self.list_envelopes, consumers, {200: EnvelopePage}, query=EnvelopesQuery),
             router.route("GET", keys, self.list_keys, consumers, {200: ProducerKeyList}),
@@ -88,36 +71,26 @@ class StreamEndpoints:
     async def list_streams(self, request: ApiRequest[StreamsQuery, Nothing]) -> StreamList:
         """List the streams of a project. A device sees only its own stream."""
         project, query = request.project, request.query
-        streams = await read_streams(self._database, request.caller, project, after=query.after, limit=query.limit)
-        return describe_page(streams, query.limit)
+        page = await streams.read_streams(self._database, request.caller, project, after=query.after, limit=query.limit)
+        return describe_page(page, query.limit)
 
     async def get_stream(self, request: ApiRequest[Nothing, Nothing]) -> StreamStatus:
         """Get the status of a stream."""
-        stream = await read_stream(self._database, request.caller, request.project, request.path["producer"])
+        stream = await streams.read_stream(self._database, request.caller, request.project, request.path["producer"])
         return stream.status()
 
     async def list_envelopes(self, request: ApiRequest[EnvelopesQuery, Nothing]) -> EnvelopePage:
         """List the envelopes of a stream. Set `wait` to long-poll for new ones."""
         query, deadline_s = request.query, time.monotonic() + request.query.wait
-        read = partial(read_page, self._database, request.caller, request.project, request.path["producer"])
+        read = partial(streams.read_page, self._database, request.caller, request.project, request.path["producer"])
         page = await read(after=query.after, limit=query.limit)
         if query.wait and not page.items:
-            with self._waiting.register(page.stream, query.after, request.caller) as waiter:
+            with self._waiting.register(page.stream.key, query.after, request.caller) as waiter:
                 while not page.items and await request.wait_for_more(waiter, deadline_s):
                     page = await read(after=query.after, limit=query.limit)
-        return EnvelopePage([_describe_item(item) for item in page.items], page.contiguous, page.next_after)
+        return EnvelopePage(page.items, page.stream.cursor.contiguous, page.next_after)
 
     async def list_keys(self, request: ApiRequest[Nothing, Nothing]) -> ProducerKeyList:
         """List the public keys that verify a producer's envelopes."""
-        keys = await read_keys(self._database, request.caller, request.project, request.path["producer"])
+        keys = await streams.read_keys(self._database, request.caller, request.project, request.path["producer"])
         return ProducerKeyList(keys)
-
-
-def _describe_item(item: EnvelopeRow | ClosedRange) -> Struct:
-    if isinstance(item, ClosedRange):
-        return item
-    identity = item.event_identity.hex()
-    if item.payload is None or item.signature is None:
-        return ExpiredEnvelope(item.sequence, identity)
-    envelope = msgspec.Raw(wrap(item.payload, item.keyid, item.signature))
-    return RetainedEnvelope(item.sequence, identity, milliseconds(item.accepted_at), envelope)
