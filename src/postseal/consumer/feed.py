@@ -49,10 +49,6 @@ class _Claim(Struct):
     position: int
 
 
-class _Acknowledged(Struct):
-    position: int
-
-
 def _warn_of_missing(item: Missing) -> None:
     log.warning("postseal: the feed has no data for %r. Pass on_missing to handle this.", item)
 
@@ -256,7 +252,7 @@ class _Reader:
     def _save_cursor(self, transport: Transport, *, retries: bool = True) -> None:
         cursor = self._handled
         ack = {"position": cursor.position, "check": cursor.check, "partition": self._partition, "reader": self._reader}
-        transport.call("POST", f"{self._subscription_path}/ack", _Acknowledged, document=ack, retries=retries)
+        transport.call("POST", f"{self._subscription_path}/ack", Struct, document=ack, retries=retries)
         self._saved_position, self._next_ack_s = cursor.position, time.monotonic() + ACK_INTERVAL_S
 
     def _close(self) -> None:
