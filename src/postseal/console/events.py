@@ -1,6 +1,6 @@
 """The Events pages: the feed or one device's stream, newest first. Their queries run as the ingest role."""
 
-from typing import Any, Final, LiteralString, NamedTuple
+from typing import Any, Final, LiteralString
 
 import msgspec
 from msgspec import Raw, Struct
@@ -43,11 +43,8 @@ class Event(Struct):
     envelope: Any = None
 
 
-class EventPage(NamedTuple):
-    """Events, newest first. With a filter on the kind, a short or empty page can still have a `next`."""
-
-    rows: list[Event]
-    next: int | None
+EventPage = tuple[list[Event], int | None]
+"""Events, newest first, and the next page's cursor. With a filter on the kind, even an empty page can have one."""
 
 
 # Both statements return the cursor, device, stream, sequence and time of the events before a cursor.
@@ -81,7 +78,7 @@ ORDER BY sequence DESC LIMIT %(limit)s
 async def search(visit: Visit, query: EventQuery, limit: int) -> EventPage:
     """Return a page of events, redacted for the session."""
     rows, cursor = await _read(visit, query, limit)
-    return EventPage(visit.redact(rows), cursor)
+    return visit.redact(rows), cursor
 
 
 async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
@@ -114,8 +111,8 @@ async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
         events = list(map(_decode, places, stored))
         matches = [event for event in events if query.kind in (None, event.kind)][:limit]
         if len(matches) == limit:
-            return EventPage(matches, matches[-1].cursor)
-        return EventPage(matches, None if len(events) == len(places) < max_scanned else events[-1].cursor)
+            return matches, matches[-1].cursor
+        return matches, None if len(events) == len(places) < max_scanned else events[-1].cursor
 
     return await visit.read_payloads(read_events)
 
@@ -154,12 +151,8 @@ class _Key(Struct):
     state: str
 
 
-class _Archived(Struct):
-    archived: int
-
-
 FIND_ARCHIVED: LiteralString = """
-SELECT archived FROM streams
+SELECT FROM streams
 WHERE tenant = %(tenant)s AND project = %(project)s AND producer = %(device)s AND archived >= %(sequence)s
 """
 
@@ -168,7 +161,7 @@ async def event_page(visit: Visit, name: EventName) -> Page:
     """Show an event, and verify its stored bytes with the device's key."""
     rows, _ = await _read(visit, EventQuery(name.device, before=name.sequence + 1), 1)
     if not rows or rows[0].sequence != name.sequence:
-        is_archived = await visit.fetch(_Archived, FIND_ARCHIVED, name)
+        is_archived = await visit.fetch(Struct, FIND_ARCHIVED, name)
         state = "is in the archived part of its stream" if is_archived else "has not arrived"
         raise Refused(Reason.NOT_FOUND, f"sequence {name.sequence} of device {name.device} {state}")
     [event] = rows

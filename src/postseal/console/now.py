@@ -70,32 +70,21 @@ GROUP BY 1, 2
 """
 
 
-class History:
-    """The counts of a project in a period, by outcome."""
+async def _read_bars(visit: Visit, projects: list[str], period: Period) -> dict[int, Counter[str]]:
+    """Return the counts by outcome for each bar's start in milliseconds. The caller has authorised `projects`."""
+    first = int(time.time() // period.bar_s) - period.bars + 1
+    bars = [Counter[str]() for _ in range(period.bars)]
+    values = {"projects": projects, "start_s": first * period.bar_s, **period._asdict()}
+    for row in await visit.fetch(_Count, READ_COUNTERS, **values):
+        bars[min(row.bar - first, period.bars - 1)][row.outcome] += row.count  # The database's clock may be ahead.
+    return {(first + index) * period.bar_s * 1000: bar for index, bar in enumerate(bars)}
 
-    def __init__(self, bars: dict[int, Counter[str]]) -> None:
-        self._bars = bars
-        self.totals = sum(bars.values(), Counter[str]())
 
-    @classmethod
-    async def read(cls, visit: Visit, projects: list[str], period: Period) -> "History":
-        """Read the counters. The caller has authorised `projects`."""
-        first = int(time.time() // period.bar_s) - period.bars + 1
-        bars = [Counter[str]() for _ in range(period.bars)]
-        for row in await visit.fetch(
-            _Count, READ_COUNTERS, projects=projects, start_s=first * period.bar_s, **period._asdict()
-        ):
-            bars[min(row.bar - first, period.bars - 1)][row.outcome] += row.count  # The database's clock may be ahead.
-        return cls({(first + index) * period.bar_s * 1000: bar for index, bar in enumerate(bars)})
-
-    def chart(self, *series: Series) -> Chart:
-        """Stack the series, the first at the bottom."""
-
-        def add_up(counts: Counter[str]) -> list[int]:
-            return [sum(count for outcome, count in counts.items() if outcome in each.outcomes) for each in series]
-
-        bars = [(at_ms, add_up(counts)) for at_ms, counts in self._bars.items()]
-        return Chart(series, bars, add_up(self.totals), axis_top(max(sum(counts) for _, counts in bars)))
+def _build_chart(history: dict[int, Counter[str]], series: Sequence[Series]) -> Chart:
+    """Stack the series, the first at the bottom."""
+    bars = {at_ms: [sum(bar[name] for name in each.outcomes) for each in series] for at_ms, bar in history.items()}
+    totals = [sum(column) for column in zip(*bars.values(), strict=True)]
+    return Chart(series, list(bars.items()), totals, axis_top(max(map(sum, bars.values()))))
 
 
 def axis_top(highest: int) -> int:
@@ -151,7 +140,8 @@ async def page(visit: Visit, query: NowQuery) -> Page:
     """Show whether the project is healthy."""
     # Only operators of all projects see the alerts and refusals that have no project.
     projects = [visit.project, ""] if visit.grant.has_all_projects else [visit.project]
-    history = await History.read(visit, projects, PERIODS[query.period])
+    history = await _read_bars(visit, projects, PERIODS[query.period])
+    totals = sum(history.values(), Counter[str]())
     webhooks = await visit.run(list_webhooks, list_webhooks.request_type(visit.project))
     [overdue] = await visit.fetch(
         _Overdue, WEBHOOKS_OVERDUE.format(scope="WHERE (tenant, project) = (%(tenant)s, %(project)s)")
@@ -160,9 +150,9 @@ async def page(visit: Visit, query: NowQuery) -> Page:
         "now.html",
         query=query,
         periods=PERIODS,
-        events=history.chart(*EVENTS),
-        attempts=history.chart(*ATTEMPTS),
-        refusals=[each for each in history.totals.most_common() if each[0] in EVENTS[-1].outcomes],
+        events=_build_chart(history, EVENTS),
+        attempts=_build_chart(history, ATTEMPTS),
+        refusals=[each for each in totals.most_common() if each[0] in EVENTS[-1].outcomes],
         alerts=await visit.fetch(Alert, FIRING, kinds=ALERT_KINDS, projects=projects),
         webhooks=[each for each in webhooks.items if each.failing_since_ms or each.failures],
         failing=await destinations.search(visit, destinations.DestinationQuery("failing")),
