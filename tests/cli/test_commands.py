@@ -334,6 +334,19 @@ def test_migrate_advances_the_ids_that_logical_replication_left_behind(on_databa
     assert "up to date" in on_database("migrate", "--advance-ids").text
 
 
+def test_migrate_restores_the_cell_number_that_logical_replication_lost(on_database: Cli, access: Access) -> None:
+    on_database("migrate", "--cell", 3)
+    on_database("tenant", "create", "umbra")
+    earlier = enrol(access, "earlier")
+    with as_owner(access) as owner:
+        owner.execute("SELECT setval(seqrelid, 1, false) FROM pg_sequence")
+    assert "--cell" in on_database("migrate", "--advance-ids").err
+    assert "--advance-ids" in on_database("migrate", "--cell", 3).err
+    assert on_database("migrate", "--advance-ids", "--cell", 3).code == 0
+    assert earlier.stream < enrol(access, "later").stream < 4 << 40
+    assert on_database("verify").code == 0
+
+
 @pytest.mark.parametrize("table", ["credentials", "intents"])
 def test_migrate_keeps_row_level_security_with_a_foreign_policy(on_database: Cli, access: Access, table: str) -> None:
     """Regression: the role that the policy restricted could then read every row."""

@@ -329,7 +329,9 @@ def migrate(
             migrations = access.migrate(new_passwords=new_passwords)
         with connect_at_startup(access.owner) as connection:
             grants = 0 if plan and migrations else restore_grants(connection, access.prefix, is_dry_run=plan)
-        advanced = run_until_signal(advance_sequences(access)) if advance_ids and not plan else []
+        advanced = run_until_signal(advance_sequences(access, cell)) if advance_ids and not plan else []
+        if advanced and cell is None:
+            say("Logical replication also resets a cell's number to 0. If this cell had another, repeat with --cell.")
         if not plan:
             if cell is not None:
                 run_until_signal(number_cell(access, cell))

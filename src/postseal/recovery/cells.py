@@ -185,10 +185,17 @@ async def number_cell(access: Access, number: int) -> None:
             return
         await cell.query("LOCK TABLE tenants IN SHARE MODE")
         if await cell.query("SELECT 1 FROM tenants LIMIT 1"):
-            raise conflict(f"This database is cell {cell.number} and has tenants. Number a cell before it is used.")
-        await cell.query(sql.SQL("ALTER SEQUENCE stream_ids RESTART {}").format((number << CELL_BITS) + 1))
-        # A backup leaves out a sequence that was never used.
-        await cell.query("SELECT nextval('stream_ids')")
+            raise conflict(
+                f"This database is cell {cell.number} and has tenants. Number a cell before it is used. "
+                "Only if this database is a copy that has lost its number, add --advance-ids."
+            )
+        await _restart_stream_ids(cell, number)
+
+
+async def _restart_stream_ids(cell: Cell, number: int) -> None:
+    await cell.query(sql.SQL("ALTER SEQUENCE stream_ids RESTART {}").format((number << CELL_BITS) + 1))
+    # A backup leaves out a sequence that was never used.
+    await cell.query("SELECT nextval('stream_ids')")
 
 
 # The sequence jumps to 64 ids for each second since 2026, so two restores of one backup also give out different ids.
@@ -204,14 +211,21 @@ async def skip_stream_ids(connection: Connection) -> None:
     await connection.execute(SKIP_STREAM_IDS, {"bits": CELL_BITS})
 
 
-async def advance_sequences(access: Access) -> list[str]:
-    """Advance the sequences that are behind their tables, as after logical replication. Returns their names."""
+async def advance_sequences(access: Access, number: int | None = None) -> list[str]:
+    """Advance the sequences that are behind their tables, as after logical replication. Returns their names.
+
+    Such a copy has also lost its cell's `number`. The rows cannot supply it, because tenants keep their ids in a move.
+    """
     async with open_cell(access, "") as cell, cell.transaction():
+        names: set[str] = set()
+        if number is not None and number != cell.number:
+            await _restart_stream_ids(cell, number)
+            names.add("stream_ids")
         [[advance]] = await (await cell.connection.execute(ADVANCE_SEQUENCES)).fetchall()
-        names = sorted({name async for name, _ in await cell.connection.execute(advance)})
+        names |= {name async for name, _ in await cell.connection.execute(advance)}
         if names:
             await skip_stream_ids(cell.connection)  # The ids of tenants that have left are in no table.
-    return names
+    return sorted(names)
 
 
 def conflict(message: str) -> AdminError:
