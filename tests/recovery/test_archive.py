@@ -187,6 +187,39 @@ async def test_a_tenants_unusable_folder_does_not_end_the_run(history: History) 
     assert not await history.violations()
 
 
+async def test_a_tenants_refused_folder_does_not_end_the_run(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The folder of a moved tenant is often a copy that belongs to root."""
+    mkdir = Path.mkdir
+
+    def refuse(path: Path, **options: Any) -> None:
+        if path.parent.name == "acme":
+            raise PermissionError(13, "Permission denied")
+        mkdir(path, **options)
+
+    history.device = enrol(history.access, tenant="umbra")
+    await history.send([history.device.envelope(n) for n in (1, 2)])
+    history.execute(AGE + SWEEP)
+    monkeypatch.setattr(Path, "mkdir", refuse)
+    with pytest.raises(StorageError, match=r"acme \(.*Permission denied"):
+        await history.archive()
+    assert stored(history.access, history.device).sequences.keys() == {2}
+
+
+async def test_an_unreadable_part_does_not_hide_other_violations(
+    history: History, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_path: Path) -> None:
+        raise OSError(5, "Input/output error")
+
+    history.execute(SWEEP)
+    await history.archive()
+    history.execute("DELETE FROM identities")
+    monkeypatch.setattr("postseal.recovery.backup.hash_file", fail)
+    violations = await history.violations()
+    assert "accepted_lost" in violations
+    assert "cannot be read: Input/output error" in violations
+
+
 async def test_an_applications_advisory_lock_does_not_block_a_tenants_maintenance(
     access: Access, application_login: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

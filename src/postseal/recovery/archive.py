@@ -236,8 +236,8 @@ async def archive(
             totals.skipped.append(tenant)
         except (TenantLocked, LockNotAvailable, DeadlockDetected):
             totals.locked.append(tenant)
-        except OSError as error:  # Each tenant has its own folder.
-            failures.append(f"{tenant} ({error.strerror or error})")
+        except (OSError, ArchiveError) as error:  # Each tenant has its own folder.
+            failures.append(f"{tenant} ({getattr(error, 'strerror', None) or error})")
     if failures:
         problem = f"Cannot write the archive files of these tenants: {', '.join(failures)}."
         raise StorageError(f"{problem} Check the free space and their folders, then repeat the command.")
@@ -433,6 +433,9 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
                     await _verify_part(connection, folder, sha256)
             except ArchiveError as error:
                 report.add(Violation(Invariant.ARCHIVE_BROKEN, tenant, detail=str(error)))
+            except OSError as error:
+                detail = f"The part {part} cannot be read: {error.strerror or error}."
+                report.add(Violation(Invariant.ARCHIVE_BROKEN, tenant, detail=detail))
         # Another cell may use the same storage for its tenants.
         active = "SELECT tenant FROM postseal.tenants EXCEPT SELECT tenant FROM postseal.fences ORDER BY 1"
         for (tenant,) in await (await connection.execute(active)).fetchall():
