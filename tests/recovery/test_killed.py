@@ -87,11 +87,12 @@ SET LOCAL ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_locks WHERE pg_bac
 
 
 @pytest.mark.parametrize(("cause", "code"), [("signal", 130), ("lost connection", 1)])
-def test_interrupted_move_says_that_the_tenant_may_be_paused(access: Access, cause: str, code: int):
+@pytest.mark.parametrize("words", ["move acme --abort --force", "delete acme --yes --reason ended"])
+def test_interrupted_command_says_that_the_tenant_may_be_paused(access: Access, words: str, cause: str, code: int):
     enrol(access)
     with as_owner(access) as owner:
         owner.execute("BEGIN; LOCK TABLE fences")
-        with started(access, "tenant", "move", "acme", "--abort", "--force") as process:
+        with started(access, "tenant", *words.split()) as process:
             until(lambda: waits_for_lock(access))
             if cause == "signal":
                 process.send_signal(signal.SIGINT)

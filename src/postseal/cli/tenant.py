@@ -2,10 +2,11 @@
 
 # ruff: noqa: PLC0415 - the other `tenant` commands start faster without these imports
 
-from collections.abc import Coroutine
+from collections.abc import Generator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import psycopg
 from typer import BadParameter, Option, Typer
@@ -21,6 +22,10 @@ from postseal.settings import Settings, load_settings
 MOVE_INTERRUPTED = (
     "The move was interrupted, and the outcome of its last step is unknown. The tenant may be paused. "
     "Repeat the command, or abort the move with --abort."
+)
+DELETION_INTERRUPTED = (
+    "The deletion was interrupted, and its outcome is unknown. The tenant may be paused. Repeat the command, "
+    "or keep the tenant with `postseal tenant move TENANT --abort --force`."
 )
 FORCE_HELP = "Treat this cell's rows as current, although another cell may have the tenant."
 DISCARD_HELP = "Delete this cell's rows, although the target has since moved or deleted the tenant."
@@ -96,22 +101,25 @@ def move_tenant(
             f"A move from or to an embedded database cannot use {names}. Unset each variable, "
             "and put the values that the external database needs into its database_url."
         )
-    with explaining_interruption(lambda: say(MOVE_INTERRUPTED)), session.access(as_owner=True) as here:
+    with _reporting_pause(MOVE_INTERRUPTED), session.access(as_owner=True) as here:
         if settings is None:
-            cell = _run_move(resume_here(here))
+            cell = run_until_signal(resume_here(here))
         else:
             with Session(settings, session.as_json).access(as_owner=True) as there:
-                cell = _run_move(run(here, there, settings))
+                cell = run_until_signal(run(here, there, settings))
     session.print({"tenant": tenant, "cell": cell})
 
 
-def _run_move(work: Coroutine[Any, Any, int | None]) -> int | None:
+@contextmanager
+def _reporting_pause(message: str) -> Generator[None]:
+    """Print the message if a signal or a database error ends the block."""
     from postseal.recovery.watchdog import ServerSilent
 
     try:
-        return run_until_signal(work)
+        with explaining_interruption(lambda: say(message)):
+            yield
     except (Unavailable, ServerSilent, psycopg.Error):
-        say(MOVE_INTERRUPTED)
+        say(message)
         raise
 
 
@@ -137,7 +145,7 @@ def delete_tenant(
         raise BadParameter("Give --reason as one line of text.")
     if not yes:
         confirm(f"Delete all data of tenant {tenant}, including unread events? This cannot be undone.")
-    with session.access(as_owner=True) as access:
+    with _reporting_pause(DELETION_INTERRUPTED), session.access(as_owner=True) as access:
         logins = run_until_signal(run(access))
     if logins:
         say(f"Drop these database logins, unless another tenant uses them: {', '.join(logins)}.")
