@@ -17,7 +17,7 @@ from postseal.database import access as module
 from postseal.database.access import Access, Reaper, open_access
 from postseal.database.embedded import Disk, Home
 from postseal.database.pool import Part, connect
-from postseal.recovery import backup, verify
+from postseal.recovery.cells import allow_long_work
 from postseal.settings import Settings
 from until import until
 
@@ -133,10 +133,9 @@ def test_a_role_that_cannot_be_checked_is_reported_once(access: Access, monkeypa
 
 def test_the_server_ends_idle_snapshots_by_itself(access: Access):
     """A frozen backup, restore, verify or recover has the same idle timeout as the service."""
-    for bounds, parameters in ((backup.COPY_SETTINGS, ["0"]), (verify.SCAN_SETTINGS, None)):
-        with psycopg.connect(access.owner) as connection:
-            connection.execute(bounds, parameters)
-            assert connection.execute("SHOW idle_in_transaction_session_timeout").fetchone() == ("10s",)
+    with psycopg.connect(access.owner) as connection:
+        connection.execute(allow_long_work(0))
+        assert connection.execute("SHOW idle_in_transaction_session_timeout").fetchone() == ("10s",)
 
 
 @pytest.mark.parametrize(

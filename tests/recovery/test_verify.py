@@ -500,3 +500,16 @@ def test_large_database_is_verified_in_bounded_memory(access: Access):
     assert report.violations == []
     assert (report.rows["identities"], report.signatures) == (LARGE + RETAINED, RETAINED)
     assert getrusage(RUSAGE_SELF).ru_maxrss - before_kib < GROWTH_KIB
+
+
+def test_the_timeouts_of_a_login_do_not_end_a_scan(access: Access):
+    """`verify` kept the login's `transaction_timeout`, so it could never finish on a large database."""
+    limits = "FROM pg_settings WHERE name IN ('statement_timeout', 'transaction_timeout')"
+
+    async def flow() -> list[tuple[str]]:
+        async with await connect(access.owner, prepare=False) as connection:
+            await connection.execute(f"SELECT set_config(name, '1h', false) {limits}")
+            await open_snapshot(connection)
+            return await (await connection.execute(f"SELECT DISTINCT setting {limits}")).fetchall()
+
+    assert asyncio.run(flow()) == [("0",)]

@@ -42,9 +42,9 @@ from postseal.delivery.failover import begin_timeline
 from postseal.errors import ArchiveError
 from postseal.private_files import sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
-from postseal.recovery.cells import skip_stream_ids
+from postseal.recovery.cells import allow_long_work, skip_stream_ids
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
-from postseal.recovery.verify import SCAN_SETTINGS, Report, accept_read_only, run_checks
+from postseal.recovery.verify import Report, accept_read_only, run_checks
 from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
 from postseal.registry.operation import record_event
 
@@ -221,13 +221,6 @@ def _dump_table(connection: psycopg.Connection, table: str, folder: Path, files:
 
 
 IS_MEMBER: LiteralString = "SELECT 1 FROM pg_roles WHERE rolname = %s AND pg_has_role(oid, 'MEMBER')"
-# With row_security off, a login that cannot see every row gets an error instead of a partial result.
-COPY_SETTINGS: LiteralString = f"""
-SELECT set_config(name, CASE name WHEN 'lock_timeout' THEN %s WHEN 'row_security' THEN 'off'
-    WHEN 'idle_in_transaction_session_timeout' THEN '{IDLE_IN_TRANSACTION_TIMEOUT}' ELSE '0' END, true)
-FROM pg_settings WHERE name IN
-    ('lock_timeout', 'row_security', 'statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')
-"""  # noqa: S608 - a constant
 
 
 @contextmanager
@@ -248,7 +241,7 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
                 if is_member:
                     connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(owner)))
                 _lock_tables(connection, [name for (name,) in tables])
-                connection.execute(COPY_SETTINGS, [str(LOCK_WAIT_MS)])  # The first SELECT takes the snapshot.
+                connection.execute(allow_long_work(LOCK_WAIT_MS))  # The first SELECT takes the snapshot.
                 if connection.execute(TABLES).fetchall() != tables:
                     continue  # A migration added a table, which is not locked.
                 pending(connection)
@@ -406,8 +399,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
     async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
         with CommitWitness(connection) as witness:
             await connection.execute("BEGIN")
-            await connection.execute(SCAN_SETTINGS)
-            await connection.execute(COPY_SETTINGS, [str(LOCK_WAIT_MS)])
+            await connection.execute(allow_long_work(LOCK_WAIT_MS))
             await connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
             skipped = await _replace_tables(connection, archive, manifest)
             report = await run_checks(connection)

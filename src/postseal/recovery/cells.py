@@ -32,14 +32,21 @@ STANDBY_WAIT_S = 60.0
 STANDBY_POLL_S = 0.1
 
 # The work may take long, but the session and its locks must end soon after the client freezes or is killed.
-SESSION_SETTINGS: LiteralString = """
-SELECT set_config(name, value, false) FROM pg_settings JOIN (VALUES
-    ('search_path', 'postseal'), ('row_security', 'off'), ('jit', 'off'), ('work_mem', '64MB'),
-    ('lock_timeout', %(lock)s), ('statement_timeout', '0'), ('transaction_timeout', '0'),
-    ('idle_in_transaction_session_timeout', %(idle)s), ('idle_session_timeout', %(idle)s),
-    ('client_connection_check_interval', '1s')
+# With row_security off, a login that cannot see every row gets an error instead of a partial result.
+# The join leaves out the settings that an older PostgreSQL lacks.
+LONG_WORK: LiteralString = """
+SELECT set_config(name, value, {is_local}) FROM pg_settings JOIN (VALUES
+    ('search_path', 'postseal'), ('row_security', 'off'),
+    ('jit', 'off'), ('work_mem', '64MB'), ('cursor_tuple_fraction', '1'),
+    ('lock_timeout', {lock}), ('statement_timeout', '0'), ('transaction_timeout', '0'),
+    ('idle_in_transaction_session_timeout', {idle}), ('idle_session_timeout', {idle})
 ) AS wanted (name, value) USING (name)
 """
+
+
+def allow_long_work(lock_wait_ms: int, *, is_local: bool = True) -> sql.Composed:
+    """Return the statement that prepares a transaction, or else the session, for work on whole tables."""
+    return sql.SQL(LONG_WORK).format(is_local=is_local, lock=str(lock_wait_ms), idle=IDLE_IN_TRANSACTION_TIMEOUT)
 
 
 class TenantLocked(AdminError):
@@ -85,7 +92,7 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
     async with watched(await connect(access.owner, prepare=False), access.owner) as connection:
         if await (await connection.execute("SELECT pg_backend_pid()")).fetchone() != (connection.info.backend_pid,):
             raise conflict("A connection pooler cannot hold this command's lock. Connect to PostgreSQL directly.")
-        await connection.execute(SESSION_SETTINGS, {"lock": str(LOCK_WAIT_MS), "idle": IDLE_IN_TRANSACTION_TIMEOUT})
+        await connection.execute(allow_long_work(LOCK_WAIT_MS, is_local=False))
         await _lock_tenant(connection, tenant, f"{access.prefix}_owner")
         await connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
         [[last_id]] = await (await connection.execute("SELECT last_value FROM stream_ids")).fetchall()

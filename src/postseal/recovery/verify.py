@@ -17,10 +17,11 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from postseal.database.migrate import compare_grants, migrations
 from postseal.database.pool import connect
 from postseal.database.session import first_line
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
+from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import PRODUCER
 from postseal.delivery.failover import last_rollback
 from postseal.errors import StartupError
+from postseal.recovery.cells import allow_long_work
 from postseal.recovery.invariants import CATALOGUE_CHECKS, CHECKS, Invariant
 from postseal.recovery.watchdog import watched
 from postseal.wire import ed25519
@@ -30,15 +31,7 @@ MAX_REPORTED = 20  # violations per invariant; the rest are only counted
 SAMPLE_ONE_IN = 100
 BATCH_ROWS = 1_000
 COUNTED = ("streams", "identities", "payloads", "destinations", "deliveries", "queue", "settlements", "audit_events")
-
-# With row_security off, a login that cannot see every row gets an error instead of a partial result.
-SCAN_SETTINGS: LiteralString = f"""
-SELECT set_config('search_path', 'postseal', true), set_config('row_security', 'off', true),
-       set_config('lock_timeout', '5s', true), set_config('statement_timeout', '0', true),
-       set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
-       set_config('work_mem', '64MB', true), set_config('cursor_tuple_fraction', '1', true),
-       set_config('jit', 'off', true)
-"""
+SCAN_SETTINGS = allow_long_work(lock_wait_ms=5_000)
 
 Signatures: TypeAlias = Literal["all", "sample", "none"]
 Progress: TypeAlias = Callable[[str, int, int], None]
@@ -128,7 +121,7 @@ async def verify(conninfo: str, *, signatures: Signatures = "all", progress: Pro
 async def run_checks(
     connection: Connection, signatures: Signatures = "all", progress: Progress = no_progress
 ) -> Report:
-    """Run all checks in the caller's transaction, which must have applied SCAN_SETTINGS."""
+    """Run all checks in the caller's transaction, which must have the settings of `allow_long_work`."""
     report = Report(await _scalar(connection, "SELECT now()"), schema_version=0)
     if await _scalar(connection, "SELECT to_regclass('postseal.schema_migrations') IS NOT NULL"):
         report.schema_version = await _scalar(connection, "SELECT coalesce(max(version), 0) FROM schema_migrations")
