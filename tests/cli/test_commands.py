@@ -340,7 +340,7 @@ def test_migrate_restores_the_cell_number_that_logical_replication_lost(on_datab
     earlier = enrol(access, "earlier")
     with as_owner(access) as owner:
         owner.execute("SELECT setval(seqrelid, 1, false) FROM pg_sequence")
-    assert "--cell" in on_database("migrate", "--advance-ids").err
+    assert "--cell" in on_database("migrate", "--advance-ids").text
     assert "--advance-ids" in on_database("migrate", "--cell", 3).err
     assert on_database("migrate", "--advance-ids", "--cell", 3).code == 0
     assert earlier.stream < enrol(access, "later").stream < 4 << 40

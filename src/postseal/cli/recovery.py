@@ -43,6 +43,7 @@ WENT_BACK = (
     "Destinations skip the sequences that receivers may have seen. Enqueue lost deliveries again.\n"
     "This message is also expected after a major upgrade of PostgreSQL, which loses nothing."
 )
+UP_TO_DATE = "the database is up to date"
 RESTORE_INTERRUPTED = (
     "The restore was interrupted, and its outcome is unknown. Repeat the command. "
     "If the database was unused before and is now not empty, this restore has committed."
@@ -317,50 +318,56 @@ def migrate(
     from postseal.delivery.destination_secrets import deployment_key_file
     from postseal.recovery.cells import advance_sequences, number_cell
 
+    if plan:
+        _print_plan(session)
+        return
     key_file = deployment_key_file(session.settings)
-    with session.access(creates=not plan, as_owner=True) as access:
-        if plan:
-            with connect_at_startup(access.owner) as connection:
-                migrations = pending(connection)
-        else:
-            make_data_folder(home_of(session.settings))
-            for file in (access.passfile, key_file):
-                file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            migrations = access.migrate(new_passwords=new_passwords)
+    with session.access(creates=True, as_owner=True) as access:
+        make_data_folder(home_of(session.settings))
+        for file in (access.passfile, key_file):
+            file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        applied = [migration.name for migration in access.migrate(new_passwords=new_passwords)]
         with connect_at_startup(access.owner) as connection:
-            grants = 0 if plan and migrations else restore_grants(connection, access.prefix, is_dry_run=plan)
-        advanced = run_until_signal(advance_sequences(access, cell)) if advance_ids and not plan else []
-        if advanced and cell is None:
-            say("Logical replication also resets a cell's number to 0. If this cell had another, repeat with --cell.")
-        if not plan:
-            if cell is not None:
-                run_until_signal(number_cell(access, cell))
-            # This is last, so that no other failure can leave a replaced key without its audit event.
-            _prepare_key(key_file, access, is_new=new_deployment_key)
-    if new_deployment_key and not plan:
+            grants = restore_grants(connection, access.prefix)
+        advanced = run_until_signal(advance_sequences(access, cell)) if advance_ids else []
+        if cell is not None:
+            run_until_signal(number_cell(access, cell))
+        # This is last, so that no other failure can leave a replaced key without its audit event.
+        _prepare_key(key_file, access, is_new=new_deployment_key)
+    if new_deployment_key:
         audit = partial(record_event, tenant=None, account=session.account, action="deployment-key.replace", detail={})
         session.run(Part.ADMIN, lambda database: database.transact(audit, tenant=None))
-    names = [migration.name for migration in migrations]
     if session.as_json:
-        indexes = [index for migration in migrations for index in migration.indexes]
-        document = {"pending": names, "indexes": indexes} if plan else {"applied": names}
-        print_json(document | ({"grants": grants} if grants else {}) | ({"advanced": advanced} if advanced else {}))
+        repairs = {"grants": grants, "advanced": advanced}
+        print_json({"applied": applied} | {name: value for name, value in repairs.items() if value})
         return
-    for migration in migrations:
-        builds = f": builds {', '.join(migration.indexes)}, which may take long" if migration.indexes else ""
-        echo(f"would apply {migration.name}{builds}" if plan else f"applied {migration.name}")
-    for name in advanced:
-        echo(f"advanced {name}")
+    lines = [f"applied {name}" for name in applied] + [f"advanced {name}" for name in advanced]
     if grants:
-        echo(f"{'would restore' if plan else 'restored'} {grants} missing grants")
-    elif not (migrations or advanced):
-        echo("the database is up to date")
-    if new_deployment_key and not plan:
+        lines.append(f"restored {grants} missing grants")
+    echo("\n".join(lines) or UP_TO_DATE)
+    if advanced and cell is None:
+        echo("Logical replication also resets a cell's number to 0. If this cell had another, repeat with --cell.")
+    if new_deployment_key:
         echo(
             f"The deployment key is now {key_file}. Copy it to the other machines, "
             "then run `postseal destination rotate-secret` for each push destination "
             "and `postseal webhook rotate-secret` for each webhook."
         )
+
+
+def _print_plan(session: Session) -> None:
+    with session.access(as_owner=True) as access, connect_at_startup(access.owner) as connection:
+        migrations = pending(connection)
+        grants = 0 if migrations else restore_grants(connection, access.prefix, is_dry_run=True)
+    if session.as_json:
+        names, indexes = [each.name for each in migrations], [index for each in migrations for index in each.indexes]
+        print_json({"pending": names, "indexes": indexes} | ({"grants": grants} if grants else {}))
+    elif migrations:
+        for migration in migrations:
+            builds = f": builds {', '.join(migration.indexes)}, which may take long" if migration.indexes else ""
+            echo(f"would apply {migration.name}{builds}")
+    else:
+        echo(f"would restore {grants} missing grants" if grants else UP_TO_DATE)
 
 
 def _prepare_key(file: Path, access: Access, *, is_new: bool) -> None:
