@@ -13,17 +13,17 @@ from typing import NamedTuple
 from postseal.rules.delivery import FIRST_PAUSE_S, MAX_RETRY_AFTER_S, UNREACHABLE, AttemptResult, Code
 
 INITIAL_CONCURRENCY = 4  # a new worker does not know how many requests the receiver can take
+SHORT_PAUSE_S = 1.9  # a first pause stays below this, even if late responses extend it
 LONG_PAUSE_S = 5.0  # a pause above this counts as long: it loses more throughput than a rate that is too low
 LONGEST_PAUSE_S = 30.0  # unless `Retry-After` asks for more
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
 ISOLATED_REFUSAL_S = 2.0  # a refusal is isolated after this long without one; shorter than a delivery's first backoff
-BREAKER_OPEN = (range(32, 39), range(300, 315))
-"""The circuit breaker is open while the number of failures since the last success is in one of these ranges.
+BREAKER_OPEN = {first + step: step for first, steps in ((32, 7), (300, 15)) for step in range(steps)}
+"""The numbers of consecutive failures at which the circuit breaker is open, each with the step of its growing pause.
 
-Each failure in a range causes a pause, which doubles from 1 to 30 seconds. The pauses add up to 91 seconds in the first
-range and to 331 in the second. They outlast the rate limit windows of one minute and of five minutes.
+The two series of pauses take 91 and 331 seconds. They outlast the rate limit windows of one and of five minutes.
 """
 BREAKER_CYCLE = 1_000  # the number of failures returns to zero here, so that the breaker opens again
 
@@ -38,13 +38,14 @@ class Pause(NamedTuple):
 class Flow:
     """The pauses and the concurrency of one destination in one worker.
 
-    * Concurrency starts low, and each finished request raises it by one, as in TCP's slow start (RFC 5681, 3.1).
-    * A refusal (429, 503, or another status with `Retry-After`) pauses the destination and lowers its rate.
-    * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
-    * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
-    * A long run of other failures opens a circuit breaker, which pauses and probes in the same way. The cause may be a
-      rate limit that also counts refused requests. If the pauses do not help, the payloads may be at fault. Requests
-      then resume, to reach the other deliveries.
+    1. Concurrency starts low. Each success raises it by one, as in TCP's slow start (RFC 5681, 3.1).
+    2. A request that began before the latest pause starts no other pause. Its `Retry-After` can extend that pause.
+    3. A long run of error responses opens the circuit breaker: growing pauses, each followed by one probe request.
+       The cause may be a rate limit that counts refused requests. It may also be the payloads, so the pauses end.
+    4. A refusal (429, 503, or another status with `Retry-After`) pauses the destination and lowers its rate.
+       Rare refusals without `Retry-After` are ignored, because they may be random or concern a single delivery.
+    5. Another failure that reached the receiver raises the concurrency, as a success does.
+    6. An unreachable receiver or a failure on our side causes growing pauses and probes, unless a request succeeded.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
@@ -58,14 +59,14 @@ class Flow:
         self._concurrency = concurrency
         self._limit = min(INITIAL_CONCURRENCY, concurrency)
         self._pauses = self._failures = 0  # since the last success
-        self._paused_s = self._slowed_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
+        self._paused_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
         self._limited_s = -inf  # the time of the first success after the latest pause for a refusal
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
 
     @property
     def is_probing(self) -> bool:
         """Whether the circuit breaker is open."""
-        return any(self._failures in counts for counts in BREAKER_OPEN)
+        return self._failures in BREAKER_OPEN
 
     def is_rate_limit(self, attempted: AttemptResult, now_s: float) -> bool:
         """Return whether a recorded result is a 503 from a receiver that recently accepted a request after a pause.
@@ -91,27 +92,30 @@ class Flow:
         return self._pacer.schedule(now_s)
 
     def record(self, attempted: AttemptResult, *, began_s: float, now_s: float) -> Pause | None:
-        """Record the result of a request. Returns the pause that the receiver requested, if any."""
+        """Apply the rules to the result of a request. Returns the pause that the receiver requested, if any."""
         if attempted.delivered:
             self._on_success(began_s, now_s)
             return None
-        self.shared.on_failure(attempted, began_s, now_s, saw_success=began_s < self._succeeded_s)
-        has_own_rule = attempted.throttled or attempted.ours or attempted.code in {*UNREACHABLE, Code.SEND_TIMEOUT}
-        if (self.is_probing or not has_own_rule) and began_s > self._paused_s:  # Every failed probe counts.
+        saw_success = began_s < self._succeeded_s
+        self.shared.on_failure(attempted, began_s, now_s, saw_success=saw_success)
+        requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
+        if began_s <= self._paused_s:
+            self.paused_until_s = max(self.paused_until_s, now_s + requested_s)
+            return Pause(requested_s, is_first=False) if requested_s else None
+        is_unreachable = attempted.ours or attempted.code in UNREACHABLE
+        is_error_response = not (attempted.throttled or is_unreachable or attempted.code is Code.SEND_TIMEOUT)
+        if is_error_response or self.is_probing:  # Every failed probe counts, so that the breaker always closes.
             self._failures = (self._failures + 1) % BREAKER_CYCLE
-            for counts in BREAKER_OPEN:
-                if self._failures in counts and not has_own_rule:
-                    self._limit, self._paused_s = 1, now_s
-                    self.paused_until_s = now_s + _grow_pause(counts.index(self._failures))
-                    return None
-        if attempted.throttled or attempted.status == HTTPStatus.SERVICE_UNAVAILABLE:
-            if attempted.retry_after_s is not None or not self._tolerate(attempted, now_s):
-                return self._pause(attempted, began_s, now_s, is_refusal=True)
-        elif attempted.ours or attempted.code in UNREACHABLE:
-            if began_s >= self._succeeded_s:
-                return self._pause(attempted, began_s, now_s, is_refusal=False)
-        elif began_s > self._paused_s:  # The probe has reached the receiver.
+        if is_error_response and self.is_probing:
+            self._limit = 1
+            self._paused_s, self.paused_until_s = now_s, now_s + _grow_pause(BREAKER_OPEN[self._failures])
+        elif attempted.throttled or attempted.status == HTTPStatus.SERVICE_UNAVAILABLE:
+            return self._on_refusal(attempted, requested_s, now_s)
+        elif not is_unreachable:
             self._limit = min(self._concurrency, self._limit + 1)
+        elif not saw_success:
+            self._limit = 1
+            self._pause(_grow_pause(self._pauses), now_s)
         return None
 
     def on_paused(self, pause_s: float, now_s: float) -> None:
@@ -120,7 +124,7 @@ class Flow:
             self.record(AttemptResult(Code.RATE_LIMITED, pause_s), began_s=now_s, now_s=now_s)
 
     def _on_success(self, began_s: float, now_s: float) -> None:
-        if self._slowed_s > self._succeeded_s:
+        if self._pacer.slowed_s > self._succeeded_s:
             self._limited_s = now_s
         self._pauses, self._failures, self._succeeded_s = 0, 0, now_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
@@ -128,32 +132,24 @@ class Flow:
         self._pacer.on_success(now_s)
         self.shared.on_success(now_s - began_s)
 
-    def _tolerate(self, attempted: AttemptResult, now_s: float) -> bool:
-        """Count a refusal without `Retry-After`. Returns whether refusals are too rare to slow the destination."""
-        is_isolated = now_s - self._refused_s > ISOLATED_REFUSAL_S and not self._pauses
-        self._refused_s = now_s
-        if self._tolerance >= 1:
-            self._tolerance -= 1
-            return True
-        return is_isolated and not attempted.throttled
-
-    def _pause(self, attempted: AttemptResult, began_s: float, now_s: float, *, is_refusal: bool) -> Pause | None:
-        requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
-        if began_s < self._paused_s:  # The request began before the latest pause, so it does not start another one.
-            self.paused_until_s = max(self.paused_until_s, now_s + requested_s)
-            return Pause(requested_s, is_first=False) if attempted.throttled else None
-        pause_s = max(requested_s, _grow_pause(self._pauses))
-        if is_refusal and not attempted.throttled:
-            pause_s = FIRST_PAUSE_S  # A 503 without `Retry-After` may concern only some deliveries, so pause briefly.
+    def _on_refusal(self, attempted: AttemptResult, requested_s: float, now_s: float) -> Pause | None:
+        if attempted.retry_after_s is None:
+            is_isolated = now_s - self._refused_s > ISOLATED_REFUSAL_S and not self._pauses
+            self._refused_s = now_s
+            if self._tolerance >= 1:
+                self._tolerance -= 1
+                return None
+            if is_isolated and not attempted.throttled:
+                return None
+        # A 503 without `Retry-After` may concern only some deliveries, so its pause does not grow.
+        pause_s = max(requested_s, _grow_pause(self._pauses if attempted.throttled else 0))
         is_first = now_s - self._paused_s > FORGET_PAUSE_S
-        self._pauses += 1
-        self._paused_s, self.paused_until_s = now_s, now_s + pause_s
-        if is_refusal:
-            self._slowed_s = now_s
-            self._pacer.on_refusal(pause_s, now_s)
-        else:
-            self._limit = 1
-        return Pause(pause_s, is_first) if is_refusal and attempted.throttled else None
+        self._pause(pause_s, now_s)
+        self._pacer.slowed_s = now_s
+        return Pause(pause_s, is_first) if attempted.throttled else None
+
+    def _pause(self, pause_s: float, now_s: float) -> None:
+        self._pauses, self._paused_s, self.paused_until_s = self._pauses + 1, now_s, now_s + pause_s
 
     def _end_pause(self, now_s: float) -> None:
         """After a refusal's pause, resume at a lower rate, or with a single probe request if nothing was accepted."""
@@ -192,11 +188,11 @@ class Pacer:
     """
 
     def __init__(self, now_s: float) -> None:
+        self.slowed_s = -inf  # the start of the latest pause for a refusal
         self._rate: float | None = None  # at `_resumed_s`; None means no limit
         self._resumed_s = -inf
         self._growth_s = QUICK_GROWTH_S
         self._next_s = -inf  # the earliest start of the next request
-        self._refused_s: float | None = None  # the time of the refusal, until requests resume
         self._accepted, self._since_s = 0.0, now_s  # the recent successes, and the start of their window
         self._round_accepted, self._round_began_s = 0, now_s  # A round ends when a refusal's pause ends.
         self._best_rate = 0.0  # the highest mean rate of a round; it includes the pause, so a burst cannot inflate it
@@ -204,7 +200,7 @@ class Pacer:
     @property
     def is_refused(self) -> bool:
         """Whether `resume` is due after a refusal."""
-        return self._refused_s is not None
+        return self.slowed_s >= self._round_began_s
 
     @property
     def has_accepted(self) -> bool:
@@ -237,42 +233,30 @@ class Pacer:
         self._accepted += 1
         self._round_accepted += 1
 
-    def on_refusal(self, pause_s: float, now_s: float) -> None:
-        """Choose how fast the rate recovers: slowly if this refusal confirms a rate limit, otherwise quickly."""
-        self._refused_s = now_s
-        if not self.has_accepted:  # The previous pause was too short, which says nothing about the rate.
-            return
-        # A first refusal confirms no limit. Nor does one below the measured rate, because slowing down did not help.
-        # A receiver that allows bursts looks the same, so assume this only if the pause is short and an error is cheap.
-        is_in_doubt = self._growth_at(now_s) < 1 and pause_s <= FIRST_PAUSE_S
-        if (self._rate is None or is_in_doubt) and not self._is_relapse(now_s, now_s + pause_s):
-            self._growth_s = QUICK_GROWTH_S
-        else:
-            self._growth_s = min(max(GROWTH_S, GROWTH_PAUSES * pause_s), SLOWEST_GROWTH_S)
-
     def resume(self, paused_until_s: float, now_s: float) -> None:
         """Set the rate for the time after a refusal's pause, and begin a new round."""
-        if self._refused_s is not None and self.has_accepted:
-            self._set_rate(self._refused_s, paused_until_s)
-        self._refused_s, self._accepted = None, 0.0
+        if self.has_accepted:  # Otherwise the previous pause was too short, which says nothing about the rate.
+            self._set_rate(paused_until_s - self.slowed_s)
         self._best_rate = max(self._best_rate, self._round_accepted / max(1.0, paused_until_s - self._round_began_s))
-        self._round_accepted, self._round_began_s = 0, paused_until_s
+        self._accepted, self._round_accepted, self._round_began_s = 0.0, 0, paused_until_s
         self._since_s = self._next_s = now_s
         self._resumed_s = min(now_s, paused_until_s + LONGEST_PAUSE_S)  # An idle worker may call this much later.
 
-    def _set_rate(self, refused_s: float, paused_until_s: float) -> None:
-        measured = self._accepted / max(1.0, refused_s - self._since_s)
-        rate = max(MIN_RATE_SHARE * (self._rate or 0.0), measured)
-        if self._is_relapse(refused_s, paused_until_s):
-            rate *= RELAPSE_SHARE
-        if measured < UNEXPLAINED_SHARE * self._best_rate and paused_until_s - refused_s > LONG_PAUSE_S:
+    def _set_rate(self, pause_s: float) -> None:
+        measured = self._accepted / max(1.0, self.slowed_s - self._since_s)
+        is_relapse = pause_s > max(LONG_PAUSE_S, self.slowed_s - self._resumed_s)
+        is_random = pause_s > LONG_PAUSE_S and measured < UNEXPLAINED_SHARE * self._best_rate
+        # A first refusal confirms no limit. Nor does one below the measured rate, because slowing down did not help.
+        # A receiver that allows bursts looks the same, so assume this only if the pause is short and an error is cheap.
+        is_in_doubt = self._rate is None or (self._growth_at(self.slowed_s) < 1 and pause_s < SHORT_PAUSE_S)
+        if is_random or (is_in_doubt and not is_relapse):
             self._growth_s = QUICK_GROWTH_S
+        else:
+            self._growth_s = min(max(GROWTH_S, GROWTH_PAUSES * pause_s), SLOWEST_GROWTH_S)
+        if is_random:
             self._best_rate /= 2  # If the receiver has really lowered its limit, later refusals will confirm it.
+        rate = max(MIN_RATE_SHARE * (self._rate or 0.0), measured) * (RELAPSE_SHARE if is_relapse else 1)
         self._rate = max(rate, MIN_RATE * min(1.0, GROWTH_PAUSES * LONG_PAUSE_S / self._growth_s))
-
-    def _is_relapse(self, refused_s: float, paused_until_s: float) -> bool:
-        """Whether this pause is long, and longer than the time spent sending since the previous pause."""
-        return paused_until_s - refused_s > max(LONG_PAUSE_S, refused_s - self._resumed_s)
 
     def _growth_at(self, now_s: float) -> float:
         return START_SHARE + ((now_s - self._resumed_s) / self._growth_s) ** 3
