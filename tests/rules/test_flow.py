@@ -405,6 +405,12 @@ def test_new_workers_with_a_backlog_do_not_bury_a_receiver(work_s: float):
     assert send_to_queueing_receiver(3, work_s, stalls=False) * work_s > 0.6 * 1080
 
 
+@pytest.mark.parametrize("work_s", [8.0, 10.0])
+def test_a_receiver_with_time_for_only_one_request_rarely_gets_two(work_s: float):
+    """Two successes allowed a second request, and the following requests then timed out in the receiver's queue."""
+    assert send_to_queueing_receiver(1, work_s, stalls=False) * work_s > 0.55 * 1080
+
+
 @pytest.mark.parametrize("work_s", [0.9, 3.0])
 def test_a_quick_receiver_that_becomes_slow_recovers(work_s: float):
     """A worker without a new success relied on the old duration, and kept the receiver overloaded forever."""

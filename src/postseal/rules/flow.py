@@ -273,6 +273,7 @@ GATEWAY_TIMEOUTS = 8  # this many without a success show an overload; fewer may 
 DRAIN_LOAD = 0.5  # the fraction of a receiver's time that all workers may use while every request times out
 DURATION_AGING = 20.0  # a request is assumed to take at least the time since the first timeout, divided by this
 SHARED_STEP = 0.5  # a success raises the limit by this much
+SLOW_SHARED_STEP = 0.1  # replaces SHARED_STEP while a second request would time out behind the first
 QUEUED_FACTOR = 1.5  # a success that takes this much longer than the quickest has probably waited in a queue
 QUEUED_SHARED_STEP = 0.02  # replaces SHARED_STEP for such a success
 MAX_SHARED_WORKERS = 4  # the limit ends once it allows this many workers their full concurrency
@@ -342,7 +343,8 @@ class SharedLimit:
         if duration_s > QUEUED_FACTOR * self._shortest_s:
             self.limit += QUEUED_SHARED_STEP
         else:
-            self.limit = max(self.limit + SHARED_STEP, self._leased + 1, self._estimate_limit(duration_s))
+            step = SLOW_SHARED_STEP if int(self.limit) == 1 and 2 * duration_s > self._timeout_s else SHARED_STEP
+            self.limit = max(self.limit + step, self._leased + 1, self._estimate_limit(duration_s))
         if self.limit >= MAX_SHARED_WORKERS * self._concurrency:
             self.limit, self._shortest_s = None, inf
 
