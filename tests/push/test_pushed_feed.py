@@ -26,6 +26,7 @@ from fleet import Device, as_owner, enrol
 from outgoing import audited
 from postseal.database.access import Access
 from postseal.database.pool import Database
+from postseal.delivery.schedule import MIN_SCAN_GAP_S
 from postseal.errors import AdminError, Refused, Unavailable
 from postseal.feed import pusher, subscriptions, webhooks
 from postseal.feed.events import PAGE_BYTES
@@ -203,7 +204,7 @@ async def test_cloudevents_of_one_device(project: Project):
 
 
 async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project):
-    async with receiving(*[response(500), response(410), response(400)] * 8, NO_CONTENT) as receiver:
+    async with receiving(*[response(500), response(410), response(404)] * 8, NO_CONTENT) as receiver:
         await project.create(receiver)
         delays: list[float] = []
         for attempt in range(24):
@@ -216,7 +217,7 @@ async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project
         assert delays[0] < 100 < delays[-1] < 400
         assert sum(delays) > 3600
         status = await project.status()
-        assert (status.lag, status.failures, status.last_code, status.last_status) == (27, 24, "status_4xx", 400)
+        assert (status.lag, status.failures, status.last_code, status.last_status) == (27, 24, "status_4xx", 404)
         assert (await project.service.ingest.transact(read_backlog, tenant=None))["failing_webhooks"] == 1
         await project.drain()
     assert positions(receiver) == [[1, 2, 3]] * 25 + [list(range(4, 28))]
@@ -419,8 +420,8 @@ def test_each_state_has_its_own_limits(state: Any, counts: list[int]):
     assert choose([other], choose(busy, [])) == [other]
 
 
-@pytest.mark.parametrize("failure", [response(504), response(507), close_after()])
-async def test_repeated_timeouts_and_lost_connections_shrink_the_batch(project: Project, failure: Script):
+@pytest.mark.parametrize("failure", [response(504), response(507), response(400), response(422), close_after()])
+async def test_repeated_failures_that_the_size_may_cause_shrink_the_batch(project: Project, failure: Script):
     """A receiver that could not take a full batch got that batch for ever."""
     await project.send(4)
     async with receiving(failure, failure, response(408), NO_CONTENT) as receiver:
@@ -683,6 +684,25 @@ async def test_a_pusher_with_a_local_fault_lets_the_others_go_first(project: Pro
         finally:
             stop.set()
             await running
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_wake_ups_do_not_make_scans_follow_each_other_without_a_pause(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    """Every finished push started another scan of all webhooks."""
+    scans_s, stop = list[float](), asyncio.Event()
+
+    async def scan(*_: object, **__: object) -> list[DueWebhook]:
+        scans_s.append(time.monotonic())
+        project.pusher._wake.set()
+        if len(scans_s) == 5:
+            stop.set()
+        return []
+
+    monkeypatch.setattr(project.pusher, "_database", SimpleNamespace(transact=scan))
+    await project.pusher.run(stop)
+    assert scans_s[4] - scans_s[0] > 3 * MIN_SCAN_GAP_S
 
 
 async def test_webhooks_left_to_other_processes_do_not_hide_the_rest(project: Project, monkeypatch: pytest.MonkeyPatch):

@@ -25,7 +25,7 @@ from postseal.delivery.destination_secrets import Targets
 from postseal.delivery.pending import execute_indexed
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.reports import Reports
-from postseal.delivery.schedule import QUICK_IN_A_ROW, QUICK_S
+from postseal.delivery.schedule import MIN_SCAN_GAP_S, QUICK_IN_A_ROW, QUICK_S
 from postseal.delivery.worker import SETTLE_EVERY_S
 from postseal.errors import TenantFenced, Unavailable
 from postseal.feed.events import CLOUDEVENTS, PAGE_BYTES, FeedItem, FeedReader, Selection, encode_cloudevents
@@ -49,7 +49,7 @@ RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
-SHRINKING_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT, HTTPStatus.INSUFFICIENT_STORAGE)
+SHRINKING_STATUSES: Final = (400, 408, 422, 504, 507)
 SHRINKING_CODES: Final = (Code.SEND_TIMEOUT, Code.ANSWER_INVALID, Code.SENDER_FAILED)
 """The failures that the size of a batch may have caused."""
 
@@ -141,7 +141,8 @@ class Pusher:
                     task.add_done_callback(lambda _: self._wake.set())
                 started = {each.stream for each in self._running.values()}
                 self._has_unstarted = any(each.stream not in started for each in due)
-            await wait_until_set(self._wake, self._settings.poll_s)
+            await asyncio.sleep(MIN_SCAN_GAP_S)  # Each finished push sets `_wake`, and a scan reads all webhooks.
+            await wait_until_set(self._wake, max(0.0, self._settings.poll_s - MIN_SCAN_GAP_S))
 
     def _skip_after_fault(self, due: list[DueWebhook]) -> list[DueWebhook]:
         """Leave a webhook to the other processes after a local fault, until it has stayed due for two polls."""
