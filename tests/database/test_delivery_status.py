@@ -228,6 +228,21 @@ def test_a_cancelled_delivery_is_never_claimed_or_settled_again(access: Access, 
     assert_consistent(access)
 
 
+def test_the_refusal_to_cancel_names_the_way_to_stop_a_device_that_keeps_claiming(access: Access):
+    """A device that lost each claim's response claimed again at once, so every cancellation was refused."""
+    device = new_recipient(access, mode="pull")
+    [delivery] = device.publish()
+    device.lease(mode="pull")
+    request = OneDelivery("apollo", str(delivery))
+    with pytest.raises(AdminError, match="`postseal destination disable`"):
+        run_operation(access, cancel_delivery, request)
+    device.disable()
+    device.end_leases()
+    assert device.claim(mode="pull").leases == []
+    run_operation(access, cancel_delivery, request)
+    assert device.rows("state", "settlements") == [("cancelled",)]
+
+
 def test_cancelling_an_expired_delivery_settles_it_as_expired(access: Access):
     orders = new_recipient(access)
     [delivery] = orders.publish(1, expires_at_ms=int(database_time(access, -1).timestamp() * 1000))

@@ -250,6 +250,7 @@ class Delivery(Result):
     """The status of a delivery, with its last 100 failed attempts. `unsealed` is an intent that is not signed yet.
 
     `code` says why the delivery is dead, why its last attempt failed, or why it cannot be signed.
+    `nextAttemptAtMs` is the earliest time for an attempt. Once it has passed, `why` explains the wait.
     """
 
     delivery: str
@@ -548,7 +549,8 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     """
     outcome = await cancel(connection, tenant, project, delivery)
     if outcome is Cancelled.DELIVERING:
-        raise AdminError(Reason.CONFLICT, "the delivery is being sent: cancel it again if this attempt fails")
+        advice = "To prevent another attempt, first run `postseal destination disable`"
+        raise AdminError(Reason.CONFLICT, f"the delivery is being sent: cancel it when this attempt fails. {advice}")
     if outcome is Cancelled.NOT_QUEUED:
         state = (await _require(connection, tenant, [project], delivery)).state
         if state == "cancelled":

@@ -47,7 +47,7 @@ class ProjectDeliveriesQuery(DeliveriesQuery, kw_only=True):
 
 
 class DeliveryItem(Result):
-    """A summary of a delivery. `nextAttemptAtMs` is null while its destination is disabled."""
+    """A summary of a delivery. `nextAttemptAtMs` may have passed. It is null while the destination is disabled."""
 
     delivery: str
     destination: str
