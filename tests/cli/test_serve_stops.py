@@ -9,7 +9,9 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from itertools import takewhile
 
+import psycopg
 import pytest
 from running import DEADLINE_S, Lines, children_of, is_open, lives, on, started
 
@@ -171,6 +173,21 @@ def test_signal_cancels_a_pending_restart(access: Access) -> None:
         os.killpg(service.pid, signal.SIGINT)  # As a terminal does.
         assert service.wait(DEADLINE_S) == 0
         assert not lives(children[1])
+
+
+def test_a_restarted_child_does_not_migrate_the_embedded_database() -> None:
+    """After an upgrade of the package, it changed the schema under the other children."""
+    with own_server() as server:
+        words = ("serve", "--port", "0", "--processes", "2", "--data-dir", str(server.home.root))
+        with started(*words) as (service, out, err), psycopg.connect(server.access.owner, autocommit=True) as owner:
+            assert "listens" in out.next()
+            owner.execute("DELETE FROM postseal.schema_migrations")  # The installed release is now ahead.
+            os.kill(children_of(service)[0], signal.SIGKILL)
+            err.until("exited, restarting")
+            lines = "".join(takewhile(lambda line: "exited, restarting" not in line, iter(err.next, None)))
+            service.terminate()
+            assert service.wait(DEADLINE_S) == 0
+    assert "schema is older than this release" in lines
 
 
 def test_signal_during_startup_stops_all_children(access: Access) -> None:

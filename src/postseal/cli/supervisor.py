@@ -256,7 +256,6 @@ def _remove_stale_metrics(parent: Path) -> None:
 
 def _run_child() -> None:
     sys.stderr = SecretFilter(sys.stderr)
-    # The database checks are not repeated: a child that restarts during an outage must respond with 503, not exit.
     number, descriptor, *others = map(int, sys.argv[1:])
     line = sys.stdin.buffer.readline()
     if not line:
@@ -272,7 +271,12 @@ def _run_child() -> None:
 
     os.set_blocking(sys.stdout.fileno(), False)
     try:
-        with defer_signals(), socket.socket(fileno=descriptor) as listener, open_access(settings, log=_log) as access:
+        opening = open_access(settings, log=_log, migrates=False, creates=False)
+        with defer_signals(), socket.socket(fileno=descriptor) as listener, opening as access:
+            # The package may have been upgraded since the supervisor's check. An external database is not checked
+            # again, because a child that restarts during an outage must respond with 503, not exit.
+            if settings.database_url is None:
+                access.check()
             listener.set_inheritable(False)
             console = socket.socket(fileno=others[0]) if others else None
             uvloop.run(run(settings, access, listener, send_heartbeats, console=console, is_child=True))
