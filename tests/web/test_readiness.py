@@ -561,10 +561,13 @@ def test_an_audit_sequence_that_is_behind_fails_readiness(site: Site, monkeypatc
 @pytest.mark.anyio
 async def test_the_audit_probe_reads_no_tenant_after_its_time(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     """With many tenants and a cold cache, the probe would miss its deadline in every process."""
-    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 0.0)
     device = enrol(access)
     async with running_service(Settings(), access) as service:
         assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
         with as_owner(access) as owner:
             owner.execute("ALTER SEQUENCE audit_events_id_seq RESTART")
-        await service.admin.transact(status._probe_audit_ids, tenant=None)
+        monkeypatch.setattr(status, "PROBE_DEADLINE_S", 120.0)
+        with pytest.raises(Unavailable, match="sequence is behind"):
+            await service.admin.transact(status._probe_audit_ids, tenant=None)
+        monkeypatch.setattr(status, "PROBE_DEADLINE_S", 0.0)
+        assert await service.admin.transact(status._probe_audit_ids, tenant=None) is None
