@@ -2,8 +2,10 @@
 
 import asyncio
 import os
-from collections.abc import Iterator
-from contextlib import AsyncExitStack, aclosing, closing, nullcontext
+import signal
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,6 +21,7 @@ from disks import in_own_namespace, mounted
 from fleet import as_owner, enrol
 from outgoing import signing_key
 from own_server import own_server
+from postseal.cli import supervisor
 from postseal.database import pool
 from postseal.database.access import Access
 from postseal.database.migrate import restore_grants
@@ -34,7 +37,7 @@ from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.operation import record_event
 from postseal.service import status
-from postseal.service.compose import running_service
+from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from until import LoopClock, until, until_async
 
@@ -509,6 +512,35 @@ async def test_a_full_server_fails_readiness_and_only_the_probe_gets_the_cause(
             assert owner.info.dbname not in str(raised.value)
         assert isinstance(refusal, Refusal)
         assert "slot" not in refusal.detail
+
+
+@pytest.mark.anyio
+async def test_a_starting_process_gives_the_last_free_slot_to_the_committer(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pools took all slots and kept them, so the process could never commit."""
+
+    @asynccontextmanager
+    async def probe_and_stop(service: Service, _listener: object) -> AsyncIterator[None]:
+        await service.committer.probe()
+        signal.raise_signal(signal.SIGTERM)
+        yield
+
+    monkeypatch.setattr(supervisor, "listening", probe_and_stop)
+    monkeypatch.setattr(supervisor, "collect_rarely", lambda: None)
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 0.2)
+    load_deployment_key(tmp_path / "deployment.key", make=True)
+    with as_owner(access) as owner, socket.socket() as listener:
+        owner.execute("RESET ROLE")
+        sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL"
+        used = owner.execute(sessions).rowcount
+        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT {used + 1}'.encode())
+        try:
+            started: list[bool] = []
+            await supervisor.run(Settings(data_dir=str(tmp_path)), access, listener, lambda: started.append(True))
+        finally:
+            owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT -1'.encode())
+    assert started
 
 
 @pytest.mark.anyio

@@ -89,17 +89,22 @@ async def run(
         enter = stack.enter_async_context
         # All parts share the stop event. Stopped one after another, their database timeouts would add up.
         stop = shutdown.requested
-        sweeper = await enter(running_sweep(settings, access, stop=stop)) if settings.sweep else None
-        delivery = await enter(running_worker(settings, access, files=files, stop=stop)) if settings.worker else None
-        service = await enter(
-            running_service(settings, access, on_enqueue=delivery.worker.wake if delivery else lambda: None)
-        )
-        await enter(service.evaluator.running())
-        service.sampler.sweeper = sweeper
-        if delivery:
+        # The service starts first, to get its commit connection. It also ends first, while pushes are still finishing.
+        enter_outer, delivery = (await enter(AsyncExitStack())).enter_async_context, None
+
+        def on_enqueue() -> None:
+            if delivery:
+                delivery.worker.wake()
+
+        service = await enter(running_service(settings, access, on_enqueue=on_enqueue))
+        if settings.sweep:
+            service.sampler.sweeper = await enter_outer(running_sweep(settings, access, stop=stop))
+        if settings.worker:
+            delivery = await enter_outer(running_worker(settings, access, files=files, stop=stop))
             service.sampler.watch(delivery.worker, delivery.database)
             service.sampler.pusher = delivery.pusher
             service.readiness.watch(delivery.database)
+        await enter(service.evaluator.running())
         pushes = [delivery.worker.outcomes] if delivery else []
         await enter(saving(service.delivery, service.outcomes, service.pulling.outcomes, *pushes))
         collect_rarely()

@@ -99,6 +99,11 @@ class Committer:
         self._had_several = False
         self._is_stopping = False
 
+    async def connect(self) -> None:
+        """Open one connection now. After a failure, the next group tries again and reports the cause."""
+        with suppress(psycopg.Error, OSError, Unavailable):
+            await self._connections[0].open()
+
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[None]:
         """Commit during the block. Leaving it commits the entries that are still queued."""

@@ -172,6 +172,7 @@ async def running_service(
         outcomes=outcomes,
         readiness=Readiness(list(pools.values()), committer, access.accepting, clock, check_keys, admin),
     )
+    await committer.connect()  # The pools could take the database's last free slots, and keep them.
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(_open_pools(*pools.values(), notify))
         await stack.enter_async_context(waiting.running())
