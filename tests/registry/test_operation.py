@@ -5,13 +5,16 @@ from dataclasses import replace
 import psycopg
 import pytest
 from effects import counts
+from msgspec.inspect import StrType
 
 from fleet import enrol, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Database
 from postseal.errors import AdminError, Refused
-from postseal.registry.operation import Operator, ProjectFilter, Request, operation
+from postseal.registry.operation import AuditReason, Operator, ProjectFilter, Request, load_operations, operation
+from postseal.registry.retention import NewHold, place_hold
 from postseal.settings import Settings
+from postseal.wire.identity import generate_credential
 
 pytestmark = pytest.mark.anyio
 
@@ -87,3 +90,31 @@ async def test_failures_are_counted_per_operation(database: Database, atomic: bo
             await broken(operator, Request())
         await working(operator, Request())
     assert "UndefinedTable" in str(database.failing())
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [generate_credential().reveal(), *(prefix + "Xy-_" * 10 + "abc" for prefix in ("pse_", "psf_", "psl_", "whsec_"))],
+    ids=["credential", "code", "fleet code", "link", "webhook secret"],
+)
+async def test_a_reason_with_a_secret_is_refused(operator: Operator, access: Access, secret: str) -> None:
+    """The audit log cannot be changed, so it kept the secret."""
+    enrol(access)
+    before = counts(access)
+    with pytest.raises(AdminError, match="reason: contains a secret") as raised:
+        await place_hold(operator, NewHold("leak", f"the thief used:{secret}."))
+    assert secret not in str(raised.value)
+    assert counts(access) == before
+    await place_hold(operator, NewHold("leak", "a pse_ code and the password leaked: https://tickets.example:8443/7"))
+
+
+def test_only_reasons_bring_free_text_into_the_audit_log() -> None:
+    """A login must name a database role. The other unchecked texts are not audited."""
+    unchecked = {
+        field.name
+        for each in load_operations()
+        for field in each.fields.values()
+        if each.method == "POST" and isinstance(field.type, StrType) and not field.type.pattern
+        if field.annotation != AuditReason
+    }
+    assert unchecked == {"login", "url", "envelope", "kind", "public_key"}

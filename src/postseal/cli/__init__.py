@@ -14,6 +14,8 @@ from importlib import import_module
 from itertools import takewhile
 from typing import Any, TextIO
 
+from postseal.sensitive import SENSITIVE
+
 ON_DEVICE = {
     "init": "Enrol this machine with a one-time code or a fleet code.",
     "send": "Store an event in the outbox.",
@@ -25,12 +27,6 @@ ON_DEVICE = {
 }
 """The `postseal device` commands that run on the device itself."""
 
-# Credentials, codes, webhook secrets, private keys and passwords. The captured prefix of a match is not masked.
-SENSITIVE = (
-    r"(ps_[0-9a-f]{32}_|\bps[efl]_|ps[efl]_(?=[\w-]{43})|whsec_)[\w+/=-]{20,}"
-    r"|(BEGIN PRIVATE KEY-----)(?:[\w\s+/=]|\\n)+"
-    r"""|((?i:password) ?= ?)(?:'[^'"]*'|[^\s"\\]+)|(:/+[^\s:/]*:)[^\s"]{1,256}(?=@)"""
-)
 # Matches the password or token in an argument that is a URL, up to its last @. A `{` before it indicates JSON.
 LOGIN = r"(?s)[^:{]*(?:://[^:/@]*)?((://|:).+@)"
 

@@ -34,6 +34,7 @@ from postseal.database.pool import Connection, Database
 from postseal.errors import AdminError, Reason, Refused, TenantFenced, plain_rule
 from postseal.limits import pause_if_busy, share_of
 from postseal.registry import OPERATION_MODULES
+from postseal.sensitive import SENSITIVE
 from postseal.settings import Settings
 from postseal.wire.envelope import KEYID
 from postseal.wire.payload import ID
@@ -169,9 +170,11 @@ def parse_time(text: str) -> int:
     return max(0, milliseconds(at if at.tzinfo else at.replace(tzinfo=UTC)))
 
 
-def _check_line(text: str) -> None:
+def _check_reason(text: str) -> None:
     if not text.strip() or not text.isprintable():
         raise ValueError("expected one line of text")
+    if re.search(SENSITIVE, text):
+        raise ValueError("contains a secret, which the audit log would keep: remove the credential, code or password")
 
 
 # In Python `$` also matches before a trailing newline, so patterns end in `\Z`. The OpenAPI document has `$`.
@@ -195,7 +198,7 @@ ProjectIds = Annotated[
 DeviceId = Annotated[Id, doc("The device.")]
 DeviceFilter = Annotated[Id | None, doc("Only this device.")]
 AuditReason = Annotated[
-    str, Meta(min_length=1, max_length=500), doc("The reason, for the audit log.", metavar="TEXT", check=_check_line)
+    str, Meta(min_length=1, max_length=500), doc("The reason, for the audit log.", metavar="TEXT", check=_check_reason)
 ]
 
 
