@@ -9,6 +9,7 @@ decision about an event or a delivery depends on them.
 import time
 from contextlib import AbstractAsyncContextManager
 from functools import partial
+from itertools import groupby
 from typing import Any, Final, LiteralString
 
 import msgspec
@@ -16,7 +17,7 @@ import psycopg
 import structlog
 from msgspec import Struct
 
-from postseal.database.pool import OPTIONAL, Database
+from postseal.database.pool import BUSY, OPTIONAL, Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
 from postseal.logs import cause_of
@@ -156,15 +157,28 @@ class Presence:
         await self._database.transact(write, tenant=caller.tenant)
 
     async def flush(self) -> None:
-        """Write all activity. A failure is logged and loses one batch, because a retry could count it twice."""
+        """Write all activity. An outage is logged and loses one batch, because a retry could count it twice."""
         keys = list(self._unwritten)
         try:
             for start in range(0, len(keys), FLUSH_DEVICES):
                 batch = sorted(key for key in keys[start : start + FLUSH_DEVICES] if key in self._unwritten)
                 rows = [self._unwritten.pop(key) for key in batch]
-                await self._database.transact(partial(_write_activity, rows), tenant=None, kind=f"{OPTIONAL} presence")
-        except (Unavailable, psycopg.Error) as error:
+                if await self._try_write(rows):  # One tenant's row may be locked or faulty.
+                    for tenant, own in groupby(rows, key=lambda row: row.tenant):
+                        if failure := await self._try_write(list(own)):
+                            _log.warning("presence_not_written", tenant=tenant, **cause_of(failure))
+        except Unavailable as error:
             _log.warning("presence_not_written", **cause_of(error))
+
+    async def _try_write(self, rows: list[Activity]) -> Exception | None:
+        """Return the error if the database refused the statement, so that nothing was written. Raises Unavailable."""
+        try:
+            await self._database.transact(partial(_write_activity, rows), tenant=None, kind=f"{OPTIONAL} presence")
+        except (Unavailable, psycopg.Error) as error:
+            if isinstance(error, Unavailable) and str(error) != BUSY:
+                raise
+            return error
+        return None
 
     def flushing(self) -> AbstractAsyncContextManager[None]:
         """Flush once a minute during the block, and at its end."""

@@ -1,0 +1,48 @@
+"""Writing the activity of several tenants' devices."""
+
+from typing import LiteralString
+
+import pytest
+from structlog.testing import capture_logs
+
+from fleet import as_owner, enrol
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.registry.presence import Presence
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "SELECT FROM presence WHERE tenant = 'acme' FOR UPDATE",
+        (
+            "UPDATE presence SET accepted = 9223372036854775807, day = (now() AT TIME ZONE 'UTC')::date "
+            "WHERE tenant = 'acme'; COMMIT"
+        ),
+    ],
+    ids=["locked", "failing"],
+)
+async def test_one_tenants_row_does_not_lose_the_activity_of_others(access: Access, fault: LiteralString) -> None:
+    callers = [enrol(access, tenant=tenant).inbound(b"").caller for tenant in ("aaa", "acme", "zzz")]
+    with as_owner(access) as owner:
+        owner.execute(
+            "INSERT INTO presence (tenant, device, project) SELECT tenant, device, 'apollo' FROM devices "
+            "ON CONFLICT DO NOTHING"
+        )
+        async with Database(access.of(Part.INGEST), prepare=True) as database:
+            presence = Presence(database)
+            for caller in callers:
+                activity = presence.on_seen(caller)
+                assert activity
+                activity.accepted["apollo"] = 1
+            owner.execute("BEGIN")
+            owner.execute(fault)
+            with capture_logs() as logged:
+                await presence.flush()
+        assert owner.execute("SELECT tenant FROM presence WHERE accepted = 1 ORDER BY 1").fetchall() == [
+            ("aaa",),
+            ("zzz",),
+        ]
+    assert [line["tenant"] for line in logged if line["event"] == "presence_not_written"] == ["acme"]
