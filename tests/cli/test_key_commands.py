@@ -112,15 +112,17 @@ def test_key_commands_manage_tenant_signing_keys(commands: Cli, access: Access, 
     assert (rotated["keyFile"], Path(rotated["nextKeyFile"]).stem) == (made["nextKeyFile"], rotated["nextKeyid"])
     files = {file.stem for file in (tmp_path / "signing" / "acme").iterdir()}
     assert files == {first, rotated["keyid"], rotated["nextKeyid"]}
+    Path(rotated["keyFile"]).unlink()
+    Path(rotated["nextKeyFile"]).write_text("damaged")
     rows = commands("key", "list", "acme", "--signing", "--json").document["items"]
-    assert [(row["keyid"], row["state"]) for row in rows] == [
-        (first, "retiring"),
-        (rotated["keyid"], "active"),
-        (rotated["nextKeyid"], "next"),
+    assert [(row["keyid"], row["state"], row["hasUsableFile"]) for row in rows] == [
+        (first, "retiring", True),
+        (rotated["keyid"], "active", False),
+        (rotated["nextKeyid"], "next", False),
     ]
     assert commands("key", "list", "acme", "--json").document["items"] == []
     header, *_ = commands("key", "list", "acme", "--signing").text.splitlines()
-    assert header.split() == ["keyid", "state", "age", "removable", "blockers", "registeredAt"]
+    assert header.split() == ["keyid", "state", "age", "hasUsableFile", "removable", "blockers", "registeredAt"]
     assert "PRIVATE" not in json.dumps(rotated)
 
 

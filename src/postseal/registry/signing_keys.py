@@ -192,21 +192,30 @@ async def list_signing(connection: Connection, tenant: str) -> list[SigningKey]:
     return [key for key in await list_verifying(connection, tenant) if key.state in ("active", "retiring")]
 
 
+class ListedSigningKey(keys.ListedKey):
+    """A signing key. `hasUsableFile` describes `signing_keys_dir` on this machine."""
+
+    has_usable_file: bool
+
+
 class SigningKeyList(Result):
     """All signing keys that a tenant ever had, oldest first."""
 
-    items: list[keys.ListedKey]
+    items: list[ListedSigningKey]
 
 
-@operation("GET", command="key list TENANT --signing", show=partial(keys.key_table, columns=("state", "age")))
+@operation(
+    "GET", command="key list TENANT --signing", show=partial(keys.key_table, columns=("state", "age", "hasUsableFile"))
+)
 async def list_signing_keys(operator: Operator, _: Request) -> SigningKeyList:
     """List the tenant's signing keys."""
     on_hold = await is_on_hold(operator.connection, operator.tenant)
-    items: list[keys.ListedKey] = []
+    folder, items = PemFolder(folder_of(operator.settings)), list[ListedSigningKey]()
     for key in await keys.select(operator.connection, keys.SIGNING_KEYS + OLDEST_FIRST, operator.tenant):
         # The search for retained envelopes is expensive, so skip it if the key is blocked anyway.
         blockers = keys.find_blockers(operator, key, on_hold=on_hold) or await keys.find_retained(operator, key)
-        items.append(keys.ListedKey(**keys.listed_fields(key, blockers)))
+        is_usable = await asyncio.to_thread(folder.is_usable, [(operator.tenant, key.keyid)])
+        items.append(ListedSigningKey(**keys.listed_fields(key, blockers), has_usable_file=is_usable))
     return SigningKeyList(items)
 
 

@@ -403,7 +403,7 @@ ACTIVE_KEYS: LiteralString = "SELECT tenant, keyid FROM signing_keys WHERE state
 
 
 class Readiness:
-    """Probes whether every kind of request would succeed. At most one probe starts per second.
+    """Probes for faults that fail a kind of request for all tenants. At most one probe starts per second.
 
     The probe commits to the write-ahead log on each pool, which detects a server in recovery, a full disk, an
     unresponsive standby and a failed login. It also checks table locks, grants, durability settings, key files and the
