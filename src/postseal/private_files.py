@@ -127,7 +127,12 @@ def sync_folder(folder: Path) -> None:
     """Flush a directory's entries to disk. Does nothing on Windows, which cannot open one and journals entries."""
     if sys.platform == "win32":
         return
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    sync_path(folder, os.O_DIRECTORY)
+
+
+def sync_path(path: Path, flags: int = 0) -> None:
+    """Flush a file or a directory to disk. `flags` are added to those of `os.open`."""
+    descriptor = os.open(path, os.O_RDONLY | flags)
     try:
         _sync(descriptor)
     finally:

@@ -39,7 +39,7 @@ from postseal.database.session import first_line
 from postseal.errors import StartupError
 from postseal.logs import logging_errors
 from postseal.pids import read_pid_namespace
-from postseal.private_files import close_to_group, rewrite_in_place, sync_folder, write_private
+from postseal.private_files import close_to_group, sync_folder, sync_path, write_private
 from postseal.process import OUT_OF_RESOURCES, exit_if_signalled
 from postseal.settings import Settings
 
@@ -259,8 +259,7 @@ def _copy_binaries(binaries: Binaries, home: Home) -> Binaries:
             for path in staging.rglob("*"):
                 if not path.is_symlink():
                     path.chmod(0o755 if path.stat().st_mode & 0o100 else 0o644)
-                    sync = sync_folder if path.is_dir() else rewrite_in_place
-                    sync(path)  # Later starts trust any copy that has its final name.
+                    sync_path(path)  # Later starts trust any copy that has its final name.
             (staging / "pgsql").rename(copy)
     return Binaries(copy / binaries.bin.relative_to(top), binaries.major, binaries.version)
 
