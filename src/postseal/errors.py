@@ -149,6 +149,10 @@ class Unavailable(PostsealError):
         self.for_log = for_log
 
 
+class DatabaseBusy(Unavailable):
+    """The database cancelled a statement that took too long, or that waited too long for a lock."""
+
+
 class TenantFenced(Unavailable):
     """The tenant is not active in this cell. Nothing was changed."""
 

@@ -31,7 +31,7 @@ from postseal.database.transaction import (
     require_replicated,
     within_deadline,
 )
-from postseal.errors import StartupError, Unavailable
+from postseal.errors import DatabaseBusy, StartupError, Unavailable
 from postseal.limits import FairSemaphore, current_caller, has_connection, metered, pause_if_busy
 from postseal.tasks import start_shared
 
@@ -423,8 +423,9 @@ class Database:
             self._log_failure(error, kind)
             # If the pool was never used, this cause makes a command report "cannot reach the database".
             cause = NotConnected(self.connect_failure) if self.connect_failure and not self._was_used else None
+            failure, message = (DatabaseBusy, BUSY) if error.sqlstate in TIMEOUTS else (Unavailable, UNUSABLE)
             for_log = TIMEOUTS.get(error.sqlstate, "the database cannot be used: see `database_failed`")
-            raise Unavailable(BUSY if error.sqlstate in TIMEOUTS else UNUSABLE, for_log=for_log) from cause
+            raise failure(message, for_log=for_log) from cause
 
     @asynccontextmanager
     async def _borrow(self, wait_s: float) -> AsyncGenerator[Session]:

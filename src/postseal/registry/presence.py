@@ -17,9 +17,9 @@ import psycopg
 import structlog
 from msgspec import Struct
 
-from postseal.database.pool import BUSY, OPTIONAL, Database
+from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
+from postseal.errors import DatabaseBusy, Outcome, Reason, Receipt, Unavailable, Verdict
 from postseal.logs import cause_of
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.tasks import repeating
@@ -174,9 +174,7 @@ class Presence:
         """Return the error if the database refused the statement, so that nothing was written. Raises Unavailable."""
         try:
             await self._database.transact(partial(_write_activity, rows), tenant=None, kind=f"{OPTIONAL} presence")
-        except (Unavailable, psycopg.Error) as error:
-            if isinstance(error, Unavailable) and str(error) != BUSY:
-                raise
+        except (DatabaseBusy, psycopg.Error) as error:
             return error
         return None
 
