@@ -347,6 +347,7 @@ def disk_bytes(folder: Path) -> tuple[int, int]:
     disk = shutil.disk_usage(folder)
     if sys.platform != "win32" and os.geteuid() == 0:
         # Root may use the reserved blocks, except for ext4's internal reserve: 2% of the partition, up to a limit.
+        # `total` excludes the partition's metadata, so 2.5% of it covers that reserve.
         return disk.total, max(disk.free, disk.total - disk.used - min(disk.total // 40, MAX_EXT4_RESERVE_BYTES))
     return disk.total, disk.free
 
