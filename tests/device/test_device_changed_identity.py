@@ -89,7 +89,7 @@ def test_a_snapshot_that_was_not_replaced_does_not_undo_a_change_of_tenant(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
     with monkeypatch.context() as patched:
-        patched.setattr(repair, "write_snapshot", lambda *_: None)
+        patched.setattr(repair, "write_snapshot", lambda *_, **__: None)
         plane.with_tenant().enrol(home, "sensor")
     os.truncate(home / "device.db", 0)
     with pytest.raises(NotEnrolled):

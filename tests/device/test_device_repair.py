@@ -134,12 +134,10 @@ def test_a_damaged_log_is_noticed_without_the_snapshot(home: Path, opened: Opene
     assert status.streams[0].pending > 45
 
 
-def test_a_power_cut_soon_after_the_enrolment_starts_no_repair(
-    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
-):
-    """Regression: the snapshot was still empty on the disk, so a torn commit counted as damage."""
-    home, fsync, synced = tmp_path / "home", os.fsync, [b""]
-    copy = home / "device.db-copy"
+@pytest.fixture
+def synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """The content of the snapshot at each fsync. A power cut can bring back the last one."""
+    copy, fsync, synced = tmp_path / "home" / "device.db-copy", os.fsync, [b""]
 
     def record(descriptor: int) -> None:
         fsync(descriptor)
@@ -147,9 +145,24 @@ def test_a_power_cut_soon_after_the_enrolment_starts_no_repair(
             synced.append(copy.read_bytes())
 
     monkeypatch.setattr(os, "fsync", record)
-    plane.enrol(home, "sensor")
+    return synced
+
+
+def test_a_repair_after_a_power_cut_does_not_undo_a_key_rotation(synced: list[bytes], home: Path, opened: Opened):
+    """Regression: the snapshot on the disk still had the previous key, and replaced the intact identity."""
+    with Device(home) as device:
+        keyid, count = device.rotate_key(), len(synced)
+        send(device, 1, 2)
+    assert len(synced) == count  # A send needs only one fsync, for its commit.
+    (home / "device.db-copy").write_bytes(synced[-1])
+    scribble(home / "device.db", 0)
+    assert opened(home).status().identity.keyid == keyid
+
+
+def test_a_power_cut_soon_after_the_enrolment_starts_no_repair(synced: list[bytes], home: Path, opened: Opened):
+    """Regression: the snapshot was still empty on the disk, so a torn commit counted as damage."""
     send_and_die(home)
-    copy.write_bytes(synced[-1])
+    (home / "device.db-copy").write_bytes(synced[-1])
     (wal := home / "device.db-wal").write_bytes(wal.read_bytes()[:-512] + b"?" * 512)
     status = opened(home).status()
     assert (status.conditions, status.streams[0].pending) == ([], 59)

@@ -206,14 +206,17 @@ class Checksum:
             raise Damaged
         self._source = source
 
-    def update(self, database: sqlite3.Connection, *, rereads: bool) -> repair.Snapshot:
-        """Store the checksum at the end of a write transaction. With `rereads`, the result is a full snapshot."""
+    def update(self, database: sqlite3.Connection, *, rereads: bool) -> tuple[repair.Snapshot, bool]:
+        """Store the checksum at the end of a write transaction. Return a snapshot, and whether the checksum changed.
+
+        The snapshot is complete only with `rereads`.
+        """
         streams = self._read_projects(database) if rereads else []
         device = repair.select_all(database, "device")
         stored, actual = self._read_checksums(device)
         if stored != actual:
             database.execute("UPDATE device SET checksum = ?", [actual])
-        return {"device": device, "streams": streams}
+        return {"device": device, "streams": streams}, stored != actual
 
     def _read_projects(self, database: sqlite3.Connection) -> list[repair.Row]:
         """Counters contribute only their type, so that a send writes no extra page."""

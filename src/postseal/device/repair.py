@@ -161,14 +161,15 @@ def select_all(database: sqlite3.Connection, table: str) -> list[Row]:
     return [dict(zip(names, row, strict=True)) for row in rows]
 
 
-def write_snapshot(copy: Path, snapshot: Snapshot) -> None:
-    """Save a snapshot in the file `copy`. A power cut may bring back an earlier snapshot."""
+def write_snapshot(copy: Path, snapshot: Snapshot, *, durable: bool) -> None:
+    """Save a snapshot in the file `copy`. Without `durable`, a power cut may bring back an earlier snapshot."""
     content = msgspec.msgpack.encode(snapshot)
     with os.fdopen(open_private(copy), "wb", buffering=0) as output:
         # To change a part of a block, the system must read the block first. A bad sector would prevent every write.
         padding = bytes(-(8 + len(content)) % BLOCK)
         old_bytes = os.fstat(output.fileno()).st_size
-        if output.write(struct.pack("<II", len(content), zlib.crc32(content)) + content + padding) > old_bytes:
+        new_bytes = output.write(struct.pack("<II", len(content), zlib.crc32(content)) + content + padding)
+        if durable or new_bytes > old_bytes:
             os.fsync(output.fileno())  # Without a readable snapshot, a commit that a power cut tore counts as damage.
 
 

@@ -212,11 +212,12 @@ class Store:
                 connection.execute("BEGIN IMMEDIATE")
                 self._checksum.verify(connection, rereads=durable)  # Otherwise damage would also reach the snapshot.
                 yield connection
-                snapshot = self._checksum.update(connection, rereads=durable)
+                snapshot, has_changed = self._checksum.update(connection, rereads=durable)
                 if durable:
                     self._commit_durably(connection)
                     with suppress(OSError):  # The commit has already succeeded.
-                        repair.write_snapshot(self._snapshot_file, snapshot)
+                        # A repair corrects outdated counters, but it would restore an outdated key or credential.
+                        repair.write_snapshot(self._snapshot_file, snapshot, durable=has_changed)
                 else:
                     connection.execute("COMMIT")
             finally:
