@@ -67,15 +67,15 @@ print(device.status().conditions, len(device.outbox.entries("acknowledged")) > 2
         assert plane.cursor("sensor") == (400, 400)
 
 
-@pytest.mark.parametrize("count", [1, 150])
+@pytest.mark.parametrize(("count", "error"), [(1, "outbox_full"), (150, "disk_full")])
 @pytest.mark.parametrize("limited", ["quota", "file size"], indirect=True)
-def test_a_backlog_that_reaches_a_limit_is_explained_and_uploaded(limited: Run | None, count: int):
+def test_a_backlog_that_reaches_a_limit_is_explained_and_uploaded(limited: Run | None, count: int, error: str):
     if limited:
         code = f"""
 while not (error := send_large({count})):
     pass
 print(error.code, "quota" in error.advice, device.sync().pending, send_large(5), device.status().conditions)"""
-        assert limited(code) == "disk_full True 0 None []\n"
+        assert limited(code) == f"{error} True 0 None []\n"
 
 
 @pytest.mark.parametrize("limited", ["quota"], indirect=True)
@@ -139,7 +139,7 @@ def test_room_that_another_program_frees_counts_at_once(limited: Run | None):
     """Regression: sends failed for a minute after the shortage had ended."""
     if limited:
         code = """
-assert not any(send_large(10) for _ in range(8))
+assert not any(send_large(10) for _ in range(5))
 os.system(f"cat /dev/zero > {home}/../log; truncate -s -1080K {home}/../log")
 device = Device(home)
 assert send_large(1)

@@ -535,6 +535,7 @@ def test_a_repair_on_a_small_disk_loses_no_pending_event(
             (disk / "others").unlink()
         with Device(home) as device:
             assert len(device.outbox.entries("pending")) == saved
+            device.sync()  # A backlog without room for its copy keeps new events out.
             send(device, 1, idempotency_key="first")
             send(device, *range(3, 30))
             assert device.sync().pending == 0

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from plane import PROJECT, Plane, run_program, running_plane, set_url
@@ -37,12 +38,18 @@ def enrol(plane: Plane, home: Path) -> None:
 
 
 def fill(home: Path, events: list[Event]) -> int:
-    """Send until the disk is full. Each restart deletes the WAL, whose space the database then takes."""
+    """Send until the outbox is full. Each restart deletes the WAL, whose space the database then takes."""
     with suppress(OutboxFull):
         while True:
             with Device(home) as device:
                 device.send_all(events)
     return Device.inspect(home).streams[0].next - 1
+
+
+def overfill(home: Path, events: list[Event]) -> int:
+    """Leave no room for a copy of the outbox, as if another program had taken that room later."""
+    with patch("postseal.device.store.Store._measure_copy", return_value=0):
+        return fill(home, events)
 
 
 def send_more(plane: Plane, home: Path) -> None:
@@ -68,7 +75,7 @@ def rename(plane: Plane, home: Path) -> None:
 def test_a_full_disk_is_uploaded_and_reused(plane: Plane, small_home: Path | None, then: Callable[[Plane, Path], None]):
     if small_home:
         enrol(plane, small_home)
-        count = fill(small_home, [LARGE] * 2)
+        count = overfill(small_home, [LARGE] * 2)
         with Device(small_home) as device:
             report = device.sync()
         assert (report.acknowledged, report.rejected) == (count, 0)
@@ -94,7 +101,7 @@ def send_steadily(home: Path) -> None:
 
 
 def send_backlog(home: Path) -> None:
-    fill(home, [LARGE] * 2)
+    overfill(home, [LARGE] * 2)
     with Device(home) as device:
         device.sync()
 
@@ -108,11 +115,50 @@ def test_acknowledged_events_leave_room_to_copy_the_pending_events(
         return
     enrol(plane, small_home)
     first(small_home)
-    for _ in range(12):
+    for _ in range(8):
         with Device(small_home) as device:
             device.send_all([LARGE] * 2)
     then(plane, small_home)
-    assert Device.inspect(small_home).streams[0].pending == 24
+    assert Device.inspect(small_home).streams[0].pending == 16
+
+
+def test_a_full_outbox_is_repaired_without_help(plane: Plane, small_home: Path | None):
+    """Regression: the backlog took the room for its copy, so one damaged page stopped the device."""
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    file, count = small_home / "device.db", fill(small_home, [SMALL] * 50)
+    [condition] = Device.inspect(small_home).conditions
+    assert (condition.code, "a repair of" in condition.text, count >= 500) == ("outbox_full", True, True)
+    content = file.read_bytes()
+    page = content.index(b'"sequence":100}') // 4_096 * 4_096  # The page has two events.
+    file.write_bytes(content[:page] + bytes(4_096) + content[page + 4_096 :])
+    with Device(small_home) as device:
+        assert device.sync().pending == 0
+        assert [each.code for each in device.status().conditions] == ["database_repaired"]
+    assert plane.cursor("sensor") == (count, count)
+    assert sum(event["data"]["kind"] == SMALL.kind for event in plane.retained("sensor").values()) == count - 2
+
+
+def test_the_files_of_a_repair_do_not_reduce_the_outbox(plane: Plane, small_home: Path | None):
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    with Device(small_home) as device:
+        device.send_all([LARGE] * 12)
+    repair(plane, small_home)
+    assert fill(small_home, [LARGE] * 2) >= 18
+
+
+def test_acknowledged_events_do_not_keep_an_outbox_full(plane: Plane, small_home: Path | None):
+    if not small_home:
+        return
+    plane.with_tenant("apollo", "zeus").enrol(small_home, "sensor", "apollo", "zeus")
+    fill(small_home, [replace(LARGE, project="apollo")])
+    with Device(small_home) as device:
+        assert device.outbox.is_full()
+        device._store.write("UPDATE events SET state = 'acknowledged' WHERE id > 1")
+        assert not device.outbox.is_full()
 
 
 def test_a_device_keeps_room_for_events_while_another_program_takes_all_free_space(
@@ -137,7 +183,7 @@ def test_a_disk_full_of_pending_events_is_repaired_on_a_larger_disk(
     if not small_home:
         return
     enrol(plane, small_home)
-    count = fill(small_home, [LARGE] * 2)
+    count = overfill(small_home, [LARGE] * 2)
     with pytest.raises(OutboxFull, match=r"too full to repair it.*about \d MiB.*move .* to a larger"):
         repair(plane, small_home)
     assert not list(small_home.glob("*.repaired*"))
@@ -152,7 +198,7 @@ def test_a_brief_read_fault_does_not_stop_a_disk_full_of_pending_events(
     if not small_home:
         return
     enrol(plane, small_home)
-    count = fill(small_home, [LARGE] * 2)
+    count = overfill(small_home, [LARGE] * 2)
     code = """time.sleep = lambda _: os.unsetenv("BAD_BLOCKS")
 with Device(home) as device:
     print(len(device.outbox.entries("pending")), os.system("test -z $BAD_BLOCKS"))"""
@@ -170,7 +216,7 @@ def test_one_failed_read_while_connecting_starts_no_repair_that_cannot_fit(
     if not small_home:
         return
     enrol(plane, small_home)
-    count = fill(small_home, [LARGE] * 2)
+    count = overfill(small_home, [LARGE] * 2)
     if is_full:
         (small_home.parent / "log").write_bytes(bytes(shutil.disk_usage(small_home).free))
     code = """for skip in range(6):
@@ -189,7 +235,7 @@ def test_a_disk_full_of_pending_events_is_renamed_on_a_larger_disk(
     if not small_home:
         return
     enrol(plane, small_home)
-    count, code = fill(small_home, [LARGE] * 2), plane.invite("renamed")
+    count, code = overfill(small_home, [LARGE] * 2), plane.invite("renamed")
     with pytest.raises(OutboxFull, match=r"new name.*about \d MiB.*move .* to a larger") as raised:
         rename_unsynced(plane, small_home, code)
     assert str(raised.value) in map(str, Device.inspect(small_home).conditions)
@@ -280,7 +326,7 @@ def test_a_full_disk_names_the_rejected_events(plane: Plane, small_home: Path | 
     count = fill(small_home, [LARGE] * 2)
     with Device(small_home) as device:
         assert device.sync().rejected == count
-        with pytest.raises(OutboxFull, match=f"is full. Rejected events take up space, and apollo has {count}"):
+        with pytest.raises(OutboxFull, match=f"is full.* Rejected events take up space, and apollo has {count}"):
             device.send_all([LARGE] * 5)
         assert device.outbox.drop_rejected(PROJECT) == count
         device.send_all([LARGE] * 5)
@@ -298,7 +344,7 @@ def test_a_restored_service_gets_every_event_that_a_full_disk_has(
     with copied(access) as older, running_plane(older, tmp_path / "keys", window=8_192) as restored:
         with Device(small_home) as device:
             device._store.write("UPDATE streams SET next = 1501")
-        last = fill(small_home, [SMALL] * 50)
+        last = overfill(small_home, [SMALL] * 50)
         with Device(small_home) as device:
             for first in range(1_501, last, 50):  # as by the service before its restore
                 acknowledge = (

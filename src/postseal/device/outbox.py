@@ -22,7 +22,7 @@ from postseal.device.home import interruptible
 from postseal.device.identity import KeyStore
 from postseal.device.logs import get_logger
 from postseal.device.repair import PAGE
-from postseal.device.store import RESERVE_BYTES, Store, retry_repaired
+from postseal.device.store import COPY_RATIO, RESERVE_BYTES, Store, retry_repaired
 from postseal.errors import DeviceError, EventInvalid, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction
 from postseal.wire.envelope import KEYID, MAX_INTEGER, MAX_PAYLOAD_BYTES, wrap
@@ -215,26 +215,34 @@ class Outbox:
     @retry_repaired
     def add(self, events: Sequence[Event]) -> list[Sent]:
         """Store all events durably, or none. See `Device.send` for the errors."""
-        pages, refusals = sum(map(_estimate_pages, events)), dict[str, OutboxFull]()
+        pages, refusals, sent = sum(map(_estimate_pages, events)), dict[str, OutboxFull](), list[Sent]()
         try:
-            self._make_room(pages, ignores_shutdown=True)
+            has_room = self._make_room(pages, ignores_shutdown=True)  # An estimate. `growing` measures the events.
             for stream in self._list_competing(pages * PAGE):
                 if own := [event for event in events if event.project == stream.project]:
                     refusals |= self._claim_share(stream, sum(_estimate_bytes(event) + ROW_BYTES for event in own))
-            with self._store.growing(ignores_shutdown=True) as database:
+            with self._store.growing(keeps_room_for_copy=not has_room, ignores_shutdown=True) as database:
                 writer = EventWriter(database, self._keys)
-                return [writer.add(event, self._max_pending, refusals) for event in events]
+                sent = [writer.add(event, self._max_pending, refusals) for event in events]
         except OutboxFull as error:
-            if error.code == "disk_full":
+            if sent or error.code == "disk_full":  # The disk has refused the events, not a project's limit.
                 raise self._name_rejected(error) from None
             raise
+        return sent
 
     def _list_competing(self, new_bytes: int = 0) -> list[Stream]:
-        """Return the open streams if there are several, and the disk is nearly full."""
-        if self._store.spare_bytes(RESERVE_BYTES, new_bytes) >= SHARED_BYTES + new_bytes:
+        """Return the open streams if there are several, and the database can hardly grow."""
+        if self._measure_growth(new_bytes) >= SHARED_BYTES + new_bytes:
             return []
-        streams = [Stream(*row) for row in self._store.query(f"{_STREAMS} WHERE open")]
+        # Many acknowledged events are room enough, and counting them is much faster than measuring a backlog.
+        retained = "SELECT 1 FROM events WHERE state = 'acknowledged' LIMIT 1 OFFSET ?"
+        select = f"{_STREAMS} WHERE open AND ({retained}) IS NULL"
+        streams = [Stream(*row) for row in self._store.query(select, (SHARED_BYTES + new_bytes) // ROW_BYTES)]
         return streams if len(streams) > 1 else []
+
+    def _measure_growth(self, new_bytes: int = 0) -> float:
+        """Return the bytes by which new events may enlarge the database. They enlarge its copy too."""
+        return max(0, self._store.spare_beyond_copy(2 * new_bytes)) / (1 + COPY_RATIO)
 
     def _count_missing_pages(self, stream: Stream, new_bytes: int = 0) -> int:
         """Return how many more free pages a project needs to store `new_bytes` and leave room for the other projects.
@@ -249,7 +257,7 @@ class Outbox:
         limit = SHARED_BYTES * SHARE_RATIO // ROW_BYTES
         [[own_bytes, free_pages]] = self._store.query(select, ROW_BYTES, stream.project, stream.rejected, limit)
         needed_bytes = new_bytes + min((own_bytes + new_bytes) / SHARE_RATIO, SHARED_BYTES)
-        return math.ceil(max(0, needed_bytes - max(0, self._store.spare_bytes())) / PAGE) - free_pages
+        return math.ceil(max(0, needed_bytes - self._measure_growth()) / PAGE) - free_pages
 
     def _claim_share(self, stream: Stream, new_bytes: int) -> dict[str, OutboxFull]:
         """Delete acknowledged events to make room for a project. If that is not enough, return its refusal."""
@@ -260,8 +268,8 @@ class Outbox:
         if missing <= 0 or not stream.pending + stream.rejected or self._count_missing_pages(stream, new_bytes) <= 0:
             return {}
         problem = (
-            f"the disk is nearly full, and {stream.project} has {stream.rejected} rejected and {stream.pending} pending"
-            " events. The remaining space is kept for other projects: nothing was stored"
+            f"the outbox is nearly full, and {stream.project} has {stream.rejected} rejected and {stream.pending}"
+            " pending events. The remaining disk space is kept for other projects and for a repair: nothing was stored"
         )
         advice = "Unblock this project as `postseal device status` says" if stream.blocked else "Let the device sync"
         refusal = OutboxFull(problem, f"{advice}, or free some space." if stream.pending else "")
@@ -314,19 +322,25 @@ class Outbox:
             writer.fill(project, sequence)
         return True
 
-    def _make_room(self, count: int, *, only_in: str | None = None, ignores_shutdown: bool = False) -> None:
+    def _make_room(self, count: int, *, only_in: str | None = None, ignores_shutdown: bool = False) -> bool:
         """Free `count` pages by deleting acknowledged events, if growing would leave no room for a repair.
 
         Half of the freed pages return to the file system, so the room for a copy grows with the pending events.
+        If the acknowledged events are not enough, delete the files of past repairs, and return False.
         """
         pages, select = count + INDEX_PAGES, _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE
-        while not self._store.has_room_for_copy(2 * pages * PAGE):
+        needed_bytes = 3 * pages * PAGE  # In the WAL, in the database and in its copy.
+        while self._store.spare_beyond_copy(needed_bytes) < needed_bytes:
             with self._store.transaction(durable=False, ignores_shutdown=ignores_shutdown) as database:
                 [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
-                if free_pages >= pages or not _change_step(database, _DELETE, select, project=only_in):
-                    return
+                if free_pages >= pages:
+                    break
+                if not _change_step(database, _DELETE, select, project=only_in):
+                    self._store.delete_damaged()
+                    return False
                 [now_free_pages] = database.execute("PRAGMA freelist_count").fetchone()
             self._store.shrink((free_pages + now_free_pages) // 2)
+        return True
 
     def _change_all(self, change: str, select: str, after: int = 0, **values: object) -> int:
         """Repeat `_change_step` in separate transactions, and return the count. `:after` is the last sequence done."""
@@ -618,7 +632,11 @@ class Outbox:
         if any(stream.pending + stream.rejected >= self._max_pending for stream in self.streams()):
             return True
         streams = (stream for stream in self._list_competing(MAX_PAYLOAD_BYTES) if stream.pending + stream.rejected)
-        return any(self._count_missing_pages(stream, MAX_PAYLOAD_BYTES) > 0 for stream in streams)
+        missing = max((self._count_missing_pages(stream, MAX_PAYLOAD_BYTES) for stream in streams), default=0)
+        # A send would delete acknowledged events to get the missing pages.
+        select = """
+            SELECT total(size) FROM (SELECT length(payload) AS size FROM events WHERE state = 'acknowledged' LIMIT ?)"""
+        return missing > 0 and self._store.query(select, missing * PAGE // ROW_BYTES)[0][0] < missing * PAGE
 
     @retry_repaired
     def pending_age_s(self, project: str) -> float:
@@ -629,7 +647,7 @@ class Outbox:
 
 
 def _estimate_pages(event: Event) -> int:
-    return 1 + _estimate_bytes(event) // PAGE
+    return 1 + (_estimate_bytes(event) + ROW_BYTES) // PAGE
 
 
 def _estimate_bytes(event: Event) -> int:

@@ -67,6 +67,7 @@ from postseal.private_files import open_private, rewrite_in_place
 STOPPING_TIMEOUT_S: Final = 3.0  # Replaces BUSY_TIMEOUT_S during a shutdown, for all waits together.
 STALLED_S: Final = 1.0  # If a queue for the write lock stands still for this long, its threads ignore their order.
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
+COPY_RATIO: Final = 1.1  # A copy can be larger than the database, because pages split and WAL frames have a header.
 FLOOR_BYTES: Final = 32 << 20  # A smaller database keeps its free pages, because other programs may fill the disk.
 PROBE_BYTES: Final = 4 * CHECKPOINT_BYTES  # Detects a quota while there is still room to checkpoint a full WAL.
 PROBE_INTERVAL_S: Final = 60.0
@@ -96,7 +97,7 @@ def retry_repaired(function: Callable[P, T]) -> Callable[P, T]:
 
 def advise_on_copy(size_bytes: int) -> str:
     """Return the advice for an operation that has no room to copy a database of this size."""
-    mebibytes = math.ceil((size_bytes * 1.1 + RESERVE_BYTES) / (1 << 20))  # Pages may split, and WAL frames are larger.
+    mebibytes = math.ceil((size_bytes * COPY_RATIO + RESERVE_BYTES) / (1 << 20))
     return f"This needs about {mebibytes} MiB of free space. {DISK_ADVICE[errno.ENOSPC]}"
 
 
@@ -242,19 +243,30 @@ class Store:
 
     @interruptible
     def growing(
-        self, reserve_bytes: int = RESERVE_BYTES, *, ignores_shutdown: bool = False
+        self, reserve_bytes: int = RESERVE_BYTES, *, keeps_room_for_copy: bool = False, ignores_shutdown: bool = False
     ) -> Generator[sqlite3.Connection]:
-        """Run a durable transaction that raises OutboxFull instead of growing the database into the reserve."""
+        """Run a durable transaction that raises OutboxFull instead of growing the database into the reserve.
+
+        With `keeps_room_for_copy`, the growth must also leave the room that a repair needs.
+        """
         with self.transaction(ignores_shutdown=ignores_shutdown) as database:
             [before] = database.execute("PRAGMA page_count").fetchone()
             yield database
             [after] = database.execute("PRAGMA page_count").fetchone()
-            # Each new page is written twice: to the WAL and to the database.
-            needed_bytes = 2 * (after - before) * repair.PAGE
-            if needed_bytes > 0 and needed_bytes > self.spare_bytes(reserve_bytes, needed_bytes):
+            if (new_bytes := (after - before) * repair.PAGE) <= 0:
+                return
+
+            def lacks(needed_bytes: int) -> bool:
+                if needed_bytes <= self.spare_bytes(reserve_bytes, 2 * new_bytes):
+                    return False
                 self._probe_again_s = -math.inf  # The shortage may have ended since the last probe.
-                if needed_bytes > self.spare_bytes(reserve_bytes, needed_bytes):
-                    raise disk_full(self._file)
+                return needed_bytes > self.spare_bytes(reserve_bytes, needed_bytes)
+
+            if lacks(2 * new_bytes):  # Each new page is written twice: to the WAL and to the database.
+                raise disk_full(self._file)
+            if keeps_room_for_copy and lacks(new_bytes + self._measure_copy(after * repair.PAGE)):
+                problem = f"the outbox is full, because a repair of {self._file} would need the remaining disk space"
+                raise OutboxFull(problem, f"Let the device sync. {DISK_ADVICE[errno.ENOSPC]}")
 
     def query(self, statement: str, *values: object) -> list[Any]:
         """Return the rows of one SELECT."""
@@ -299,13 +311,24 @@ class Store:
         limit = probe.own_bytes + probe.room_bytes
         return (limit, limit - own) if probe.has_hit_limit else (total, free)
 
-    def has_room_for_copy(self, extra_bytes: int = 0) -> bool:
-        """Whether the spare space holds a copy of the database and `extra_bytes`. A repair or a rename may need it."""
-        spare_bytes, file_bytes = self.spare_bytes(RESERVE_BYTES, extra_bytes) - extra_bytes, _size(self._file)
-        if spare_bytes >= file_bytes + 2 * _size(self._wal):
-            return True
-        [[pages]] = self.query("PRAGMA page_count")  # New pages in the WAL will enlarge both the file and its copy.
-        return spare_bytes >= file_bytes + 2 * max(0, pages * repair.PAGE - file_bytes)
+    def spare_beyond_copy(self, needed_bytes: int = 0) -> float:
+        """The spare space that a copy of the database would leave. A repair or a rename needs that copy.
+
+        The result may be too low if it exceeds `needed_bytes` by PROBE_BYTES.
+        """
+        spare_bytes = self.spare_bytes(RESERVE_BYTES, needed_bytes)
+        copy_bytes = self._measure_copy(_size(self._file) + _size(self._wal))
+        if spare_bytes - copy_bytes < needed_bytes + PROBE_BYTES:
+            copy_bytes = self._measure_copy(self.query("PRAGMA page_count")[0][0] * repair.PAGE)
+        return spare_bytes - copy_bytes
+
+    def _measure_copy(self, size_bytes: int) -> int:
+        """The space that a copy needs. New pages in the WAL will enlarge the file too."""
+        return math.ceil(size_bytes * COPY_RATIO) + max(0, size_bytes - _size(self._file))
+
+    def delete_damaged(self) -> None:
+        """Free the space that the damaged files of past repairs take."""
+        repair.delete_damaged(self._file)
 
     def shrink(self, kept_pages: int = 0, *, has_floor: bool = True) -> None:
         """Return the free pages beyond `kept_pages` to the file system. A full disk or a shutdown ends this early.
