@@ -652,7 +652,7 @@ def test_a_backlog_keeps_its_order_after_an_outage(plane: Plane, device: Device)
     """Regression: the lost probe had reversed the direction, so one later loss sent the newest events first."""
     send(device, *range(1, 10))
     [(project, _)] = device._workers.syncer._streams()
-    project.batcher._max_bytes = 1
+    project.batcher.size.max_bytes = 1
     faults, arrived = iter("xx.x"), list[int]()
 
     def intercept(body: bytes) -> bytes | None:
@@ -671,7 +671,7 @@ def test_an_unwritable_outbox_skips_no_backlog_after_an_outage(plane: Plane, dev
     send(device, *range(1, 10))
     syncer, losses = device._workers.syncer, [b""] * 3
     [(project, _)] = syncer._streams()
-    project.batcher._max_bytes = 1
+    project.batcher.size.max_bytes = 1
     with through(device, plane, lambda _: losses.pop() if losses else None):
         syncer._send_unrecorded(OutboxFull("the disk is full"), 600, threading.Event())
     assert plane.retained("sensor").keys() >= {*range(4, 10)}

@@ -1,5 +1,6 @@
 """A device whose processes are killed after a time limit still gets past events that hang."""
 
+import itertools
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -223,3 +224,14 @@ def test_a_running_process_names_the_size_after_a_limit_is_introduced(device: De
     cron.now_s += batches.MAX_EVENT_PAUSE_S
     with pytest.raises(Unreachable, match="13 kB"):
         device.sync(retry_for_s=0)
+
+
+def test_timeouts_that_do_not_depend_on_the_size_leave_batches_large(device: Device, cron: Cron):
+    """Regression: each timeout left single events, and the next one came before the batches had grown."""
+    device.send_all(beats(100))
+    durations_s = itertools.cycle([math.inf, math.inf, math.inf, 0.0, 0.0])
+    cron.duration_s, cron.ends_s = lambda _events: next(durations_s), math.inf
+    for _ in range(6):
+        with suppress(Unreachable):
+            device.sync(retry_for_s=0)
+    assert device.outbox.streams()[0].pending == 0

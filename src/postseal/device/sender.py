@@ -22,7 +22,7 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.batches import Batcher, Pause, Verdict, post_batch
+from postseal.device.batches import Batcher, Pause, Verdict, count_bytes, post_batch
 from postseal.device.database import Inode, Unrepairable
 from postseal.device.events import PendingEvent
 from postseal.device.home import Condition, condition_log
@@ -469,7 +469,7 @@ class Sender:
         if is_tested := self._send_controls(job, control, random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
             batcher.on_delivered([], 0.0)
         if batcher.upload_s(events):  # The process may end first. The next one must not wait for this event again.
-            batcher.stuck.setdefault(events[0].number, 0)
+            batcher.mark_stuck([events[0].number])
         batcher.store_stuck()
         if not (result := self._deliver(job, events)):
             # An outage may have begun with this request, so a control must also arrive after it.
@@ -502,7 +502,8 @@ class Sender:
 
     def _deliver(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int] | None:
         """Post a batch and tell the batcher the result. Return None if the request was lost."""
-        with job.take_turn() if self.batcher.may_time_out(events) or self.batcher.upload_s(events) else nullcontext():
+        may_time_out = self.batcher.size.may_time_out(count_bytes(events)) or self.batcher.upload_s(events)
+        with job.take_turn() if may_time_out else nullcontext():
             started_s = time.monotonic()
             try:
                 result = self._post(job, events)
@@ -564,9 +565,7 @@ class Sender:
     def _on_stuck(self, event: PendingEvent, report: SyncReport) -> _Step:
         """Count the loss, and reject the event after MIN_LOSSES, because its gap stops all later events."""
         batcher = self.batcher
-        batcher.suspects, batcher.is_probing = {}, False  # The control requests served as the probe.
-        batcher.stuck[event.number] = batcher.stuck.get(event.number, 0) + 1
-        if batcher.failure and batcher.stuck[event.number] >= MIN_LOSSES:
+        if batcher.count_loss(event) >= MIN_LOSSES and batcher.failure:
             refused = Refused(Reason.BODY_TOO_LARGE, f"it never got through: {batcher.failure.problem}")
             self._count(self._outbox.settle([(event, refused)], 0), report)
             batcher.forget([event])
