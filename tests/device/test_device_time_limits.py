@@ -235,3 +235,21 @@ def test_timeouts_that_do_not_depend_on_the_size_leave_batches_large(device: Dev
         with suppress(Unreachable):
             device.sync(retry_for_s=0)
     assert device.outbox.streams()[0].pending == 0
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_last_result_that_a_proxy_refuses_arrives_without_its_value(
+    plane: Plane, device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, count: int
+):
+    """Regression: the command's sender waited until the device sent another event."""
+    monkeypatch.setattr(sender, "MIN_LOSSES", 2)
+    limit_bodies(cron, 4_000, 413)
+    plane.deliver("sensor", count)
+    assert device.receive(lambda _: {"text": "x" * 5_000}).handled == count
+    cron.run(120, 3)
+    assert plane.cursor("sensor") == (0, count + 1)  # A short fault costs no value.
+    for _ in range(3):
+        device._store.write("UPDATE events SET ended_ms = ended_ms - ?", int(sender.LOSS_INTERVAL_S * 1_000))
+        cron.run(120, count)
+    codes = [each["data"].get("code") for each in plane.retained("sensor").values()]
+    assert codes == [None] * (count + 1) + ["value_invalid"] * count

@@ -216,8 +216,7 @@ class EventWriter:
 
     def fill(self, project: str, sequence: int) -> None:
         """Store a filler under a sequence that has no event."""
-        data = {"bootId": str(UUID(bytes=new_correlation_id())), "uptimeMs": 0, "queueDepth": 0}
-        self._insert(project, sequence, Event("heartbeat", data), is_filler=True)
+        self._insert(project, sequence, make_heartbeat(project), is_filler=True)
 
     def is_damaged(self, number: int) -> bool:
         """Whether an event has the wrong tenant, project or signature. The signature check needs the event's key."""
@@ -272,9 +271,9 @@ class EventWriter:
 
     def _shorten_result(self, event: PendingEvent, raw: bytes) -> bool:
         """Queue a result again without its value, because the command's sender waits for it. Else return False."""
-        data: dict[str, Any] = read_member(raw, "data") or {}
-        if data.get("kind") != "command-result" or data.pop("value", None) is None or self.is_damaged(event.number):
+        if not has_result_value(raw) or self.is_damaged(event.number):
             return False
+        data = {name: value for name, value in read_member(raw, "data").items() if name != "value"}
         text = (
             "the handler's return value is too large: return less, or raise the limit that refused it:"
             " the service's max_payload_bytes, or a proxy's limit for request bodies"
@@ -348,6 +347,18 @@ def _encode(payload: dict[str, Any]) -> bytes:
         return encode_payload(payload, ANY_KIND)
     except ValueError as error:
         raise EventInvalid(f"the event cannot be sent: {error}") from None
+
+
+def make_heartbeat(project: str) -> Event:
+    """Return a heartbeat that tells readers nothing."""
+    data = {"bootId": str(UUID(bytes=new_correlation_id())), "uptimeMs": 0, "queueDepth": 0}
+    return Event("heartbeat", data, project=project)
+
+
+def has_result_value(payload: bytes) -> bool:
+    """Whether the payload is a command's result with a return value."""
+    data: dict[str, Any] = read_member(payload, "data") or {}
+    return data.get("kind") == "command-result" and data.get("value") is not None
 
 
 def read_member(payload: bytes, name: str) -> Any:

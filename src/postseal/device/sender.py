@@ -24,7 +24,7 @@ import msgspec
 
 from postseal.device.batches import Batcher, Pause, Verdict, count_bytes, post_batch
 from postseal.device.database import Inode, Unrepairable
-from postseal.device.events import PendingEvent
+from postseal.device.events import PendingEvent, has_result_value, make_heartbeat
 from postseal.device.home import Condition, condition_log
 from postseal.device.http import NEW_CODE, NEW_NAME, RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
@@ -44,6 +44,7 @@ from postseal.errors import (
     Unreachable,
 )
 from postseal.rules.sending import RefusalAction
+from postseal.wire.envelope import unwrap
 
 TURN_POLL_S: Final = 0.2
 LATER_EVENTS_S: Final = 2.0  # For this long, an attempt also sends events that were stored after its sync began.
@@ -514,6 +515,8 @@ class Sender:
                 # Log the loss now, because no condition records it if the next batch arrives.
                 if elapsed_s >= RESPONSE_TIMEOUT_S and not self.error:
                     condition_log.warning("%s: a batch was lost after %.0f s: %s", self.project, elapsed_s, error)
+                if error.code == "request_too_large" and len(events) == 1:
+                    self._add_control(events[0])
                 self.batcher.on_lost(events, elapsed_s, error)
                 return None
         self.batcher.on_delivered(events, time.monotonic() - started_s, job.http.connection.link_s)
@@ -530,6 +533,13 @@ class Sender:
                 raise error
         job.has_delivered = True
         return result
+
+    def _add_control(self, event: PendingEvent) -> None:
+        """Queue a heartbeat after a last result. Only a later event lets the device give up the result's value."""
+        with suppress(DeviceError, Refused):
+            is_last = event.sequence == self.batcher.read_stream().next - 1
+            if is_last and has_result_value(unwrap(event.envelope).payload):
+                self._outbox.add([make_heartbeat(self.project)])
 
     def _find_control(self, event: PendingEvent) -> list[PendingEvent]:
         """Return a later event that tests the link, if a loss of `event` may count towards its rejection now."""
