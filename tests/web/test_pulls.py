@@ -1,5 +1,6 @@
 """Pull deliveries over HTTP: claims, signature verification and fenced settlement."""
 
+import base64
 import json
 import queue
 import time
@@ -273,6 +274,17 @@ def test_omitted_envelopes_are_charged(puller: Puller, monkeypatch: pytest.Monke
     monkeypatch.setattr(authentication.Authenticator, "charge_caller", lambda *call: charged.append(call[2]))
     assert puller.ask(CLAIM, {"only": [], "token": token}).document["omitted"]
     assert sum(charged) > 100
+
+
+def test_claims_that_share_a_token_do_not_raise_the_bytes_of_a_listing(
+    puller: Puller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token, sent = str(uuid4()), puller.enqueue(3)
+    items = [puller.ask(CLAIM, {"token": token, "limit": 1}).document["items"][0] for _ in sent]
+    sizes = [len(base64.b64decode(item["envelope"]["payload"])) for item in items]
+    monkeypatch.setattr("postseal.delivery.pull.MAX_LEASED_BYTES", sum(sizes[:2]))
+    listed = puller.ask(CLAIM, {"only": [], "token": token}).document["omitted"]
+    assert [each["delivery"] for each in listed] == sent[:2]
 
 
 def test_empty_claim_waits_for_the_requested_time(puller: Puller) -> None:

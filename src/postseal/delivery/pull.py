@@ -27,10 +27,12 @@ from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.tasks import Waiters
+from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 
 POLL_INTERVAL_S = 1.0
 CLEANUP_S = 1.0
 """Time that even a claim without a wait may spend on expired and exhausted deliveries to reach a live one."""
+MAX_LEASED_BYTES = queue.CLAIM_BYTES["pull"] + MAX_PAYLOAD_BYTES  # The last delivery of a claim may exceed its limit.
 MAX_WAIT_S = 60.0
 MAX_WAITING_PER_DEVICE = 4
 CACHE_TTL_S = 5.0
@@ -78,14 +80,19 @@ CROSS JOIN LATERAL (
     WHERE b.tenant = l.tenant AND b.stream = l.stream AND b.sequence BETWEEN l.sequence AND l.sequence
     ORDER BY b.sequence LIMIT 1
 ) AS b"""
-# The columns are those of `Lease`, followed by the seconds that remain.
+# The columns are those of `Lease`, followed by the seconds that remain. A client may use one token for many claims, so
+# the statement reads only as much payload as a single claim can lease.
 FIND_LEASES: LiteralString = """
-SELECT l.tenant, l.stream, l.sequence, b.delivery, l.attempt, l.attempt_limit, l.schedule_attempt, d.project,
-       d.destination, b.keyid, b.payload, b.signature, false, l.token, l.due_at, NOT d.unordered, b.traceparent,
-       l.expires_at, extract(epoch FROM l.due_at - statement_timestamp())::float8
-FROM {leased}
-WHERE l.due_at > statement_timestamp() AND d.disabled_at IS NULL AND b.payload IS NOT NULL
-ORDER BY l.stream, l.sequence LIMIT %(limit)s
+SELECT tenant, stream, sequence, delivery, attempt, attempt_limit, schedule_attempt, project, destination, keyid,
+       payload, signature, false, token, due_at, NOT unordered, traceparent, expires_at,
+       extract(epoch FROM due_at - statement_timestamp())::float8
+FROM (
+    SELECT l.*, b.delivery, b.keyid, b.payload, b.signature, b.traceparent, d.project, d.destination, d.unordered,
+           sum(octet_length(b.payload)) OVER (ORDER BY l.stream, l.sequence) AS total_bytes
+    FROM {leased}
+    WHERE l.due_at > statement_timestamp() AND d.disabled_at IS NULL AND b.payload IS NOT NULL
+) AS found
+WHERE total_bytes <= %(max_bytes)s::bigint ORDER BY stream, sequence LIMIT %(limit)s
 """.replace("{leased}", _LEASED)
 # A lease can be renewed even after its end, but not if the delivery has expired or was replaced. The rows are locked in
 # the same order as in a settlement, and the token is checked again under the lock.
@@ -331,7 +338,7 @@ class PullQueue:
     async def _query_leases(self, statement: LiteralString, caller: VerifiedIdentity, token: UUID) -> list[Any]:
         streams = list((await self.find_destinations(caller)).streams.values())
         parameters = {"tenant": caller.tenant, "device": caller.device, "streams": streams, "token": token}
-        parameters |= {"limit": MAX_CLAIMED, "lease_s": self._lease_s}
+        parameters |= {"limit": MAX_CLAIMED, "max_bytes": MAX_LEASED_BYTES, "lease_s": self._lease_s}
 
         async def run(connection: Connection) -> list[Any]:
             return await (await execute_indexed(connection, statement, parameters)).fetchall()
