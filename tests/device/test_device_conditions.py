@@ -915,3 +915,10 @@ def test_a_report_does_not_hide_a_lasting_failure_to_receive(home: Path, opened:
     os.utime(home / "condition.receiving", (time.time() - age_s,) * 2)
     (device := opened(home)).sync()
     assert problems(device) == {"receiving": code}
+
+
+@pytest.mark.parametrize(("code", "count"), [("not_the_service", 1), ("unreachable", 2)])
+def test_a_failed_settlement_is_shown_once_although_the_texts_differ(home: Path, device: Device, code: str, count: int):
+    Conditions(home).report("receiving", "not_the_service", "receiving: status 502")
+    Conditions(home).report("settling in apollo", code, "settling in apollo: status 504")
+    assert len(problems(device)) == count

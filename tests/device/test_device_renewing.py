@@ -286,3 +286,4 @@ def test_the_limit_of_keys_is_named(plane: Plane, home: Path, device: Device, mo
     for add_key in (device.rotate_key, device.recover, lambda: plane.enrol(home, "sensor", adds_key=True)):
         with pytest.raises(NotEnrolled, match=r"too many keys.*revoke old ones"):
             add_key()
+    assert device._home.conditions.get("recovery") is None  # Another recovery can work after a revocation.

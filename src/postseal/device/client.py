@@ -388,7 +388,7 @@ class Device:
             try:
                 self.rotate_key()
             except NotEnrolled as error:
-                if NEW_CODE in error.advice:  # Another attempt cannot help.
+                if error.code in {*REFUSALS, "key_refused"}:  # Another attempt cannot help.
                     self._home.conditions.report("recovery", error.code, f"recovery: {error.problem}", error.advice)
                 raise
             self._home.conditions.clear("recovery")
@@ -470,10 +470,7 @@ def _status(
         conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]
     if receiving := next((each for each in conditions if each.subject == "receiving"), None):
         # A failed settlement also fails the `receive` call. Show that error only once.
-        problem = receiving.text.removeprefix("receiving")
-        conditions = [
-            each for each in conditions if not each.subject.startswith("settling") or problem not in each.text
-        ]
+        conditions = [c for c in conditions if not c.subject.startswith("settling") or c.code != receiving.code]
     if failure and failure.code not in {condition.code for condition in conditions}:
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
     if identity:

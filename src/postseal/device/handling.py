@@ -43,12 +43,6 @@ class Attempt(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         return f"attempt {self.attempt} of {self.delivery} in {self.project}"
 
-    @staticmethod
-    def find_in(text: str) -> UUID | None:
-        """Return the delivery of the attempt that ends the text."""
-        found = re.search(r"attempt \d+ of ([0-9a-f-]{36}) in \S+\Z", text)
-        return UUID(found[1]) if found else None
-
 
 class Watcher:
     """Watches the handlers of one receiver, which holds the `receiving` lock."""

@@ -470,6 +470,7 @@ class Condition(msgspec.Struct, frozen=True):
     since_ms: int | None = None  # Start time by the local clock, if known.
     pid: int = 0  # The process that reported it last, or 0 if that process has no known id in this PID namespace.
     pid_namespace: int = 0
+    delivery: str = ""  # The failed command, if the subject names only its project.
 
     def __str__(self) -> str:
         return f"{self.text}. {self.advice}" if self.advice else self.text
@@ -494,12 +495,12 @@ class Conditions:
         self._folder = folder
         self.logged: dict[str, Condition] = {}  # This process's own conditions, which a full disk cannot shorten.
 
-    def report(self, subject: str, code: str, text: str, advice: str = "") -> None:
+    def report(self, subject: str, code: str, text: str, advice: str = "", *, delivery: object = "") -> None:
         """Store and log a condition. It keeps its start time while its code stays the same. Never raises."""
         previous = self.get(subject)
         since_ms = previous.since_ms if previous and previous.code == code else None
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
-        condition = Condition(subject, code, text, advice, since_ms, os.getpid(), read_pid_namespace())
+        condition = Condition(subject, code, text, advice, since_ms, os.getpid(), read_pid_namespace(), str(delivery))
         if condition != previous:
             self._write(condition)
         self._log_once(condition)  # This comes last, because the application's log may block.

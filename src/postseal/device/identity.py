@@ -567,8 +567,8 @@ class Renewer:
         # If a response was lost long ago, the old key is retired by now and the new key can sign for itself.
         if reason and self._register(key, key, identity):
             self._store.write("UPDATE device SET rotating = NULL")
-            advice = TOO_MANY_KEYS if reason == Reason.CONFLICT else NEW_CODE
-            raise NotEnrolled(f"the service refused this device's new key ({reason})", advice, code="key_refused")
+            advice, code = (TOO_MANY_KEYS, "too_many_keys") if reason == Reason.CONFLICT else (NEW_CODE, "key_refused")
+            raise NotEnrolled(f"the service refused this device's new key ({reason})", advice, code=code)
         update = """
             UPDATE device SET keyid = ?, rotating = NULL,
                 keyid_before = substr(keyid || ' ' || coalesce(keyid_before, ''), 1, ?)"""

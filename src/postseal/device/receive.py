@@ -486,7 +486,8 @@ class Receiver:
         project, subject = download.first.project, f"commands of {download.first.project}"
         if not (earlier := self._conditions.get(subject)):  # The process may end during the download.
             advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
-            self._conditions.report(subject, "unreachable", f"a command was lost in transit: {download.first}", advice)
+            text = f"a command was lost in transit: {download.first}"
+            self._conditions.report(subject, "unreachable", text, advice, delivery=download.first.delivery)
         try:
             claim = self._claims.download(download, http)
         except Unreachable as error:
@@ -730,7 +731,7 @@ class Receiver:
         elif isinstance(delivery, Delivery) and self._has_other_failure(delivery):
             further = sum(each.subject.startswith("failed command ") for each in self._conditions.current())
             subject = own if further < MAX_FURTHER_FAILURES else subject
-        self._conditions.report(subject, code, f"{problem}: {delivery}", advice)
+        self._conditions.report(subject, code, f"{problem}: {delivery}", advice, delivery=delivery.delivery)
 
     def _has_other_failure(self, delivery: Delivery) -> bool:
         """Whether the project's condition is about another command that may still fail."""
@@ -738,7 +739,7 @@ class Receiver:
             return False
         self._conditions.expire(subject := f"commands of {delivery.project}", RETRY_OVERDUE_S)
         condition = self._conditions.get(subject)
-        return condition is not None and Attempt.find_in(condition.text) not in (None, delivery.delivery)
+        return condition is not None and condition.delivery not in ("", str(delivery.delivery))
 
     def _find_result(self, command: Command, digest: bytes) -> Mapping[str, Any] | None:
         """Return the result if the command was handled before, even under another event identity."""
