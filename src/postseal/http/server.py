@@ -287,7 +287,7 @@ class Guard:
         self.unread: dict[Connection, asyncio.TimerHandle] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one request."""
+        """Pass a request that uvicorn has parsed to `Connection.handle` of its connection."""
         await scope["state"].pop(_CONNECTION).handle(scope, receive, send)
 
     def make_room(self, network: str) -> bool:
@@ -565,7 +565,7 @@ class Connection(asyncio.BufferedProtocol):
             self._cancel_timer()
             self._timer = self._loop.call_at(self._deadline, self.close)
         self._buffer = self._buffer[len(data) :]
-        self._http.data_received(data)
+        self._http.data_received(data)  # When the head is complete, uvicorn starts a task that calls `handle`.
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the application for the current request, then start the next request."""

@@ -122,18 +122,18 @@ class Committer:
         """
         # Do not trace refusals alone: a background task audits them, and may have inherited another request's span.
         if not (tracing.current_traceparent() and any(isinstance(each, Arrival) for each in entries)):
-            return await self._commit(entries)
+            return await self._submit_with_retries(entries)
         with tracing.span("commit"):
             own = tracing.current_traceparent()
             traced = [replace(each, traceparent=own) if isinstance(each, Arrival) else each for each in entries]
-            verdicts = await self._commit(traced)
+            verdicts = await self._submit_with_retries(traced)
             results = {str(each.outcome if isinstance(each, Receipt) else each.reason) for each in verdicts}
             identities = [each.event_identity.hex() for each in verdicts if isinstance(each, Receipt)]
             tracing.describe(events=len(entries), results=sorted(results), event_identities=identities[:TRACED_EVENTS])
             tracing.describe(error=Reason.UNAVAILABLE if Reason.UNAVAILABLE in results else None)
             return verdicts
 
-    async def _commit(self, entries: Sequence[Entry]) -> list[Verdict]:
+    async def _submit_with_retries(self, entries: Sequence[Entry]) -> list[Verdict]:
         verdicts: list[Verdict | None] = [None] * len(entries)
         with suppress(Unavailable):
             verdicts = await self._submit(entries)
@@ -170,7 +170,7 @@ class Committer:
         queue.submissions.append(submission)
         queue.size += size
         self.queued_entries += len(entries)
-        self._arrived.set()
+        self._arrived.set()  # Wakes `_run`, which commits the submission and sets its verdicts.
         return await submission.verdicts  # Cancellation cancels only the future. The submission stays queued.
 
     async def _run(self, connection: "CommitConnection") -> None:

@@ -157,10 +157,10 @@ class Inbox:
             return [unavailable(new_correlation_id()) for _ in lines]
         if inbound.authenticate:
             await inbound.authenticate()
-        return await self._commit_batch(entries)
+        return await self._collect_verdicts(entries)
 
-    async def _commit_batch(self, entries: list[Entry]) -> list[Verdict]:
-        """Return a verdict for each entry. Undecodable lines with the same error share one audit event."""
+    async def _collect_verdicts(self, entries: list[Entry]) -> list[Verdict]:
+        """Commit the entries and return their verdicts. Undecodable lines with the same error share an audit event."""
         committed: list[Entry] = []
         index_of_error: dict[tuple[Reason, str], int] = {}
         indexes: list[int] = []
