@@ -17,6 +17,7 @@ from test_commands import send
 from fleet import enrol
 from made_home import put_made_home
 from postseal.cli.program import NOUNS, VERBS
+from postseal.cli.supervisor import CHILD_PROGRAM
 from postseal.database.access import Access
 from postseal.database.embedded import Home
 from until import until
@@ -46,6 +47,12 @@ def test_a_command_imports_only_what_it_needs(line: str, unneeded: set[str]) -> 
     script = "import atexit, sys; from postseal.cli import main; atexit.register(lambda: print(*sys.modules)); main()"
     output = subprocess.check_output([sys.executable, "-c", script, *line.split()], text=True, timeout=DEADLINE_S)
     assert set(output.splitlines()[-1].split()) & {"typer", *unneeded} == {"typer"}
+
+
+def test_a_child_of_the_supervisor_does_not_import_rich() -> None:
+    command = [sys.executable, "-c", f"import sys; {CHILD_PROGRAM}; print(*sys.modules)", "0", "3"]
+    output = subprocess.check_output(command, input="", text=True, timeout=DEADLINE_S)
+    assert set(output.split()) & {"structlog", "rich"} == {"structlog"}
 
 
 def test_help_describes_every_command(cli: Cli) -> None:

@@ -69,6 +69,13 @@ def main() -> None:
             _program(words)
 
 
+def child_main() -> None:
+    """Run a child process of `postseal serve`."""
+    with _loading():
+        supervisor = import_module("postseal.cli.supervisor")
+    supervisor.run_child()
+
+
 def _reset_inherited_state() -> None:
     """Undo inherited settings that break this process or its children. Only SIGCHLD is reset, so nohup still works."""
     if sys.platform != "win32":
@@ -127,10 +134,13 @@ def _program(words: list[str]) -> None:
 
 @contextmanager
 def _loading() -> Generator[None]:
-    """Exclude imported modules from garbage collection. They are never freed, and scans of them slow every command."""
+    """Import quickly: without garbage collection, which frees no module, and without structlog's optional rich."""
     gc.disable()
+    sys.modules.setdefault("rich", None)  # pyright: ignore[reportArgumentType] - None makes the import fail
     try:
         yield
     finally:
+        if sys.modules.get("rich") is None:
+            del sys.modules["rich"]
         gc.freeze()
         gc.enable()

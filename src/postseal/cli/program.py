@@ -1,8 +1,6 @@
 """The tree of server commands."""
 
-import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -119,7 +117,6 @@ def program(arguments: Sequence[str]) -> Typer:
 
 def _commands(name: str) -> Typer:
     """Load the commands of a group's operations, then its hand-written commands, which take precedence."""
-    _import_structlog()
     module = f"postseal.cli.{name.replace('-', '_')}"
     app: Typer = getattr(import_module(module), "app", Typer()) if find_spec(module) else Typer()
     if not any(name in groups for groups in OPERATION_MODULES.values()):
@@ -128,17 +125,6 @@ def _commands(name: str) -> Typer:
     import_module("postseal.cli.operations").add_operations(group, name)
     group.registered_commands += app.registered_commands
     return group
-
-
-def _import_structlog() -> None:
-    """Import structlog without its optional dependency rich, which is slow to import."""
-    is_hidden = "rich" not in sys.modules
-    if is_hidden:
-        sys.modules["rich"] = None  # pyright: ignore[reportArgumentType] - None makes the import fail
-    with suppress(ModuleNotFoundError):  # not every command needs it
-        import_module("structlog")
-    if is_hidden:
-        del sys.modules["rich"]
 
 
 def _only_listed() -> None:

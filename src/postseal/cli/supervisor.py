@@ -51,6 +51,7 @@ MAX_MISSED_AT_START = 1_000  # A child may wait 16 minutes for the crash recover
 KILL_DELAY_S = 2.0  # Time for a child to log its own shutdown timeout and exit, before the supervisor kills it.
 METRICS_PREFIX = f"postseal-metrics-{read_pid_namespace()}-"  # Containers can share /dev/shm.
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
+CHILD_PROGRAM = "from postseal.cli import child_main; child_main()"
 
 _log = structlog.get_logger()
 
@@ -174,7 +175,7 @@ class Supervisor:
         descriptors = [each.fileno() for each in (self._listener, None if number else self._console) if each]
         self._children[number] = child = await asyncio.create_subprocess_exec(
             # Without -P, a file in the working directory could replace a module.
-            *(sys.executable, "-P", "-m", __name__, str(number), *map(str, descriptors)),
+            *(sys.executable, "-P", "-c", CHILD_PROGRAM, str(number), *map(str, descriptors)),
             pass_fds=descriptors,
             env={**os.environ, metrics.FOLDER_VARIABLE: self._metrics_folder},
             stdin=PIPE,
@@ -259,7 +260,8 @@ def _remove_stale_metrics(parent: Path) -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _run_child() -> None:
+def run_child() -> None:
+    """Serve on the inherited sockets until standard input closes."""
     sys.stderr = SecretFilter(sys.stderr)
     number, descriptor, *others = map(int, sys.argv[1:])
     line = sys.stdin.buffer.readline()
@@ -287,7 +289,3 @@ def _run_child() -> None:
             uvloop.run(run(settings, access, listener, send_heartbeats, console=console, is_child=True))
     except StartupError as error:
         sys.exit(f"postseal: {error}")
-
-
-if __name__ == "__main__":
-    _run_child()
