@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Iterator
 from functools import cache
+from typing import Any
 
 import pytest
 import structlog
@@ -10,8 +11,15 @@ from ran import Cli, Ran
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from postseal.cli import operations
 from postseal.cli.program import program
 from postseal.database.access import Access
+
+
+@cache
+def _build(named: str, _loader: object) -> Any:
+    """Build a group once, which takes longer than most commands. A test that replaces the loader gets its own."""
+    return get_command(program([named]))
 
 
 @pytest.fixture
@@ -22,8 +30,6 @@ def cli(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cli]:
     # A wide terminal keeps help text from wrapping inside an expected string.
     monkeypatch.setenv("COLUMNS", "200")
     handlers, level = logging.root.handlers[:], logging.root.level
-    # Building a group's commands takes longer than running most of them, so a test builds each group once.
-    build = cache(lambda named: get_command(program([named])))
     monkeypatch.setattr("typer.testing._get_command", lambda built: built)
     # The check needs more connections than the command itself, so a test repeats it only until it passes.
     monkeypatch.setattr(Access, "check", cache(Access.check))
@@ -31,7 +37,7 @@ def cli(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cli]:
     def run(*arguments: object) -> Ran:
         words = [str(argument) for argument in arguments]
         named = next((word for word in words if not word.startswith("-")), "")
-        result = CliRunner().invoke(build(named), words)
+        result = CliRunner().invoke(_build(named, operations.load_operations), words)
         # A bug, or an exception that pytest has to see.
         if result.exception is not None and not isinstance(result.exception, SystemExit):
             raise result.exception
