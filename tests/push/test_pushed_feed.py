@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
@@ -687,22 +687,24 @@ async def test_a_pusher_with_a_local_fault_lets_the_others_go_first(project: Pro
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_wake_ups_do_not_make_scans_follow_each_other_without_a_pause(
-    project: Project, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("scan_s", "pause_s"), [(0.001, 0.004), (1.0, MIN_SCAN_GAP_S)])
+async def test_the_pause_after_a_scan_depends_on_its_duration(
+    project: Project, monkeypatch: pytest.MonkeyPatch, scan_s: float, pause_s: float
 ):
-    """Every finished push started another scan of all webhooks."""
-    scans_s, stop = list[float](), asyncio.Event()
+    """Without a pause, scans ran all the time. A fixed pause let a tenant start only 80 pushes a second."""
+    clock, sleep, stop = Mock(return_value=0.0), AsyncMock(), asyncio.Event()
 
     async def scan(*_: object, **__: object) -> list[DueWebhook]:
-        scans_s.append(time.monotonic())
+        clock.return_value = scan_s
         project.pusher._wake.set()
-        if len(scans_s) == 5:
-            stop.set()
+        stop.set()
         return []
 
     monkeypatch.setattr(project.pusher, "_database", SimpleNamespace(transact=scan))
-    await project.pusher.run(stop)
-    assert scans_s[4] - scans_s[0] > 3 * MIN_SCAN_GAP_S
+    monkeypatch.setattr(pusher, "time", SimpleNamespace(monotonic=clock))
+    monkeypatch.setattr(pusher, "asyncio", SimpleNamespace(sleep=sleep))
+    await project.pusher._schedule(stop)
+    sleep.assert_awaited_once_with(pytest.approx(pause_s))
 
 
 async def test_webhooks_left_to_other_processes_do_not_hide_the_rest(project: Project, monkeypatch: pytest.MonkeyPatch):

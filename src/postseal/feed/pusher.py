@@ -131,6 +131,7 @@ class Pusher:
     async def _schedule(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
             self._wake.clear()
+            began_s = time.monotonic()
             with logging_errors("webhooks_not_read"):
                 find = partial(find_due, extra=len(self._skip_until_s))  # Skipped webhooks must not hide others.
                 due = self._skip_after_fault(await self._database.transact(find, tenant=None))
@@ -141,8 +142,11 @@ class Pusher:
                     task.add_done_callback(lambda _: self._wake.set())
                 started = {each.stream for each in self._running.values()}
                 self._has_unstarted = any(each.stream not in started for each in due)
-            await asyncio.sleep(MIN_SCAN_GAP_S)  # Each finished push sets `_wake`, and a scan reads all webhooks.
-            await wait_until_set(self._wake, max(0.0, self._settings.poll_s - MIN_SCAN_GAP_S))
+            # Each finished push sets `_wake`, and a scan reads all webhooks. The pause after a cheap scan is short,
+            # because a scan starts only a few pushes per tenant.
+            pause_s = min(4 * (time.monotonic() - began_s), MIN_SCAN_GAP_S)
+            await asyncio.sleep(pause_s)
+            await wait_until_set(self._wake, max(0.0, self._settings.poll_s - pause_s))
 
     def _skip_after_fault(self, due: list[DueWebhook]) -> list[DueWebhook]:
         """Leave a webhook to the other processes after a local fault, until it has stayed due for two polls."""
