@@ -1,5 +1,6 @@
 """Writing the activity of several tenants' devices."""
 
+from dataclasses import replace
 from typing import LiteralString
 
 import pytest
@@ -46,3 +47,17 @@ async def test_one_tenants_row_does_not_lose_the_activity_of_others(access: Acce
             ("zzz",),
         ]
     assert [line["tenant"] for line in logged if line["event"] == "presence_not_written"] == ["acme"]
+
+
+async def test_a_fault_of_the_whole_table_is_not_tried_for_every_tenant(access: Access) -> None:
+    """Each attempt cost a connection, a warning and possibly a lock timeout."""
+    caller = enrol(access).inbound(b"").caller
+    with as_owner(access) as owner:
+        owner.execute(f"REVOKE ALL ON presence FROM {access.prefix}_ingest".encode())
+    async with Database(access.of(Part.INGEST), prepare=True) as database:
+        presence = Presence(database)
+        for number in range(20):
+            presence.on_seen(replace(caller, tenant=f"tenant-{number}"))
+        with capture_logs() as logged:
+            await presence.flush()
+    assert [line["event"] for line in logged].count("presence_not_written") == 3

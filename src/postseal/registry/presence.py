@@ -27,7 +27,9 @@ from postseal.wire.report import DeviceReport
 
 FLUSH_INTERVAL_S: Final = 60.0
 FLUSH_DEVICES: Final = 500  # per transaction
+MAX_FAILING_TENANTS: Final = 3  # This many failures in a row indicate a fault of the whole table.
 LAST_FLUSH_TIMEOUT_S: Final = 0.5
+ROLLED_BACK: Final = (DatabaseBusy, psycopg.Error)  # After any other error, the write may have committed.
 
 _log = structlog.get_logger("postseal.presence")
 
@@ -163,20 +165,27 @@ class Presence:
             for start in range(0, len(keys), FLUSH_DEVICES):
                 batch = sorted(key for key in keys[start : start + FLUSH_DEVICES] if key in self._unwritten)
                 rows = [self._unwritten.pop(key) for key in batch]
-                if await self._try_write(rows):  # One tenant's row may be locked or faulty.
-                    for tenant, own in groupby(rows, key=lambda row: row.tenant):
-                        if failure := await self._try_write(list(own)):
-                            _log.warning("presence_not_written", tenant=tenant, **cause_of(failure))
-        except Unavailable as error:
+                try:
+                    await self._write(rows)
+                except ROLLED_BACK:
+                    await self._write_by_tenant(rows)
+        except (Unavailable, psycopg.Error) as error:
             _log.warning("presence_not_written", **cause_of(error))
 
-    async def _try_write(self, rows: list[Activity]) -> Exception | None:
-        """Return the error if the database refused the statement, so that nothing was written. Raises Unavailable."""
-        try:
-            await self._database.transact(partial(_write_activity, rows), tenant=None, kind=f"{OPTIONAL} presence")
-        except (DatabaseBusy, psycopg.Error) as error:
-            return error
-        return None
+    async def _write_by_tenant(self, rows: list[Activity]) -> None:
+        """Use one transaction per tenant, so that a locked or faulty row loses only its own tenant's activity."""
+        failures = 0
+        for tenant, own in groupby(rows, key=lambda row: row.tenant):
+            try:
+                await self._write(list(own))
+                failures = 0
+            except ROLLED_BACK as error:
+                if (failures := failures + 1) == MAX_FAILING_TENANTS:
+                    raise
+                _log.warning("presence_not_written", tenant=tenant, **cause_of(error))
+
+    async def _write(self, rows: list[Activity]) -> None:
+        await self._database.transact(partial(_write_activity, rows), tenant=None, kind=f"{OPTIONAL} presence")
 
     def flushing(self) -> AbstractAsyncContextManager[None]:
         """Flush once a minute during the block, and at its end."""
