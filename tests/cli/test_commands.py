@@ -347,6 +347,16 @@ def test_migrate_restores_the_cell_number_that_logical_replication_lost(on_datab
     assert on_database("verify").code == 0
 
 
+@pytest.mark.parametrize("other", [0, 5])
+def test_migrate_does_not_renumber_a_cell_that_has_kept_its_number(on_database: Cli, other: int) -> None:
+    """With the wrong cell's settings, --advance-ids gave two cells the same number."""
+    on_database("migrate", "--cell", 3)
+    on_database("tenant", "create", "umbra")
+    refusal = on_database("migrate", "--advance-ids", "--cell", other).err
+    assert "is cell 3 and has tenants" in refusal
+    assert "--advance-ids" not in refusal
+
+
 @pytest.mark.parametrize("table", ["credentials", "intents"])
 def test_migrate_keeps_row_level_security_with_a_foreign_policy(on_database: Cli, access: Access, table: str) -> None:
     """Regression: the role that the policy restricted could then read every row."""

@@ -346,7 +346,7 @@ def migrate(
         lines.append(f"restored {grants} missing grants")
     echo("\n".join(lines) or UP_TO_DATE)
     if advanced and cell is None:
-        echo("Logical replication also resets a cell's number to 0. If this cell had another, repeat with --cell.")
+        echo("Logical replication also resets a cell's number to 0. To restore the number, repeat with --cell NUMBER.")
     if new_deployment_key:
         echo(
             f"The deployment key is now {key_file}. Copy it to the other machines, "

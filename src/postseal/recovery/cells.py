@@ -45,7 +45,7 @@ SELECT set_config(name, value, {is_local}) FROM pg_settings JOIN (VALUES
 
 
 def allow_long_work(lock_wait_ms: int, *, is_local: bool = True) -> sql.Composed:
-    """Return the statement that prepares a transaction, or else the session, for work on whole tables."""
+    """Return the statement with the settings for work on whole tables. `is_local` limits them to the transaction."""
     return sql.SQL(LONG_WORK).format(is_local=is_local, lock=str(lock_wait_ms), idle=IDLE_IN_TRANSACTION_TIMEOUT)
 
 
@@ -192,10 +192,9 @@ async def number_cell(access: Access, number: int) -> None:
             return
         await cell.query("LOCK TABLE tenants IN SHARE MODE")
         if await cell.query("SELECT 1 FROM tenants LIMIT 1"):
-            raise conflict(
-                f"This database is cell {cell.number} and has tenants. Number a cell before it is used. "
-                "Only if this database is a copy that has lost its number, add --advance-ids."
-            )
+            problem = f"This database is cell {cell.number} and has tenants. Number a cell before it is used."
+            advice = "" if cell.number else " If it is a copy that has lost its number, add --advance-ids."
+            raise conflict(problem + advice)
         await _restart_stream_ids(cell, number)
 
 
@@ -221,11 +220,12 @@ async def skip_stream_ids(connection: Connection) -> None:
 async def advance_sequences(access: Access, number: int | None = None) -> list[str]:
     """Advance the sequences that are behind their tables, as after logical replication. Returns their names.
 
-    Such a copy has also lost its cell's `number`. The rows cannot supply it, because tenants keep their ids in a move.
+    Logical replication also turns the copy into cell 0, so a cell 0 becomes cell `number`. Any other cell keeps its
+    number. The rows do not reveal the lost number, because tenants keep their ids in a move.
     """
     async with open_cell(access, "") as cell, cell.transaction():
         names: set[str] = set()
-        if number is not None and number != cell.number:
+        if number and cell.number == 0:
             await _restart_stream_ids(cell, number)
             names.add("stream_ids")
         [[advance]] = await (await cell.connection.execute(ADVANCE_SEQUENCES)).fetchall()
