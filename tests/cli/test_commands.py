@@ -357,6 +357,14 @@ def test_migrate_does_not_renumber_a_cell_that_has_kept_its_number(on_database: 
     assert "--advance-ids" not in refusal
 
 
+def test_tenant_delete_refuses_a_reason_with_a_secret(on_database: Cli) -> None:
+    """The platform's audit log kept the secret."""
+    on_database("tenant", "create", "umbra")
+    refusal = on_database("tenant", "delete", "umbra", "--yes", "--reason", "the password=hunter2 leaked").err
+    assert "contains a secret" in refusal
+    assert "hunter2" not in refusal
+
+
 @pytest.mark.parametrize("table", ["credentials", "intents"])
 def test_migrate_keeps_row_level_security_with_a_foreign_policy(on_database: Cli, access: Access, table: str) -> None:
     """Regression: the role that the policy restricted could then read every row."""

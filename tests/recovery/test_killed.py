@@ -87,7 +87,9 @@ SET LOCAL ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_locks WHERE pg_bac
 
 
 @pytest.mark.parametrize(("cause", "code"), [("signal", 130), ("lost connection", 1)])
-@pytest.mark.parametrize("words", ["move acme --abort --force", "delete acme --yes --reason ended"])
+@pytest.mark.parametrize(
+    "words", ["move acme --abort --force", "delete acme --yes --reason ended", "delete acme --yes --reason old --force"]
+)
 def test_interrupted_command_says_that_the_tenant_may_be_paused(access: Access, words: str, cause: str, code: int):
     enrol(access)
     with as_owner(access) as owner:
@@ -98,5 +100,8 @@ def test_interrupted_command_says_that_the_tenant_may_be_paused(access: Access, 
                 process.send_signal(signal.SIGINT)
             else:
                 owner.execute(END_BLOCKED)
-            assert b"may be paused" in process.communicate(timeout=ENDED_S)[1]
+            message = process.communicate(timeout=ENDED_S)[1]
+            assert b"may be paused" in message
+            # After a forced deletion, this advice could resume a tenant that another cell serves.
+            assert (b"--abort --force" in message) == ("--force" not in words)
             assert process.returncode == code

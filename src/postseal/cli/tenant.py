@@ -17,6 +17,7 @@ from postseal.database.access import Access
 from postseal.database.embedded import find_libpq_variables
 from postseal.errors import StartupError, Unavailable
 from postseal.process import explaining_interruption, run_until_signal
+from postseal.registry.operation import check_reason
 from postseal.settings import Settings, load_settings
 
 MOVE_INTERRUPTED = (
@@ -24,9 +25,9 @@ MOVE_INTERRUPTED = (
     "Repeat the command, or abort the move with --abort."
 )
 DELETION_INTERRUPTED = (
-    "The deletion was interrupted, and its outcome is unknown. The tenant may be paused. Repeat the command, "
-    "or keep the tenant with `postseal tenant move TENANT --abort --force`."
+    "The deletion was interrupted, and its outcome is unknown. The tenant may be paused. Repeat the command."
 )
+HOW_TO_KEEP = "To keep the tenant instead, run `postseal tenant move TENANT --abort --force`."
 FORCE_HELP = "Treat this cell's rows as current, although another cell may have the tenant."
 DISCARD_HELP = "Delete this cell's rows, although the target has since moved or deleted the tenant."
 
@@ -141,11 +142,15 @@ def delete_tenant(
         async with open_cell(access, tenant) as cell:
             return await move.delete_tenant(cell, session.account, reason, is_forced=force)
 
-    if not reason.strip() or not reason.isprintable():
-        raise BadParameter("Give --reason as one line of text.")
+    try:
+        check_reason(reason)
+    except ValueError as error:
+        raise BadParameter(f"--reason: {error}") from None
     if not yes:
         confirm(f"Delete all data of tenant {tenant}, including unread events? This cannot be undone.")
-    with _reporting_pause(DELETION_INTERRUPTED), session.access(as_owner=True) as access:
+    # With --force, another cell may serve the tenant. Resuming it here would make it active in both cells.
+    message = DELETION_INTERRUPTED if force else f"{DELETION_INTERRUPTED} {HOW_TO_KEEP}"
+    with _reporting_pause(message), session.access(as_owner=True) as access:
         logins = run_until_signal(run(access))
     if logins:
         say(f"Drop these database logins, unless another tenant uses them: {', '.join(logins)}.")

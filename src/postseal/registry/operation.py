@@ -170,7 +170,8 @@ def parse_time(text: str) -> int:
     return max(0, milliseconds(at if at.tzinfo else at.replace(tzinfo=UTC)))
 
 
-def _check_reason(text: str) -> None:
+def check_reason(text: str) -> None:
+    """Raise ValueError unless the audit log may keep the text."""
     if not text.strip() or not text.isprintable():
         raise ValueError("expected one line of text")
     if re.search(SENSITIVE, text):
@@ -198,7 +199,7 @@ ProjectIds = Annotated[
 DeviceId = Annotated[Id, doc("The device.")]
 DeviceFilter = Annotated[Id | None, doc("Only this device.")]
 AuditReason = Annotated[
-    str, Meta(min_length=1, max_length=500), doc("The reason, for the audit log.", metavar="TEXT", check=_check_reason)
+    str, Meta(min_length=1, max_length=500), doc("The reason, for the audit log.", metavar="TEXT", check=check_reason)
 ]
 
 
