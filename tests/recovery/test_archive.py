@@ -208,13 +208,14 @@ async def test_a_tenants_refused_folder_does_not_end_the_run(history: History, m
 async def test_an_unreadable_part_does_not_hide_other_violations(
     history: History, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(_path: Path) -> None:
+    def fail(*_: object) -> None:
         raise OSError(5, "Input/output error")
 
     history.execute(SWEEP)
     await history.archive()
     history.execute("DELETE FROM identities")
     monkeypatch.setattr("postseal.recovery.backup.hash_file", fail)
+    monkeypatch.setattr("postseal.recovery.archive.Folder.list_names", fail)
     violations = await history.violations()
     assert "accepted_lost" in violations
     assert "cannot be read: Input/output error" in violations

@@ -439,7 +439,10 @@ async def verify_parts(conninfo: str, storage: Storage, report: Report, progress
         # Another cell may use the same storage for its tenants.
         active = "SELECT tenant FROM postseal.tenants EXCEPT SELECT tenant FROM postseal.fences ORDER BY 1"
         for (tenant,) in await (await connection.execute(active)).fetchall():
-            stored = storage.list_names(tenant)
+            try:
+                stored = storage.list_names(tenant)
+            except OSError:  # The loop above has reported each recorded part that cannot be read.
+                continue
             cursor = await connection.execute("SELECT part FROM postseal.archive_parts WHERE tenant = %s", [tenant])
             unrecorded = stored - {part for (part,) in await cursor.fetchall()}
             report.unrecorded_parts += [f"{tenant}/{name}" for name in sorted(unrecorded)]
