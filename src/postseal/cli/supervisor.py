@@ -90,8 +90,10 @@ async def run(
         enter = stack.enter_async_context
         # All parts share the stop event. Stopped one after another, their database timeouts would add up.
         stop = shutdown.requested
-        # The service starts first, to get its commit connection. It also ends first, while pushes are still finishing.
-        enter_outer, delivery = (await enter(AsyncExitStack())).enter_async_context, None
+        # The service starts first, so that the other pools cannot take the slot of its commit connection.
+        # The sweep and the worker still close last, so that the service shuts down while their work is finishing.
+        closed_last = await enter(AsyncExitStack())
+        delivery = None
 
         def on_enqueue() -> None:
             if delivery:
@@ -99,9 +101,9 @@ async def run(
 
         service = await enter(running_service(settings, access, on_enqueue=on_enqueue))
         if settings.sweep:
-            service.sampler.sweeper = await enter_outer(running_sweep(settings, access, stop=stop))
+            service.sampler.sweeper = await closed_last.enter_async_context(running_sweep(settings, access, stop=stop))
         if settings.worker:
-            delivery = await enter_outer(running_worker(settings, access, files=files, stop=stop))
+            delivery = await closed_last.enter_async_context(running_worker(settings, access, files=files, stop=stop))
             service.sampler.watch(delivery.worker, delivery.database)
             service.sampler.pusher = delivery.pusher
             service.readiness.watch(delivery.database)

@@ -410,7 +410,7 @@ class CommitConnection:
 
 def _explain(error: Exception) -> str:
     """Say why a group failed. `/readyz` shows the text to anyone, so it names no host, role or row."""
-    if isinstance(error, NotConnected):  # A login has no SQLSTATE. A translated message appears only in the log.
+    if isinstance(error, NotConnected):  # A failed login has no SQLSTATE, so only English messages are recognised.
         if re.search("too many (clients|connections)|remaining connection slots|no more connections", str(error)):
             return "the database has no free connection slot: raise its connection limit, or close other sessions"
         return CANNOT_CONNECT

@@ -44,8 +44,9 @@ class Flow:
        The cause may be a rate limit that counts refused requests. It may also be the payloads, so the pauses end.
     4. A refusal (429, 503, or another status with `Retry-After`) pauses the destination and lowers its rate.
        Rare refusals without `Retry-After` are ignored, because they may be random or concern a single delivery.
-    5. Another failure that reached the receiver raises the concurrency, as a success does.
-    6. An unreachable receiver or a failure on our side causes growing pauses and probes, unless a request succeeded.
+    5. Any other failure that reached the receiver raises the concurrency, as a success does.
+    6. An unreachable receiver or a failure on our side causes growing pauses, each followed by one probe request.
+       Such a failure is ignored if another request succeeded in the meantime.
 
     Pauses that a receiver requests are also stored in the database, so all workers obey them. The cause of other pauses
     may be local to one machine. An operator ends a pause by raising `resumes`, and the worker then replaces the flow.
