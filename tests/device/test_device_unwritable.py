@@ -33,7 +33,7 @@ def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_pat
                 for count in (50, 1):
                     with pytest.raises(OutboxFull, match="is full"):
                         send_on(device, sent, count)
-                assert device.sync().acknowledged > 1000
+                assert device.sync().acknowledged > 450  # Half of the space is kept for a repair.
                 assert device.status().conditions == []
             require_once(plane, device, "sensor", sent)
 
