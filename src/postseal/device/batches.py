@@ -112,8 +112,8 @@ class Pause:
 class BatchSize:
     """The size limit for a project's batches.
 
-    1. The limit doubles while full batches arrive quickly. Above half of a lost size, it grows slowly.
-    2. A batch that fails quickly is repeated, and then shrinks to a quarter. Status 429 first only pauses the project.
+    1. The limit doubles while full batches arrive quickly. Above half the size of a lost batch, it grows slowly.
+    2. A batch that fails quickly is repeated, and then shrinks to a quarter. The first 429s only pause the project.
     3. After a timeout the limit starts again at its minimum, and for a while it does not exceed a size that worked.
     4. If even a probe times out or is throttled, the size was not the cause, and the earlier limit returns.
     """
@@ -123,8 +123,9 @@ class BatchSize:
         self.arrived_bytes = 0  # The largest batch that is known to get through. A timeout resets it.
         self.timed_out_bytes = math.inf  # The last timed-out batch's size, until a similar one arrives quickly.
         self._failures = 0  # Lost batches since the last one that arrived.
-        self._threshold_bytes, self._hold_until_s = MAX_BATCH_BYTES, 0.0  # Rules 1 and 3.
-        self._earlier_bytes = 0  # Rule 4.
+        self._threshold_bytes = MAX_BATCH_BYTES  # The limit grows slowly above this.
+        self._hold_until_s = 0.0  # Until then, the limit does not grow above the threshold.
+        self._earlier_bytes = 0  # The limit before timeouts or throttling reduced it.
 
     def may_time_out(self, size_bytes: int) -> bool:
         """Whether a batch of about this size has timed out, and none has arrived quickly since then."""
@@ -149,7 +150,7 @@ class BatchSize:
         """Adapt the limit. Raises `error` if the project must pause instead."""
         size_bytes, is_timeout, is_batch = count_bytes(events), elapsed_s >= FAST_BATCH_S, len(events) > 1
         self._failures += is_batch
-        # Smaller batches would need more requests. But a short-lived process must get past a filter without a pause.
+        # Smaller batches would need more requests. But until a batch has arrived, the 429 may come from a filter.
         if isinstance(error, RateLimited) and is_batch and self.arrived_bytes and self._failures <= RATE_LIMIT_PAUSES:
             raise error
         if is_timeout:
@@ -180,7 +181,7 @@ class Batcher:
     3. An event is *stuck* if it needs extra time, or if others arrive after its timeout or its second loss. It goes
        after the current backlog. The outbox remembers it, because a short-lived process has time for few timeouts.
     4. A large event cannot be split, so it gets extra time if it is stuck or its size has timed out.
-    5. If paused events keep the service's window full, they take turns at once.
+    5. If paused events keep the service's window full, they are retried in turn, without waiting for their pauses.
     """
 
     def __init__(self, outbox: Outbox, project: str) -> None:
@@ -210,7 +211,7 @@ class Batcher:
         rows = self._outbox.find_stuck(self.project)
         self.stuck = {number: losses for number, _, _, losses in rows}
         self._stored = self.stuck.copy()
-        if not self._loss_order and [*self.stuck.values()].count(TRIED_PROBE) % 2:  # Rule 2 for short-lived processes.
+        if not self._loss_order and [*self.stuck.values()].count(TRIED_PROBE) % 2:  # Rule 2, across processes.
             self.reach = self.reach or PROBE_WINDOW
         for number, sequence, size_bytes, _ in (row for row in rows if self._is_stuck(row[0])):
             problem = f"event {sequence} of {self.project}: an earlier attempt to send it failed"
@@ -339,7 +340,7 @@ class Batcher:
         self.suspects[event.number], self._is_probing = Pause(named, Backoff()), True
 
     def count_loss(self, event: PendingEvent) -> int:
-        """Count a loss between control requests that arrived, and return the total. These requests were the probe."""
+        """Count a loss between two successful control requests, and return the total. The controls replace a probe."""
         self.suspects, self._is_probing = {}, False
         self.stuck[event.number] = 1 + max(self.stuck.get(event.number, 0), 0)
         return self.stuck[event.number]

@@ -350,7 +350,7 @@ def _encode(payload: dict[str, Any]) -> bytes:
 
 
 def make_heartbeat(project: str) -> Event:
-    """Return a heartbeat that tells readers nothing."""
+    """Return a heartbeat with placeholder values."""
     data = {"bootId": str(UUID(bytes=new_correlation_id())), "uptimeMs": 0, "queueDepth": 0}
     return Event("heartbeat", data, project=project)
 

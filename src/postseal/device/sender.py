@@ -535,7 +535,7 @@ class Sender:
         return result
 
     def _add_control(self, event: PendingEvent) -> None:
-        """Queue a heartbeat after a last result. Only a later event lets the device give up the result's value."""
+        """Queue a heartbeat if `event` is a result and ends the stream. Dropping its value needs a later event."""
         with suppress(DeviceError, Refused):
             is_last = event.sequence == self.batcher.read_stream().next - 1
             if is_last and has_result_value(unwrap(event.envelope).payload):
