@@ -1,6 +1,7 @@
 """A device whose own events fill its disk goes on. Every change needs room in the WAL, also a deletion."""
 
 import shutil
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -148,17 +149,68 @@ def test_the_files_of_a_repair_do_not_reduce_the_outbox(plane: Plane, small_home
         device.send_all([LARGE] * 12)
     repair(plane, small_home)
     assert fill(small_home, [LARGE] * 2) >= 18
+    repair(plane, small_home)
+    with Device(small_home) as device:
+        assert device.sync().acknowledged >= 18
 
 
-def test_acknowledged_events_do_not_keep_an_outbox_full(plane: Plane, small_home: Path | None):
+def test_the_files_of_a_repair_stay_while_there_is_room(plane: Plane, tmp_path: Path, request: pytest.FixtureRequest):
+    """Regression: the first sync deleted them, although they may hold the only copy of the lost events."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    with mounted(tmp_path / "disk", 16) as disk:
+        enrol(plane, home := disk / "home")
+        for _ in range(17):
+            with Device(home) as device:
+                device.send_all([LARGE] * 5)
+        repair(plane, home)
+        with Device(home) as device:
+            device.send_all([LARGE])
+            assert device.sync().acknowledged == 86
+        assert (home / "damaged-1" / "device.db").exists()
+
+
+def test_a_report_excludes_the_space_for_a_repair(plane: Plane, small_home: Path | None):
+    """Regression: a device refused events while it reported half of its disk as free, so no alert fired."""
+    if not small_home:
+        return
+
+    def report() -> int:
+        with Device(small_home) as device:
+            device._workers._reporter.send_if_due(threading.Event())
+        return plane.query("SELECT disk_free_bytes FROM presence WHERE tenant = %s")[0][0]
+
+    enrol(plane, small_home)
+    fill(small_home, [LARGE])
+    assert report() < 1 << 18
+    with Device(small_home) as device:
+        device._store.write("UPDATE events SET state = 'acknowledged'")
+    assert report() > 1 << 20  # Acknowledged events need no copy.
+
+
+@pytest.mark.parametrize("events", [[LARGE], [Event("a.b", {})] * 50], ids=["large", "tiny"])
+def test_acknowledged_events_do_not_keep_an_outbox_full(plane: Plane, small_home: Path | None, events: list[Event]):
     if not small_home:
         return
     plane.with_tenant("apollo", "zeus").enrol(small_home, "sensor", "apollo", "zeus")
-    fill(small_home, [replace(LARGE, project="apollo")])
+    fill(small_home, [replace(event, project="apollo") for event in events])
     with Device(small_home) as device:
         assert device.outbox.is_full()
         device._store.write("UPDATE events SET state = 'acknowledged' WHERE id > 1")
         assert not device.outbox.is_full()
+
+
+def test_a_project_gets_the_space_of_acknowledged_events(plane: Plane, small_home: Path | None):
+    """Regression: a project with a small backlog was refused, although acknowledged events could be deleted."""
+    if not small_home:
+        return
+    plane.with_tenant("apollo", "zeus").enrol(small_home, "sensor", "apollo", "zeus")
+    with Device(small_home) as device:
+        device.send_all([replace(LARGE, project="zeus")] * 10)
+        device._store.write("UPDATE events SET state = 'acknowledged'")
+    fill(small_home, [replace(SMALL, project="apollo")] * 5)
+    with Device(small_home) as device:
+        assert device.outbox.entries("acknowledged") == []
 
 
 def test_a_device_keeps_room_for_events_while_another_program_takes_all_free_space(

@@ -372,7 +372,7 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
 
 def _make_room(store: Store, keys: KeyStore, *, is_same_tenant: bool) -> None:
     """Delete the acknowledged events in advance if the disk has no room to do that in the enrolment's transaction."""
-    if store.spare_beyond_copy() < 0:
+    if store.spare_beyond_copy() < store.measure_damaged():  # A rename does not delete the damaged files.
         if not is_same_tenant:  # Fail before anything is deleted.
             with store.reading() as database:
                 _require_empty_outbox(database)

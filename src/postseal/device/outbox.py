@@ -217,7 +217,8 @@ class Outbox:
         """Store all events durably, or none. See `Device.send` for the errors."""
         pages, refusals, sent = sum(map(_estimate_pages, events)), dict[str, OutboxFull](), list[Sent]()
         try:
-            has_room = self._make_room(pages, ignores_shutdown=True)  # An estimate. `growing` measures the events.
+            # `pages` is a high estimate. If that many do not fit, `growing` checks the events' real size.
+            has_room = self._make_room(pages, ignores_shutdown=True)
             for stream in self._list_competing(pages * PAGE):
                 if own := [event for event in events if event.project == stream.project]:
                     refusals |= self._claim_share(stream, sum(_estimate_bytes(event) + ROW_BYTES for event in own))
@@ -225,22 +226,23 @@ class Outbox:
                 writer = EventWriter(database, self._keys)
                 sent = [writer.add(event, self._max_pending, refusals) for event in events]
         except OutboxFull as error:
-            if sent or error.code == "disk_full":  # The disk has refused the events, not a project's limit.
+            if sent or error.code == "disk_full":  # `sent` is set if `growing` raised, and not a project's limit.
                 raise self._name_rejected(error) from None
             raise
         return sent
 
     def _list_competing(self, new_bytes: int = 0) -> list[Stream]:
-        """Return the open streams if there are several, and the database can hardly grow."""
-        if self._measure_growth(new_bytes) >= SHARED_BYTES + new_bytes:
+        """Return the open streams if there are several, and the outbox is nearly full."""
+        if self._measure_headroom(new_bytes) >= SHARED_BYTES + new_bytes:
             return []
-        # Many acknowledged events are room enough, and counting them is much faster than measuring a backlog.
-        retained = "SELECT 1 FROM events WHERE state = 'acknowledged' LIMIT 1 OFFSET ?"
-        select = f"{_STREAMS} WHERE open AND ({retained}) IS NULL"
-        streams = [Stream(*row) for row in self._store.query(select, (SHARED_BYTES + new_bytes) // ROW_BYTES)]
-        return streams if len(streams) > 1 else []
+        streams = [Stream(*row) for row in self._store.query(f"{_STREAMS} WHERE open")]
+        # A send can take the space of acknowledged events. Counting them is much faster than measuring a backlog.
+        has_many = "SELECT 1 FROM events WHERE state = 'acknowledged' LIMIT 1 OFFSET ?"
+        if len(streams) <= 1 or self._store.query(has_many, (SHARED_BYTES + new_bytes) // ROW_BYTES):
+            return []
+        return streams
 
-    def _measure_growth(self, new_bytes: int = 0) -> float:
+    def _measure_headroom(self, new_bytes: int = 0) -> float:
         """Return the bytes by which new events may enlarge the database. They enlarge its copy too."""
         return max(0, self._store.spare_beyond_copy(2 * new_bytes)) / (1 + COPY_RATIO)
 
@@ -257,15 +259,15 @@ class Outbox:
         limit = SHARED_BYTES * SHARE_RATIO // ROW_BYTES
         [[own_bytes, free_pages]] = self._store.query(select, ROW_BYTES, stream.project, stream.rejected, limit)
         needed_bytes = new_bytes + min((own_bytes + new_bytes) / SHARE_RATIO, SHARED_BYTES)
-        return math.ceil(max(0, needed_bytes - self._measure_growth()) / PAGE) - free_pages
+        return math.ceil(max(0, needed_bytes - self._measure_headroom()) / PAGE) - free_pages
 
     def _claim_share(self, stream: Stream, new_bytes: int) -> dict[str, OutboxFull]:
         """Delete acknowledged events to make room for a project. If that is not enough, return its refusal."""
-        if (missing := self._count_missing_pages(stream, new_bytes)) > 0:
-            [[free_pages]] = self._store.query("PRAGMA freelist_count")
-            self._make_room(free_pages + missing, ignores_shutdown=True)
-        # If the project has no unsent events, it has taken no room. Only a full disk refuses it.
-        if missing <= 0 or not stream.pending + stream.rejected or self._count_missing_pages(stream, new_bytes) <= 0:
+        while (missing := self._count_missing_pages(stream, new_bytes)) > 0:
+            if not self._evict_step(ignores_shutdown=True):
+                break
+        # If the project has no unsent events, it has taken no room. Only a full outbox refuses it.
+        if missing <= 0 or not stream.pending + stream.rejected:
             return {}
         problem = (
             f"the outbox is nearly full, and {stream.project} has {stream.rejected} rejected and {stream.pending}"
@@ -325,21 +327,28 @@ class Outbox:
     def _make_room(self, count: int, *, only_in: str | None = None, ignores_shutdown: bool = False) -> bool:
         """Free `count` pages by deleting acknowledged events, if growing would leave no room for a repair.
 
-        Half of the freed pages return to the file system, so the room for a copy grows with the pending events.
-        If the acknowledged events are not enough, delete the files of past repairs, and return False.
+        Return False if the acknowledged events are not enough.
         """
-        pages, select = count + INDEX_PAGES, _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE
+        pages = count + INDEX_PAGES
         needed_bytes = 3 * pages * PAGE  # In the WAL, in the database and in its copy.
         while self._store.spare_beyond_copy(needed_bytes) < needed_bytes:
-            with self._store.transaction(durable=False, ignores_shutdown=ignores_shutdown) as database:
-                [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
-                if free_pages >= pages:
-                    break
-                if not _change_step(database, _DELETE, select, project=only_in):
-                    self._store.delete_damaged()
-                    return False
-                [now_free_pages] = database.execute("PRAGMA freelist_count").fetchone()
-            self._store.shrink((free_pages + now_free_pages) // 2)
+            if self._store.query("PRAGMA freelist_count")[0][0] >= pages:
+                break
+            if not self._evict_step(only_in, ignores_shutdown=ignores_shutdown):
+                return False
+        return True
+
+    def _evict_step(self, only_in: str | None = None, *, ignores_shutdown: bool) -> bool:
+        """Delete the oldest acknowledged events. Return False if there are none.
+
+        Half of the freed pages return to the file system, so the room for a copy grows with the pending events.
+        """
+        with self._store.transaction(durable=False, ignores_shutdown=ignores_shutdown) as database:
+            [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
+            if not _change_step(database, _DELETE, _EVICTABLE_IN_PROJECT if only_in else _EVICTABLE, project=only_in):
+                return False
+            [now_free_pages] = database.execute("PRAGMA freelist_count").fetchone()
+        self._store.shrink((free_pages + now_free_pages) // 2)
         return True
 
     def _change_all(self, change: str, select: str, after: int = 0, **values: object) -> int:
@@ -635,8 +644,19 @@ class Outbox:
         missing = max((self._count_missing_pages(stream, MAX_PAYLOAD_BYTES) for stream in streams), default=0)
         # A send would delete acknowledged events to get the missing pages.
         select = """
-            SELECT total(size) FROM (SELECT length(payload) AS size FROM events WHERE state = 'acknowledged' LIMIT ?)"""
-        return missing > 0 and self._store.query(select, missing * PAGE // ROW_BYTES)[0][0] < missing * PAGE
+            SELECT total(size + ?1) < ?2 FROM (
+                SELECT length(payload) AS size FROM events WHERE state = 'acknowledged' LIMIT ?2 / ?1)"""
+        return missing > 0 and bool(self._store.query(select, ROW_BYTES, missing * PAGE)[0][0])
+
+    @retry_repaired
+    def measure_spare_bytes(self) -> float:
+        """Estimate the spare disk space that a copy of the unsent events would leave. Sends fail when it reaches 0."""
+        select = f"""
+            SELECT (page_count - freelist_count) * {PAGE}, (SELECT total(pending + rejected) FROM streams),
+                (SELECT count(*) FROM events WHERE state = 'acknowledged')
+            FROM pragma_page_count, pragma_freelist_count"""  # noqa: S608 - a constant
+        [[used_bytes, unsent, acknowledged]] = self._store.query(select)
+        return self._store.spare_bytes() - COPY_RATIO * used_bytes * unsent / max(unsent + acknowledged, 1)
 
     @retry_repaired
     def pending_age_s(self, project: str) -> float:

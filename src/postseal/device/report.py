@@ -17,7 +17,6 @@ from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import Renewer
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import MAX_RETRY_AFTER_S
-from postseal.device.store import Store
 from postseal.errors import DeviceError, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
 from postseal.wire import report
@@ -31,8 +30,8 @@ SMALL_REPORT_BYTES: Final = 16_384  # Some proxies refuse a larger body.
 class Reporter:
     """Sends the reports of one device."""
 
-    def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer) -> None:
-        self._home, self._store, self._outbox, self._http, self._renewer = home, store, outbox, http, renewer
+    def __init__(self, home: Home, outbox: Outbox, http: HttpClient, renewer: Renewer) -> None:
+        self._home, self._outbox, self._http, self._renewer = home, outbox, http, renewer
         self._sent_s = self._paused_until_s = -math.inf
         self._problems: list[tuple[str, int, str | None]] = []
 
@@ -109,7 +108,7 @@ class Reporter:
             for each in self._outbox.entries("rejected", limit=report.MAX_LISTED)
             if any(each.project == stream.project for stream in streams)  # A damaged name would fail the whole report.
         ]
-        spare_bytes = self._store.spare_bytes()
+        spare_bytes = self._outbox.measure_spare_bytes()
         free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
         document = DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes)
         for idle in [each for each in outboxes[:0:-1] if not (each.blocked or each.rejected or each.waiting)]:

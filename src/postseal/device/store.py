@@ -314,21 +314,24 @@ class Store:
     def spare_beyond_copy(self, needed_bytes: int = 0) -> float:
         """The spare space that a copy of the database would leave. A repair or a rename needs that copy.
 
-        The result may be too low if it exceeds `needed_bytes` by PROBE_BYTES.
+        If the result exceeds `needed_bytes` by PROBE_BYTES, it may be only a lower bound.
         """
         spare_bytes = self.spare_bytes(RESERVE_BYTES, needed_bytes)
-        copy_bytes = self._measure_copy(_size(self._file) + _size(self._wal))
+        copy_bytes = _size(self._file) * COPY_RATIO + _size(self._wal) * (1 + COPY_RATIO)  # This needs no query.
         if spare_bytes - copy_bytes < needed_bytes + PROBE_BYTES:
             copy_bytes = self._measure_copy(self.query("PRAGMA page_count")[0][0] * repair.PAGE)
         return spare_bytes - copy_bytes
 
     def _measure_copy(self, size_bytes: int) -> int:
-        """The space that a copy needs. New pages in the WAL will enlarge the file too."""
-        return math.ceil(size_bytes * COPY_RATIO) + max(0, size_bytes - _size(self._file))
+        """The free space that a copy needs. A repair can also take the space of earlier repairs' damaged files."""
+        growth_bytes = max(0, size_bytes - _size(self._file))  # New pages in the WAL will enlarge the file too.
+        return growth_bytes + max(0, math.ceil(size_bytes * COPY_RATIO) - self.measure_damaged())
 
-    def delete_damaged(self) -> None:
-        """Free the space that the damaged files of past repairs take."""
-        repair.delete_damaged(self._file)
+    def measure_damaged(self) -> int:
+        """The size of the damaged files of past repairs."""
+        with suppress(OSError):
+            return sum(damaged.stat().st_size for damaged in self._folder.glob(f"damaged-*/{self._file.name}*"))
+        return 0
 
     def shrink(self, kept_pages: int = 0, *, has_floor: bool = True) -> None:
         """Return the free pages beyond `kept_pages` to the file system. A full disk or a shutdown ends this early.

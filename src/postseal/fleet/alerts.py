@@ -225,7 +225,7 @@ RULES: Final = (
         AlertKind.CREDENTIAL_EXPIRING, [_about_devices("must renew its credential", health.EXPIRING), CREDENTIAL_ENDS]
     ),
     Rule(AlertKind.KEY_EXPIRING, [_about_devices("uses a key that ends soon", DEVICE_KEY_ENDS), SIGNING_KEY_ENDS]),
-    Rule(AlertKind.DISK_LOW, [_about_devices("has less than 100 MiB free", DEVICE_DISK_LOW), DATABASE_DISK_LOW]),
+    Rule(AlertKind.DISK_LOW, [_about_devices("has less than 100 MiB to spare", DEVICE_DISK_LOW), DATABASE_DISK_LOW]),
     Rule(
         AlertKind.NO_PROGRESS,
         [

@@ -44,7 +44,10 @@ class OutboxReport(Struct, frozen=True, rename="camel"):
 
 
 class DeviceReport(Struct, frozen=True, rename="camel"):
-    """A device's state. Each copy of a device has its own `instance`. A device never reuses an earlier value."""
+    """A device's state. Each copy of a device has its own `instance`. A device never reuses an earlier value.
+
+    `diskFreeBytes` excludes the space that the device keeps for a repair of its outbox.
+    """
 
     client_version: Word
     instance: Word
