@@ -302,6 +302,17 @@ def test_a_limit_that_counts_refused_requests_does_not_lock_the_destination_out(
     assert receiver.refused < 400
 
 
+def test_pauses_outgrow_a_block_that_restarts_with_each_request():
+    """Pauses of at most 30 seconds never ended a block of 45 seconds. An earlier outage does not lengthen them."""
+    flow, now_s, pauses = make_warm_flow(), 1.0, list[float]()
+    limited = AttemptResult(Code.RATE_LIMITED)
+    for result in [REFUSED] * 20 + [limited] * 12 + [AttemptResult(), limited, limited]:
+        flow.record(result, began_s=now_s, now_s=now_s)
+        pauses.append(max(0.0, flow.paused_until_s - now_s))
+        now_s += pauses[-1] + 1
+    assert pauses[20:] == [0] + [30] * 8 + [60, 90, 120, 0, 1, 2]
+
+
 @pytest.mark.parametrize(("poison", "within_s"), [(30, 1), (250, 100), (1_000, 450)])
 def test_deliveries_that_always_fail_delay_the_others_for_a_limited_time(poison: int, within_s: float):
     """With one probe every 30 seconds, 1,000 such deliveries would take eight hours."""
