@@ -179,7 +179,7 @@ async def test_signing_that_uses_up_the_lease_is_a_failure_and_shrinks_the_batch
     monkeypatch.setattr(Pusher, "_sign", sign_slowly)
     async with receiving(NO_CONTENT) as receiver:
         await project.create(receiver)
-        for failures in (1, 2):
+        for failures in (1, 2, 3):
             await project.pusher.once()
             status = await project.status()
             assert (status.failures, status.last_code) == (failures, "sender_failed")
@@ -205,7 +205,7 @@ async def test_cloudevents_of_one_device(project: Project):
 
 async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project):
     async with receiving(*[response(500), response(410), response(404)] * 8, NO_CONTENT) as receiver:
-        await project.create(receiver)
+        await project.create(receiver, max_items=1)
         delays: list[float] = []
         for attempt in range(24):
             assert await project.pusher.once() == 1
@@ -220,10 +220,10 @@ async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project
         assert (status.lag, status.failures, status.last_code, status.last_status) == (27, 24, "status_4xx", 404)
         assert (await project.service.ingest.transact(read_backlog, tenant=None))["failing_webhooks"] == 1
         await project.drain()
-    assert positions(receiver) == [[1, 2, 3]] * 25 + [list(range(4, 28))]
+    assert positions(receiver) == [[1]] * 24 + [[position] for position in range(1, 28)]
     status = await project.status()
-    assert (len(ids(receiver)), status.lag, status.failing_since_ms) == (2, 0, None)
-    assert project.pusher.totals == {"failed": 24, "delivered": 2}
+    assert (len(ids(receiver)), status.lag, status.failing_since_ms) == (27, 0, None)
+    assert project.pusher.totals == {"failed": 24, "delivered": 27}
 
 
 async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Project):
@@ -236,7 +236,7 @@ async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Pr
         assert await project.pusher.once() == 1
         await project.run(subscriptions.seek_subscription, position=1)
         await project.drain()
-    assert positions(receiver)[-1] == [2, 3]
+    assert positions(receiver)[-1][0] == 2
     assert audited(project.access)[-1][:2] == ("ada", "subscription.seek")
 
 
@@ -290,22 +290,23 @@ async def push_sizes(project: Project, receiver: Receiver, count: int) -> list[i
     return [len(batch) for batch in positions(receiver)[-count:]]
 
 
-async def test_a_batch_size_that_hangs_is_not_tried_again_for_ten_minutes(project: Project):
-    """Regression: the batch regrew within a few requests, and each time it cost two timeouts."""
+@pytest.mark.parametrize("refusal", [response(403), response(500), response(429, "Retry-After: 1"), close_after()])
+async def test_any_repeated_refusal_halves_the_batch_for_ten_minutes(project: Project, refusal: Script):
+    """Most statuses repeated a large batch forever. Without the ten minutes, the batch regrew within a few requests."""
     await project.send(*range(4, 16))
-    async with receiving(response(504), response(504), NO_CONTENT) as receiver:
+    async with receiving(*[refusal] * 3, NO_CONTENT) as receiver:
         await project.create(receiver, max_items=4)
-        assert await push_sizes(project, receiver, 5) == [4, 4, 2, 2, 2]
-        assert len(ids(receiver)) == 4  # The first retry repeats the id.
+        assert await push_sizes(project, receiver, 6) == [4, 4, 4, 2, 2, 2]
+        assert len(ids(receiver)) == 4  # The first retries repeat the id.
         project.pass_time(600)
         assert await push_sizes(project, receiver, 3) == [2, 3, 4]
 
 
 async def test_a_new_url_lets_a_halved_batch_grow_at_once(project: Project):
     await project.send(*range(4, 12))
-    async with receiving(response(504), response(504), NO_CONTENT) as receiver:
+    async with receiving(*[response(504)] * 3, NO_CONTENT) as receiver:
         await project.create(receiver, max_items=4)
-        assert await push_sizes(project, receiver, 3) == [4, 4, 2]
+        assert await push_sizes(project, receiver, 4) == [4, 4, 4, 2]
         await project.run(webhooks.change_webhook, url=receiver.url + "new")
         assert await push_sizes(project, receiver, 3) == [2, 3, 4]
 
@@ -313,17 +314,68 @@ async def test_a_new_url_lets_a_halved_batch_grow_at_once(project: Project):
 async def test_batches_grow_again_if_the_halved_size_also_times_out(project: Project):
     """Regression: each short stall halved the batch and renewed the ten minutes, until the batch had one item."""
     await project.send(*range(4, 16))
-    async with receiving(*[response(504), response(504), NO_CONTENT] * 2) as receiver:
+    async with receiving(*[*[response(504)] * 3, NO_CONTENT] * 2) as receiver:
         await project.create(receiver, max_items=8)
-        assert await push_sizes(project, receiver, 8) == [8, 8, 4, 4, 4, 2, 3, 4]
+        assert await push_sizes(project, receiver, 10) == [8, 8, 8, 4, 4, 4, 4, 2, 3, 4]
 
 
-@pytest.mark.parametrize(("events", "sizes"), [(8, [4, 4, 2, 1, 2, 3]), (3, [3, 3, 1, 2])], ids=["long", "not_full"])
+@pytest.mark.parametrize(
+    ("events", "sizes"), [(8, [8, 8, 8, 4, 2, 1, 2, 3]), (3, [3, 3, 3, 1, 2])], ids=["long", "not_full"]
+)
 async def test_batches_grow_at_once_after_an_outage(project: Project, events: int, sizes: list[int]):
     await project.send(*range(4, events + 1))
     async with receiving(*[response(504)] * sizes.index(1), NO_CONTENT) as receiver:
-        await project.create(receiver, max_items=4)
+        await project.create(receiver, max_items=8)
         assert await push_sizes(project, receiver, len(sizes)) == sizes
+
+
+@pytest.mark.parametrize("status", [429, 502])
+async def test_an_outage_or_a_limit_per_request_keeps_the_full_batch_and_its_id(project: Project, status: int):
+    await project.send(4)
+    async with receiving(*[response(status)] * 8, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        await push_sizes(project, receiver, 2)
+        for failures in (4, 5):
+            project.pass_time(10)
+            assert [await project.pusher.once() for _ in range(3)] == [1, 1, 1]  # No backoff separates the halves.
+            assert (await project.status()).failures == failures
+        project.pass_time(20)
+        await project.drain()
+    assert [len(batch) for batch in positions(receiver)] == [4, 4, 4, 2, 1, 4, 2, 1, 4]
+    assert len(ids(receiver)) == 3
+
+
+@pytest.mark.parametrize(("refusal", "quick_s"), [(response(429, "Retry-After: 200"), 3600.0), (response(504), 0.0)])
+async def test_a_halved_batch_waits_after_retry_after_or_a_slow_failure(
+    project: Project, monkeypatch: pytest.MonkeyPatch, refusal: bytes, quick_s: float
+):
+    monkeypatch.setattr(pusher, "QUICK_S", quick_s)
+    async with receiving(refusal) as receiver:
+        await project.create(receiver)
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET failures = 20")
+        assert [await project.pusher.once() for _ in range(2)] == [1, 0]
+    assert (await project.status()).batch_items == 1
+
+
+async def test_an_unreachable_receiver_keeps_the_batch_size(project: Project):
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    for _ in range(3):
+        project.pass_time(10)
+        assert await project.pusher.once() == 1
+    assert (await project.status()).batch_items == 100
+
+
+async def test_a_receiver_that_only_throttles_is_failing_after_eight_attempts(project: Project):
+    async with receiving(NO_CONTENT, response(429, "Retry-After: 1")) as receiver:
+        await project.create(receiver, max_items=1)
+        await project.pusher.once()
+        for attempt in range(1, 9):
+            project.pass_time(64)
+            assert await project.pusher.once() == 1
+            assert bool((await project.status()).failing_since_ms) == (attempt == 8)
+    with as_owner(project.access) as owner:
+        assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
 
 
 async def test_another_pusher_repeats_the_batch_of_a_killed_process(project: Project, tmp_path: Path):
@@ -418,34 +470,6 @@ def test_each_state_has_its_own_limits(state: Any, counts: list[int]):
     assert [len(choose(due, [])) for due in (busy, busy[:10])] == counts
     other = DueWebhook("tenant-0", 999, "failing" if state == "healthy" else "healthy")
     assert choose([other], choose(busy, [])) == [other]
-
-
-@pytest.mark.parametrize("failure", [response(504), response(507), response(400), response(422), close_after()])
-async def test_repeated_failures_that_the_size_may_cause_shrink_the_batch(project: Project, failure: Script):
-    """A receiver that could not take a full batch got that batch for ever."""
-    await project.send(4)
-    async with receiving(failure, failure, response(408), NO_CONTENT) as receiver:
-        await project.create(receiver)
-        for _ in range(4):
-            project.pass_time(10)
-            await project.drain()
-    assert positions(receiver) == [[1, 2, 3, 4], [1, 2, 3, 4], [1, 2], [1], [2, 3], [4]]
-
-
-@pytest.mark.parametrize(("quick_s", "last_batches"), [(0.0, [[1, 2], [3, 4]]), (3600.0, [[1, 2, 3, 4]])])
-@pytest.mark.parametrize("failure", [response(500), response(502, "Retry-After: 1")])
-async def test_server_errors_shrink_the_batch_only_if_they_are_slow(
-    project: Project, monkeypatch: pytest.MonkeyPatch, failure: Script, quick_s: float, last_batches: list[list[int]]
-):
-    """Behind nginx, a receiver's timeout appears as 502. After an outage, it got the same full batch for ever."""
-    monkeypatch.setattr(pusher, "QUICK_S", quick_s)
-    await project.send(4)
-    async with receiving(response(502), failure, NO_CONTENT) as receiver:
-        await project.create(receiver)
-        for _ in range(3):
-            project.pass_time(10)
-            await project.drain()
-    assert positions(receiver) == [[1, 2, 3, 4], [1, 2, 3, 4], *last_batches]
 
 
 async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(

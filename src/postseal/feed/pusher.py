@@ -32,7 +32,7 @@ from postseal.feed.events import CLOUDEVENTS, PAGE_BYTES, FeedItem, FeedReader, 
 from postseal.limits import metered, pause_in_background
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.feed import FeedKey
-from postseal.rules.delivery import MAX_RETRY_AFTER_S, AttemptResult, Backoff, Code
+from postseal.rules.delivery import MAX_RETRY_AFTER_S, UNREACHABLE, AttemptResult, Backoff, Code
 from postseal.settings import Settings
 from postseal.tasks import wait_until_set, watching
 
@@ -49,9 +49,9 @@ RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
-SHRINKING_STATUSES: Final = (400, 408, 422, 504, 507)
-SHRINKING_CODES: Final = (Code.SEND_TIMEOUT, Code.ANSWER_INVALID, Code.SENDER_FAILED)
-"""The failures that the size of a batch may have caused."""
+PLAIN_RETRIES: Final = 2
+"""How many retries keep a batch's size, and so its `webhook-id`."""
+NOT_SENT: Final = UNREACHABLE | {Code.TLS_FAILED, Code.SECRET_UNUSABLE}
 
 T = TypeVar("T")
 
@@ -373,7 +373,7 @@ async def find_due(connection: Connection, extra: int = 0) -> list[DueWebhook]:
     return [DueWebhook(*row) for row in await cursor.fetchall()]
 
 
-# A batch keeps its id and its end until it is accepted or an operator seeks. A retry therefore has the same items,
+# A batch keeps its id and its end until it is accepted or an operator seeks. A retry therefore has no newer items,
 # even after a crash and although the feed has grown. Every transaction locks the webhook before the cursor.
 CLAIM: LiteralString = """
 WITH due AS MATERIALIZED (
@@ -435,21 +435,23 @@ SHRINK: LiteralString = """
 UPDATE webhooks SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2)
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
-# A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
+# A receiver that asks for fewer requests is failing only after eight failures, or ten minutes without a success.
 # No delay is set if the URL changed during the request, or if `send-now` reset `failures` during a retry.
 # The first halving of a full batch sets `too_large_at`, which keeps the batch small for ten minutes. A further halving
-# clears it, because the size was then probably not the cause.
+# clears it, because the size was then probably not the cause. If a single item fails too, the full size returns.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
-SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
+SET leased_until = NULL, failures = failures + %(counted)s, last_code = %(code)s, last_status = %(status)s,
     slowness = %(slowness)s,
-    too_large_at = CASE WHEN %(is_too_large)s AND failures = 1 AND batch_items = %(items)s AND batch_items > 1
+    too_large_at = CASE WHEN %(is_first_resize)s AND batch_items = %(items)s AND batch_items > 1
                              AND (too_large_at BETWEEN now() - interval '10 minutes' AND now()) IS NOT TRUE
-                        THEN now() WHEN NOT %(is_too_large)s THEN too_large_at END,
-    failing_since = CASE WHEN %(is_throttled)s AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
+                        THEN now() WHEN NOT %(is_resized)s THEN too_large_at END,
+    failing_since = CASE WHEN %(is_throttled)s AND failures < 7
+                              AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                          THEN failing_since ELSE coalesce(failing_since, now()) END,
     retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END,
-    batch_items = CASE WHEN %(is_too_large)s THEN least(batch_items, greatest(1, %(items)s / 2)) ELSE batch_items END
+    batch_items = CASE WHEN NOT %(is_resized)s THEN batch_items
+                       WHEN %(items)s > 1 THEN least(batch_items, %(items)s / 2) ELSE max_items END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s AND leased_until IS NOT NULL
 RETURNING failing_since IS NOT NULL
 """
@@ -469,14 +471,19 @@ async def settle(
     if result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:
         await connection.execute(SHRINK, values)
         return None
-    delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
-    delay_s = max(delay_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
-    # A gateway may report the receiver's timeout with any 5xx status.
-    is_error = result.is_server_error or (result.code is Code.STATUS_5XX and not result.throttled)
-    is_slow_error = is_error and lease.slowness == QUICK_IN_A_ROW
-    may_be_size = is_slow_error or result.code in SHRINKING_CODES or result.status in SHRINKING_STATUSES
-    # The first retry keeps the batch's size, and so its `webhook-id`.
-    is_too_large = may_be_size and lease.failures > 0 and items > 0
-    values |= {"delay_s": delay_s, "is_too_large": is_too_large, "is_throttled": result.throttled}
+    # Any status can mean that the batch is too large, so only a smaller batch can show the cause.
+    is_resized = lease.failures >= PLAIN_RETRIES and items > 0 and result.code not in NOT_SENT
+    is_first_resize = is_resized and lease.failures == PLAIN_RETRIES
+    # The halves follow a quick failure without a backoff, and do not lengthen the next one. An outage or a limit per
+    # request then refuses all of them, and ends while the batch has its full size.
+    is_probing = is_resized and items > 1 and lease.slowness < QUICK_IN_A_ROW
+    backoff_s = 0.0 if is_probing else BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
+    values |= {
+        "delay_s": max(backoff_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)),
+        "counted": int(is_first_resize or not is_probing),
+        "is_resized": is_resized,
+        "is_first_resize": is_first_resize,
+        "is_throttled": result.throttled,
+    }
     row = await (await connection.execute(BACK_OFF, values)).fetchone()
     return row[0] if row else None

@@ -95,8 +95,8 @@ async def create_webhook(operator: Operator, request: NewWebhook) -> NewSecrets:
 class Webhook(Result):
     """A webhook with its lag and health. The receiver has accepted everything up to `position`.
 
-    `batchItems` is below `maxItems` after a 400, 413, 422 or timeouts. `failures` counts the attempts since the last
-    success, change or `send-now`.
+    `batchItems` is below `maxItems` after a 413 or repeated failures. `failures` counts the attempts since the last
+    success, change or `send-now`, except for immediate retries with a smaller batch.
     """
 
     project: str
