@@ -110,7 +110,7 @@ UNUSUAL = {
     "standard_conforming_strings": "off",
     "array_nulls": "off",
     "transform_null_equals": "on",
-    "row_security": "off",
+    "row_security": "on",
     "client_min_messages": "error",
     "default_transaction_isolation": "serializable",
     "default_transaction_deferrable": "on",

@@ -126,6 +126,27 @@ def test_login_without_a_grant_is_denied(application: Application) -> None:
         connection.execute(*new_intent().psycopg())
 
 
+@pytest.mark.parametrize("change", ["BYPASSRLS", "SET session_replication_role = replica"])
+def test_a_special_login_cannot_bypass_the_check(application: Application, change: str) -> None:
+    with new_application(application.access) as special, as_owner(application.access) as owner:
+        special.allow()
+        owner.execute(f'ALTER ROLE "{special.login}" {change}'.encode())
+        with special.connect() as connection, pytest.raises(errors.InsufficientPrivilege, match="may not insert"):
+            connection.execute(*new_intent(tenant="beta").psycopg())
+
+
+def test_copy_is_checked_for_each_row(application: Application) -> None:
+    statement = "COPY postseal.intents (tenant, project, destination, idempotency_key, data) FROM STDIN"
+    rows = "".join(f"{tenant}\tapollo\torders\tkey\t{{}}\n" for tenant in ("acme", "beta"))
+    with (
+        application.connect() as connection,
+        pytest.raises(errors.InsufficientPrivilege, match="may not insert"),
+        connection.cursor().copy(statement) as copy,
+    ):
+        copy.write(rows)
+    assert stored(application) == []
+
+
 INSERT = "INSERT INTO postseal.intents (tenant, project, destination, idempotency_key, data, {}) VALUES {}"
 MINE = "('acme', 'apollo', 'orders', 'key:00000001', '{}', %s)"
 DENIED = [

@@ -93,7 +93,7 @@ SELECT pg_backend_pid(), (pg_control_system()).system_identifier,
        set_config('TimeZone', 'UTC', false), set_config('bytea_output', 'hex', false),
        set_config('extra_float_digits', '1', false), set_config('quote_all_identifiers', 'off', false),
        set_config('standard_conforming_strings', 'on', false), set_config('array_nulls', 'on', false),
-       set_config('transform_null_equals', 'off', false), set_config('row_security', 'on', false),
+       set_config('transform_null_equals', 'off', false), set_config('row_security', 'off', false),
        set_config('client_min_messages', 'warning', false),
        set_config('default_transaction_isolation', 'read committed', false),
        set_config('default_transaction_deferrable', 'off', false)

@@ -42,9 +42,11 @@ BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
 # The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
 # turns `synchronous_commit` on, because a session that connected while it was off keeps that value after it is fixed.
 # A higher `client_min_messages` would hide the warning of an unconfirmed commit.
+# With `row_security` off, row-level security causes an error. Otherwise a hidden row, such as a legal hold, would look
+# absent.
 SET_BOUNDS: LiteralString = f"""
 SELECT set_config('search_path', 'postseal', true), set_config('client_min_messages', 'warning', true),
-       set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
+       set_config('row_security', 'off', true), set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
        set_config('statement_timeout', '{STATEMENT_TIMEOUT}', true),
        set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
        CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END,
