@@ -18,7 +18,7 @@ from structlog.testing import capture_logs
 from wire import get, post
 
 from disks import in_own_namespace, mounted
-from fleet import as_owner, enrol
+from fleet import as_owner, enrol, issue
 from outgoing import signing_key
 from own_server import own_server
 from postseal.cli import supervisor
@@ -130,12 +130,36 @@ def test_a_missing_file_fails_readiness_before_a_request_does(site: Site, relati
     assert fault(site)
 
 
-def test_row_level_security_that_hides_a_table_fails_readiness(site: Site) -> None:
-    with as_owner(site.access) as owner:
-        owner.execute("ALTER TABLE credentials ENABLE ROW LEVEL SECURITY")
-        assert "postseal migrate" in fault(site)
+@pytest.mark.parametrize("table", ["credentials", "payloads", "schema_migrations"])
+def test_row_level_security_fails_requests_and_readiness(site: Site, table: str) -> None:
+    """A valid credential got 401, a stored event was reported as expired, and the probe skipped the grants."""
+    consumer = issue(site.access, "acme", None, ["apollo"], "consumer").reveal()
+    read = get("/v1/projects/apollo/events", consumer)
+    site.ask(post(site.device.token.reveal(), site.device.envelope(1)))
+    with as_owner(site.access) as owner, capture_logs() as logged:
+        owner.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY".encode())
+        assert site.ask(read).status == (200 if table == "schema_migrations" else 503)
+        assert "row-level security: `postseal verify` shows which" in fault(site)
         restore_grants(owner, site.access.prefix)
         assert not fault(site)
+    assert [item["type"] for item in site.ask(read).document["items"]] == ["event"]
+    assert "unexpected error" not in str(logged)
+
+
+@pytest.mark.parametrize("sqlstate", ["XX001", "XX002"])
+def test_damaged_data_is_logged_with_advice_and_keeps_the_process_ready(site: Site, sqlstate: str) -> None:
+    """One tenant's concurrent reads of a damaged payload took the process offline for all tenants."""
+    consumer = issue(site.access, "acme", None, ["apollo"], "consumer").reveal()
+    with as_owner(site.access) as owner, capture_logs() as logged:
+        owner.execute(
+            "CREATE OR REPLACE FUNCTION require_active(wanted_tenant text) RETURNS boolean LANGUAGE plpgsql"
+            f" AS $$ BEGIN RAISE SQLSTATE '{sqlstate}'; END $$".encode()
+        )
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            assert site.ask(get("/v1/projects/apollo/events", consumer)).status == 503
+        assert not fault(site)
+    assert any("is damaged" in str(line["advice"]) for line in logged if line["event"] == "database_failed")
+    assert "unexpected error" not in str(logged)
 
 
 def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> None:

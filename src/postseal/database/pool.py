@@ -92,7 +92,16 @@ POOLER_ADVICE = (
     "(POSTSEAL_PREPARED_STATEMENTS=false)"
 )
 VOLUME_FULL = "the database's volume is full: free some space"
-ADVICE = dict.fromkeys(NO_SUCH_STATEMENT, POOLER_ADVICE) | {"53100": VOLUME_FULL}
+NO_PRIVILEGE = (
+    "a privilege is missing, or a table has row-level security: `postseal verify` shows which, "
+    "and `postseal migrate` repairs it"
+)
+ADVICE = dict.fromkeys(NO_SUCH_STATEMENT, POOLER_ADVICE) | {
+    "42501": NO_PRIVILEGE,
+    "53100": VOLUME_FULL,
+    "XX001": "a table is damaged: find it in PostgreSQL's log, check the disk, and fail over or restore a backup",
+    "XX002": "an index is damaged: find it in PostgreSQL's log, check the disk, and run REINDEX",
+}
 """By SQLSTATE."""
 
 
@@ -106,6 +115,8 @@ PERSISTENT_ERRORS = (
     psycopg.errors.SequenceGeneratorLimitExceeded,
 )
 """Errors that count against readiness. Timeouts do not: one tenant's locks must not take every process offline."""
+DAMAGE = (psycopg.errors.DataCorrupted, psycopg.errors.IndexCorrupted)
+"""A pool logs these errors without counting them. One tenant could read a damaged page until no process is ready."""
 
 
 def is_persistent(error: Exception) -> TypeGuard[psycopg.Error]:
@@ -187,9 +198,8 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
 
 def describe_error(error: psycopg.Error) -> str:
     """Describe an error without its message, which may quote a row."""
-    if error.sqlstate in NO_SUCH_STATEMENT:
-        return POOLER_ADVICE
-    return f"SQLSTATE {error.sqlstate} ({type(error).__name__})"
+    advice = ADVICE.get(error.sqlstate or "")
+    return f"SQLSTATE {error.sqlstate} ({type(error).__name__})" + (f": {advice}" if advice else "")
 
 
 async def connect(conninfo: str, *, prepare: bool) -> Session:
@@ -395,7 +405,7 @@ class Database:
             except psycopg.Error as error:
                 if not is_persistent(error):
                     raise
-                if not kind.startswith(OPTIONAL):
+                if not (kind.startswith(OPTIONAL) or isinstance(error, DAMAGE)):
                     self._failures.setdefault(kind, Failures()).add(error)
                 self._log_failure(error, kind)
                 raise

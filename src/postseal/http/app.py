@@ -12,6 +12,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Literal
 
+import psycopg
 import structlog
 from msgspec import Struct
 from prometheus_client.exposition import choose_encoder
@@ -20,6 +21,7 @@ from starlette.routing import compile_path
 
 from postseal import correlation, tracing
 from postseal.correlation import new_correlation_id
+from postseal.database.pool import ADVICE, UNUSABLE
 from postseal.errors import UNKNOWN_PATH, Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
 from postseal.http.delivery import PullEndpoints, SenderEndpoints
@@ -162,6 +164,8 @@ class App:
                 refused = error
             case Unavailable():
                 refused = Refused(Reason.UNAVAILABLE, str(error))
+            case psycopg.Error() if error.sqlstate in ADVICE:  # The pool has logged the remedy.
+                refused = Refused(Reason.UNAVAILABLE, UNUSABLE)
             case _:
                 # The exception's message is omitted because it may quote the request.
                 log = _log.bind(correlation_id=correlation.text(correlation_id))
