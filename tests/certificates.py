@@ -17,7 +17,7 @@ class Authority:
         """Its certificate."""
         return self.folder / "ca.pem"
 
-    def serving(self, name: str) -> ssl.SSLContext:
+    def serving(self, name: str, days: int = 2) -> ssl.SSLContext:
         """Set up TLS for a server with the alternative name `name` (DNS:… or IP:…)."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         stem = self.folder / name.replace(":", "-")[:100]
@@ -27,7 +27,7 @@ class Authority:
         extensions.write_text(f"subjectAltName={name}\n")
         openssl(
             "x509", "-req", "-in", f"{stem}.csr", "-CA", str(self.file), "-CAkey", str(self.folder / "ca.key"),
-            "-CAcreateserial", "-days", "2", "-extfile", str(extensions), "-out", f"{stem}.pem",
+            "-CAcreateserial", "-days", str(days), "-extfile", str(extensions), "-out", f"{stem}.pem",
         )  # fmt: skip
         context.load_cert_chain(f"{stem}.pem", f"{stem}.key")
         return context

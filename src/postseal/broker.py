@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit
 
 from postseal import names
+from postseal.client_tls import advise_on_cert_file, create_client_context
 from postseal.urls import split_server_url
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ def _create_client(max_message_bytes: int | None, tls: ssl.SSLContext | None) ->
 
         @property
         def ssl_context(self) -> ssl.SSLContext:
-            return tls or super().ssl_context  # The library's option `tls` would also require TLS for nats://.
+            return tls or create_client_context()  # The library's option `tls` would also require TLS for nats://.
 
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
             status = STATUS_LINE.match(headers or b"")
@@ -121,9 +122,8 @@ def describe(error: Exception) -> str:
     from nats.js.errors import APIError  # noqa: PLC0415
 
     if isinstance(error, ssl.SSLCertVerificationError):
-        return (
-            f"the broker's certificate is refused ({error.verify_message}): check it, or set SSL_CERT_FILE and restart"
-        )
+        remedy = advise_on_cert_file() or "check it, or set SSL_CERT_FILE and restart"
+        return f"the broker's certificate is refused ({error.verify_message}): {remedy}"
     if isinstance(error, errors.Error) and "authorization" in str(error).lower():
         return "the broker refuses the login: check the user and password in nats_url"
     for kind, cause in (

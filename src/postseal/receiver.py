@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from http.server import BaseHTTPRequestHandler
@@ -18,6 +19,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from postseal.client_tls import create_client_context
 from postseal.delivery.push.secrets import ID, PROBE, SignatureInvalid, Verifier
 from postseal.errors import PostsealError, Reason, Refused
 from postseal.limits import Cache
@@ -74,7 +76,7 @@ def fetch_key_set(source: str, authorization: str | None = None) -> bytes:
         except OSError as error:
             raise KeysUnreadable(f"Cannot read {source}: {error.strerror}.") from None
     url = urlsplit(source)
-    connect = HTTPSConnection if url.scheme == "https" else HTTPConnection
+    connect = partial(HTTPSConnection, context=create_client_context()) if url.scheme == "https" else HTTPConnection
     headers = {"Authorization": authorization} if authorization else {}
     try:
         with closing(connect(url.netloc, timeout=FETCH_TIMEOUT_S)) as connection:

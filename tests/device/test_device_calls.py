@@ -25,7 +25,7 @@ from certificates import make_authority
 from postseal.consumer.transport import _Client
 from postseal.delivery.push.http import classify_response
 from postseal.device import Device, NotEnrolled, Unreachable, http, system
-from postseal.device.connection import Connection
+from postseal.device.connection import Connection, _proxy_for
 from postseal.device.http import HttpClient, Session
 from postseal.errors import UNKNOWN_PATH, RequestLost
 from until import WAIT_LIMIT_S, until
@@ -671,6 +671,21 @@ def test_a_tls_alert_is_not_taken_for_plain_http(alert: int):
         client.get("/")
 
 
+def test_an_outdated_tls_server_is_not_taken_for_plain_http():
+    def greet(connection: socket.socket) -> None:
+        """Send a ServerHello of TLS 1.2 without the extension for secure renegotiation."""
+        connection.recv(65536)
+        hello = b"\x03\x03" + bytes(32) + b"\x00\xc0\x2f\x00"
+        connection.sendall(bytes([22, 3, 3, 0, len(hello) + 4, 2, 0, 0, len(hello)]) + hello)
+
+    with (
+        listening(greet) as port,
+        closing(client_of(port, "https")) as client,
+        pytest.raises(Unreachable, match=r"UNSAFE_LEGACY_RENEGOTIATION_DISABLED.*outdated"),
+    ):
+        client.get("/")
+
+
 def test_a_demand_for_a_client_certificate_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     authority = make_authority(tmp_path)
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
@@ -756,6 +771,13 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
                     assert direct.get("/").read(dict[str, int]) == {}
     assert len(requests) == 2  # Repeats would delay each new process by 5 s.
     assert SECRET.encode() not in b"".join(requests)
+
+
+def test_no_proxy_may_list_networks(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("https_proxy", "proxy.example:3128")
+    monkeypatch.setenv("no_proxy", "other.example,,10.0.0.0/33, 192.168.1.1/16 ,fd00::/8")
+    hosts = ["192.168.7.7", "fd00::1", "192.169.0.1", "10.0.0.1", "fe00::1", "a.example"]
+    assert [host for host in hosts if _proxy_for(host, f"{host}:443") is None] == hosts[:2]
 
 
 @pytest.mark.parametrize(

@@ -64,6 +64,7 @@ def test_a_clock_that_was_set_raises_no_false_alarm(device: Device, monkeypatch:
     assert shift(to_1970_s) == {"clock_off"}
     assert device.status().identity.since_contact_ms() is not None
     assert shift(0) == {"clock_off"}
+    assert "can stop HTTPS uploads" in device.status().conditions[0].advice
     send(device, 1)
     device.sync()
     assert shift(0) == set()

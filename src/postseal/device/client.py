@@ -515,7 +515,7 @@ def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition
     if abs(skew_s := round((identity.skew_ms or 0) / 1_000)) >= MAX_SKEW_S:
         offset = f"{_format_duration(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'}"
         text = f"at the last contact, this machine's clock was {offset} the service's"
-        advice = "Check this clock, and that of any proxy before the service. It affects only the timestamps in events."
+        advice = "Check this clock, and that of any proxy. A wrong clock misdates events and can stop HTTPS uploads."
         yield Condition("clock", "clock_off", text, advice)
 
 

@@ -16,11 +16,13 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
+from ipaddress import ip_address, ip_network
 from itertools import zip_longest
 from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
+from postseal.client_tls import advise_on_cert_file, create_client_context
 from postseal.device import system
 from postseal.errors import RETRIES, RequestLost, Unreachable
 from postseal.urls import split_server_url
@@ -39,6 +41,7 @@ WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_INTERIM_RESPONSES: Final = 100
 TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other subclasses report a broken connection.
+NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
 NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 
 
@@ -464,7 +467,7 @@ def _is_ready(sock: socket.socket, timeout_s: float | None, event: int = selecto
 
 def _create_tls_context() -> ssl.SSLContext:
     try:
-        return system.delay_forks(ssl.create_default_context)
+        return system.delay_forks(create_client_context)
     except OSError as error:
         if error.errno == errno.EMFILE:
             raise
@@ -473,9 +476,13 @@ def _create_tls_context() -> ssl.SSLContext:
 
 
 def _proxy_for(host: str, address: str) -> SplitResult | None:
-    setting = getproxies().get("https")
-    if not setting or proxy_bypass(host) or proxy_bypass(address):
+    proxies = getproxies()
+    if not (setting := proxies.get("https")) or proxy_bypass(host) or proxy_bypass(address):
         return None
+    for exception in proxies.get("no", "").split(","):  # `proxy_bypass` ignores networks such as 10.0.0.0/8.
+        with suppress(ValueError):
+            if ip_address(host) in ip_network(exception.strip(), strict=False):
+                return None
     with suppress(ValueError):
         proxy = split_server_url(setting if "//" in setting else f"//{setting}")
         if proxy.scheme in ("", "http"):
@@ -497,7 +504,7 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
         advice = f"{RETRIES} {remedy}, and look for a firewall that stalls connections."
         return TimedOut(f"{host} cannot be reached: {cause}", advice=advice)
     elif isinstance(error, ssl.SSLCertVerificationError):
-        remedy = (
+        remedy = advise_on_cert_file() or (
             "check the host name in the URL, this machine's clock, and whether the network has a login page."
             " For a private CA or a proxy that inspects TLS, set SSL_CERT_FILE to a file with its CA certificate."
             " Otherwise ask an operator to check the service's certificate"
@@ -507,8 +514,10 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
         remedy = "ask an operator to turn that demand off in the gateway, because this client has no certificate"
     elif type(error) is ssl.SSLError and not is_connected:
         cause = f"the TLS handshake failed ({reason or error})"
-        remedy = "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
-        if "_ALERT_" in str(reason):  # The peer speaks TLS.
+        remedy = "look for a gateway or an inspecting proxy with outdated TLS, and ask its operator to update it"
+        if not reason or reason in NOT_TLS:  # An older Python has no name for RECORD_LAYER_FAILURE.
+            remedy = "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
+        elif "_ALERT_" in reason:
             remedy = (
                 "check the host name in the URL, and look for a firewall that blocks it. Ask an operator whether the"
                 " gateway has a certificate for this name, and whether it demands a client certificate"

@@ -9,7 +9,6 @@ ids per stream, and an application can choose the id of a delivery.
 
 import asyncio
 import re
-import ssl
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Self
 import structlog
 
 from postseal import broker
+from postseal.client_tls import create_client_context
 from postseal.delivery.push.connections import Origin
 from postseal.delivery.push.http import HttpSender, PushRequest, http_sender
 from postseal.errors import StartupError
@@ -79,7 +79,7 @@ class NatsSender:
 
     def __init__(self, url: str, http: HttpSender, timeout_s: float) -> None:
         self._url, self._http, self._timeout_s = url, http, timeout_s
-        self._tls = ssl.create_default_context()  # A context for each connection would block the event loop.
+        self._tls = create_client_context()  # A context for each connection would block the event loop.
         self._connections: dict[str, _Connection] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._failure: str | None = None

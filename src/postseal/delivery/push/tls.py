@@ -19,6 +19,7 @@ from queue import SimpleQueue
 from typing import NamedTuple, cast
 from weakref import WeakValueDictionary
 
+from postseal.client_tls import create_client_context
 from postseal.errors import StartupError
 from postseal.limits import Rate, RateLimiter, paused, read_in_slice
 
@@ -299,7 +300,7 @@ class Layer(asyncio.Protocol, asyncio.Transport):
 
 def create_context(ca_file: Path | None) -> ssl.SSLContext:
     """Return a context that trusts the system's authorities and those in `ca_file`. Raises StartupError."""
-    context = ssl.create_default_context()
+    context = create_client_context()
     context.options |= ssl.OP_NO_RENEGOTIATION  # A second handshake would run on the event loop.
     try:
         if ca_file is not None:

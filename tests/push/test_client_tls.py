@@ -1,0 +1,103 @@
+"""Every TLS client verifies certificates in the same way on every version of Python."""
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+from receivers import push, to
+
+from certificates import NEW_KEY, Authority, make_authority, openssl
+from postseal import broker
+from postseal.delivery.push.nats import configured_sender
+from postseal.device import Unreachable
+from postseal.device.connection import network_error
+from postseal.device.http import HttpClient, Session
+from postseal.receiver import KeysUnreadable, fetch_key_set
+from postseal.settings import Settings
+
+pytestmark = pytest.mark.anyio
+RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
+
+
+async def device(port: int) -> None:
+    with closing(HttpClient(Session(f"https://127.0.0.1:{port}"))) as client, suppress(Unreachable):
+        await asyncio.to_thread(client.get, "/")
+
+
+async def webhook(port: int) -> None:
+    await push(f"https://127.0.0.1:{port}/")
+
+
+async def key_set(port: int) -> None:
+    with suppress(KeysUnreadable):
+        await asyncio.to_thread(fetch_key_set, f"https://127.0.0.1:{port}/")
+
+
+async def nats(port: int) -> None:
+    with suppress(ssl.SSLCertVerificationError):
+        await broker.close(await broker.connect(f"tls://127.0.0.1:{port}"))
+
+
+async def nats_push(port: int) -> None:
+    async with configured_sender(Settings(nats_url=f"tls://127.0.0.1:{port}"), 1) as sender:
+        await sender.send(to("nats:a"))
+
+
+async def is_accepted(client: Callable[[int], Awaitable[None]], context: ssl.SSLContext) -> bool:
+    """Whether the client sends data to a server with this context."""
+    is_nats, received = client in (nats, nats_push), list[bytes]()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            if is_nats:
+                writer.write(b'INFO {"tls_required":true,"max_payload":1024}\r\n')
+                await writer.start_tls(context)
+            received.append(await reader.read(65_536))
+            writer.write(b"PONG\r\n" if is_nats else RESPONSE)
+
+    async with await asyncio.start_server(serve, "127.0.0.1", ssl=None if is_nats else context) as server:
+        await client(server.sockets[0].getsockname()[1])
+    return any(received)
+
+
+@pytest.mark.parametrize("client", [device, webhook, key_set, nats, nats_push])
+async def test_an_authority_without_key_usage_is_accepted_despite_strict_defaults(
+    client: Callable[[int], Awaitable[None]], authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """An upgrade to Python 3.13 took devices offline if a plain `openssl req -x509` had made their CA."""
+    create_default = ssl.create_default_context
+
+    def create_strict() -> ssl.SSLContext:
+        context = create_default()
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", create_strict)
+    monkeypatch.setattr(ssl, "_create_default_https_context", create_strict)
+    plain = Authority(tmp_path)
+    openssl("req", "-x509", "-subj", "/CN=plain", *NEW_KEY, "-keyout", f"{tmp_path}/ca.key", "-out", str(plain.file))
+    monkeypatch.setenv("SSL_CERT_FILE", str(plain.file))
+    monkeypatch.setenv("no_proxy", "*")
+    assert await is_accepted(client, plain.serving("IP:127.0.0.1"))
+    assert not await is_accepted(client, plain.serving("DNS:other.example"))
+    assert not await is_accepted(client, plain.serving("IP:127.0.0.1", days=0))
+    assert not await is_accepted(client, authority.serving("IP:127.0.0.1"))
+
+
+async def test_a_trusted_certificate_need_not_be_a_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Python 3.13 accepts such a chain by default, and earlier versions do not."""
+    context = make_authority(tmp_path).serving("IP:127.0.0.1")
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "IP-127.0.0.1.pem"))
+    assert await is_accepted(webhook, context)
+
+
+@pytest.mark.parametrize("name", ["missing.pem", "."])
+async def test_an_unreadable_ssl_cert_file_is_named(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    error = ssl.SSLCertVerificationError()
+    error.verify_message = "unable to get local issuer certificate"
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / name))
+    for message in (network_error("a.example", error, is_connected=False).advice, broker.describe(error)):
+        assert f"SSL_CERT_FILE, because {tmp_path / name} cannot be read" in message
