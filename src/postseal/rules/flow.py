@@ -15,9 +15,9 @@ from postseal.rules.delivery import FIRST_PAUSE_S, MAX_RETRY_AFTER_S, UNREACHABL
 INITIAL_CONCURRENCY = 4  # a new worker does not know how many requests the receiver can take
 SHORT_PAUSE_S = 1.9  # a first pause stays below this, even if late responses extend it
 LONG_PAUSE_S = 5.0  # a pause above this counts as long: it loses more throughput than a rate that is too low
-LONGEST_PAUSE_S = 30.0  # unless `Retry-After` asks for more
-BLOCKED_REFUSALS = 8  # after this many 429s without `Retry-After` in a row, each probe may be restarting a block
-LONGEST_BLOCK_S = 120.0  # replaces LONGEST_PAUSE_S after BLOCKED_REFUSALS
+LONGEST_PAUSE_S = 30.0  # unless `Retry-After` asks for more, or the receiver seems to block us
+BLOCKED_AFTER_429S = 8  # more 429s without `Retry-After` suggest a block that restarts with each request
+LONGEST_BLOCKED_PAUSE_S = 120.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
@@ -61,7 +61,8 @@ class Flow:
         self._pacer = Pacer(now_s)
         self._concurrency = concurrency
         self._limit = min(INITIAL_CONCURRENCY, concurrency)
-        self._pauses = self._failures = self._refusals = 0  # since the last success
+        self._pauses = self._failures = 0  # since the last success
+        self._untimed_429s = 0  # 429s without `Retry-After` since the last success
         self._paused_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
         self._limited_s = -inf  # the time of the first success after the latest pause for a refusal
         self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
@@ -129,7 +130,7 @@ class Flow:
     def _on_success(self, began_s: float, now_s: float) -> None:
         if self._pacer.slowed_s > self._succeeded_s:
             self._limited_s = now_s
-        self._pauses, self._failures, self._refusals, self._succeeded_s = 0, 0, 0, now_s
+        self._pauses, self._failures, self._untimed_429s, self._succeeded_s = 0, 0, 0, now_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, self._limit + 1)
         self._pacer.on_success(now_s)
@@ -147,9 +148,9 @@ class Flow:
         # A 503 without `Retry-After` may concern only some deliveries, so its pause does not grow.
         pause_s = max(requested_s, _grow_pause(self._pauses if attempted.throttled else 0))
         if attempted.throttled and attempted.retry_after_s is None:
-            self._refusals += 1
-            if self._refusals > BLOCKED_REFUSALS:
-                pause_s = min(LONGEST_BLOCK_S, pause_s * (1 + self._refusals - BLOCKED_REFUSALS))
+            self._untimed_429s += 1
+            if (excess := self._untimed_429s - BLOCKED_AFTER_429S) > 0:
+                pause_s = min(LONGEST_BLOCKED_PAUSE_S, pause_s + excess * LONGEST_PAUSE_S)
         is_first = now_s - self._paused_s > FORGET_PAUSE_S
         self._pause(pause_s, now_s)
         self._pacer.slowed_s = now_s
