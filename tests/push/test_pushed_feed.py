@@ -205,7 +205,7 @@ async def test_cloudevents_of_one_device(project: Project):
 
 async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project):
     async with receiving(*[response(500), response(410), response(404)] * 8, NO_CONTENT) as receiver:
-        await project.create(receiver, max_items=1)
+        await project.create(receiver)
         delays: list[float] = []
         for attempt in range(24):
             assert await project.pusher.once() == 1
@@ -220,10 +220,11 @@ async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project
         assert (status.lag, status.failures, status.last_code, status.last_status) == (27, 24, "status_4xx", 404)
         assert (await project.service.ingest.transact(read_backlog, tenant=None))["failing_webhooks"] == 1
         await project.drain()
-    assert positions(receiver) == [[1]] * 24 + [[position] for position in range(1, 28)]
+    assert positions(receiver)[:25] == [[1, 2, 3]] * 3 + [[1]] * 22
+    assert list(itertools.chain(*positions(receiver)[24:])) == list(range(1, 28))
     status = await project.status()
-    assert (len(ids(receiver)), status.lag, status.failing_since_ms) == (27, 0, None)
-    assert project.pusher.totals == {"failed": 24, "delivered": 27}
+    assert (len(ids(receiver)), status.lag, status.failing_since_ms) == (8, 0, None)
+    assert project.pusher.totals == {"failed": 24, "delivered": 7}
 
 
 async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Project):
@@ -236,7 +237,7 @@ async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Pr
         assert await project.pusher.once() == 1
         await project.run(subscriptions.seek_subscription, position=1)
         await project.drain()
-    assert positions(receiver)[-1][0] == 2
+    assert positions(receiver)[-1] == [2, 3]
     assert audited(project.access)[-1][:2] == ("ada", "subscription.seek")
 
 
@@ -285,14 +286,15 @@ async def test_413_shrinks_the_batch_but_skips_no_item(project: Project):
 async def push_sizes(project: Project, receiver: Receiver, count: int) -> list[int]:
     """Push `count` batches, skipping the backoffs, and return their sizes."""
     for _ in range(count):
-        project.pass_time(10)
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET retry_at = NULL")
         assert await project.pusher.once() == 1
     return [len(batch) for batch in positions(receiver)[-count:]]
 
 
-@pytest.mark.parametrize("refusal", [response(403), response(500), response(429, "Retry-After: 1"), close_after()])
-async def test_any_repeated_refusal_halves_the_batch_for_ten_minutes(project: Project, refusal: Script):
-    """Most statuses repeated a large batch forever. Without the ten minutes, the batch regrew within a few requests."""
+@pytest.mark.parametrize("refusal", [*map(response, (400, 403, 422, 500, 504)), close_after()])
+async def test_the_third_failure_halves_the_batch_for_ten_minutes(project: Project, refusal: Script):
+    """The service repeated a refused batch forever. Without the ten minutes, the batch regrew within a few requests."""
     await project.send(*range(4, 16))
     async with receiving(*[refusal] * 3, NO_CONTENT) as receiver:
         await project.create(receiver, max_items=4)
@@ -329,33 +331,45 @@ async def test_batches_grow_at_once_after_an_outage(project: Project, events: in
         assert await push_sizes(project, receiver, len(sizes)) == sizes
 
 
-@pytest.mark.parametrize("status", [429, 502])
-async def test_an_outage_or_a_limit_per_request_keeps_the_full_batch_and_its_id(project: Project, status: int):
-    await project.send(4)
-    async with receiving(*[response(status)] * 8, NO_CONTENT) as receiver:
+@pytest.mark.parametrize("refusal", [*map(response, (429, 502, 503)), response(403, "Retry-After: 1")])
+async def test_a_short_outage_or_rate_limit_keeps_the_batch_and_its_id(project: Project, refusal: bytes):
+    async with receiving(*[refusal] * 7, NO_CONTENT) as receiver:
         await project.create(receiver)
-        await push_sizes(project, receiver, 2)
-        for failures in (4, 5):
-            project.pass_time(10)
-            assert [await project.pusher.once() for _ in range(3)] == [1, 1, 1]  # No backoff separates the halves.
-            assert (await project.status()).failures == failures
-        project.pass_time(20)
-        await project.drain()
-    assert [len(batch) for batch in positions(receiver)] == [4, 4, 4, 2, 1, 4, 2, 1, 4]
-    assert len(ids(receiver)) == 3
+        assert await push_sizes(project, receiver, 8) == [3] * 8
+    assert len(ids(receiver)) == 1
 
 
-@pytest.mark.parametrize(("refusal", "quick_s"), [(response(429, "Retry-After: 200"), 3600.0), (response(504), 0.0)])
-async def test_a_halved_batch_waits_after_retry_after_or_a_slow_failure(
-    project: Project, monkeypatch: pytest.MonkeyPatch, refusal: bytes, quick_s: float
+@pytest.mark.parametrize(
+    ("status", "quick_s", "sizes"),
+    [
+        (429, 3600.0, [4] * 8 + [2, 1, 4]),
+        (502, 3600.0, [4] * 8 + [2, 1, 4]),
+        (502, 0.0, [4, 4, 4, 2, 1, 1]),  # A gateway reports the receiver's timeout.
+        (500, 3600.0, [4, 4, 4, 2, 1, 1]),
+        (413, 3600.0, [4, 2, 1, 1, 1, 1]),
+    ],
+)
+async def test_only_an_unavailable_receiver_gets_the_full_batch_again(
+    project: Project, monkeypatch: pytest.MonkeyPatch, status: int, quick_s: float, sizes: list[int]
 ):
+    """A receiver that refused a single item as too large got the full batch again."""
     monkeypatch.setattr(pusher, "QUICK_S", quick_s)
+    await project.send(4)
+    async with receiving(response(status)) as receiver:
+        await project.create(receiver)
+        assert await push_sizes(project, receiver, len(sizes)) == sizes
+
+
+@pytest.mark.parametrize("refusal", [*map(response, (429, 500, 503)), response(429, "Retry-After: 0")])
+async def test_a_halved_batch_waits_for_the_backoff(project: Project, refusal: bytes):
+    """A receiver that asked for fewer requests got all the halves in one burst."""
     async with receiving(refusal) as receiver:
         await project.create(receiver)
         with as_owner(project.access) as owner:
             owner.execute("UPDATE webhooks SET failures = 20")
-        assert [await project.pusher.once() for _ in range(2)] == [1, 0]
-    assert (await project.status()).batch_items == 1
+        await project.drain()
+    status = await project.status()
+    assert (positions(receiver), status.batch_items, status.failures) == ([[1, 2, 3]], 1, 21)
 
 
 async def test_an_unreachable_receiver_keeps_the_batch_size(project: Project):
@@ -368,8 +382,9 @@ async def test_an_unreachable_receiver_keeps_the_batch_size(project: Project):
 
 async def test_a_receiver_that_only_throttles_is_failing_after_eight_attempts(project: Project):
     async with receiving(NO_CONTENT, response(429, "Retry-After: 1")) as receiver:
-        await project.create(receiver, max_items=1)
+        await project.create(receiver)
         await project.pusher.once()
+        await project.send(4, 5, 6, 7)
         for attempt in range(1, 9):
             project.pass_time(64)
             assert await project.pusher.once() == 1

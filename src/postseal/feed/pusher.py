@@ -49,9 +49,13 @@ RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
-PLAIN_RETRIES: Final = 2
-"""How many retries keep a batch's size, and so its `webhook-id`."""
+HALVING_FAILURES: Final = 3
+"""From this number of failures on, each failure halves the batch. A smaller batch has another `webhook-id`."""
+OUTAGE_FAILURES: Final = 8
+"""Replaces HALVING_FAILURES while the receiver is down or throttles. This many failures take about two minutes."""
+OUTAGE_STATUSES: Final = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
 NOT_SENT: Final = UNREACHABLE | {Code.TLS_FAILED, Code.SECRET_UNUSABLE}
+"""The receiver has not seen the batch after these failures, so its size is not their cause."""
 
 T = TypeVar("T")
 
@@ -373,7 +377,7 @@ async def find_due(connection: Connection, extra: int = 0) -> list[DueWebhook]:
     return [DueWebhook(*row) for row in await cursor.fetchall()]
 
 
-# A batch keeps its id and its end until it is accepted or an operator seeks. A retry therefore has no newer items,
+# `batch` and `batch_end` stay until a request is accepted or an operator seeks. A retry therefore has no newer items,
 # even after a crash and although the feed has grown. Every transaction locks the webhook before the cursor.
 CLAIM: LiteralString = """
 WITH due AS MATERIALIZED (
@@ -435,25 +439,31 @@ SHRINK: LiteralString = """
 UPDATE webhooks SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2)
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
-# A receiver that asks for fewer requests is failing only after eight failures, or ten minutes without a success.
+# Throttling does not mark the webhook as failing if the receiver accepted a batch in the last ten minutes.
 # No delay is set if the URL changed during the request, or if `send-now` reset `failures` during a retry.
-# The first halving of a full batch sets `too_large_at`, which keeps the batch small for ten minutes. A further halving
-# clears it, because the size was then probably not the cause. If a single item fails too, the full size returns.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
-SET leased_until = NULL, failures = failures + %(counted)s, last_code = %(code)s, last_status = %(status)s,
+SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
     slowness = %(slowness)s,
-    too_large_at = CASE WHEN %(is_first_resize)s AND batch_items = %(items)s AND batch_items > 1
-                             AND (too_large_at BETWEEN now() - interval '10 minutes' AND now()) IS NOT TRUE
-                        THEN now() WHEN NOT %(is_resized)s THEN too_large_at END,
-    failing_since = CASE WHEN %(is_throttled)s AND failures < 7
+    failing_since = CASE WHEN %(is_briefly_throttled)s
                               AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
                          THEN failing_since ELSE coalesce(failing_since, now()) END,
-    retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END,
-    batch_items = CASE WHEN NOT %(is_resized)s THEN batch_items
-                       WHEN %(items)s > 1 THEN least(batch_items, %(items)s / 2) ELSE max_items END
+    retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s AND leased_until IS NOT NULL
 RETURNING failing_since IS NOT NULL
+"""
+# If the receiver is unavailable even for a single item, the full size returns. A limit on the number of requests would
+# otherwise keep the batches tiny.
+# The first halving of a full batch sets `too_large_at`, which keeps the batch small for ten minutes. The next resize
+# clears `too_large_at`, because the size was then probably not the cause.
+RESIZE: LiteralString = """
+UPDATE webhooks
+SET batch_items = CASE WHEN %(items)s > 1 THEN least(batch_items, %(items)s / 2)
+                       WHEN %(is_unavailable)s THEN max_items ELSE batch_items END,
+    too_large_at = CASE WHEN %(is_first_halving)s AND batch_items = %(items)s
+                             AND (too_large_at BETWEEN now() - interval '10 minutes' AND now()) IS NOT TRUE
+                        THEN now() END
+WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 
 
@@ -471,19 +481,20 @@ async def settle(
     if result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:
         await connection.execute(SHRINK, values)
         return None
-    # Any status can mean that the batch is too large, so only a smaller batch can show the cause.
-    is_resized = lease.failures >= PLAIN_RETRIES and items > 0 and result.code not in NOT_SENT
-    is_first_resize = is_resized and lease.failures == PLAIN_RETRIES
-    # The halves follow a quick failure without a backoff, and do not lengthen the next one. An outage or a limit per
-    # request then refuses all of them, and ends while the batch has its full size.
-    is_probing = is_resized and items > 1 and lease.slowness < QUICK_IN_A_ROW
-    backoff_s = 0.0 if is_probing else BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
-    values |= {
-        "delay_s": max(backoff_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)),
-        "counted": int(is_first_resize or not is_probing),
-        "is_resized": is_resized,
-        "is_first_resize": is_first_resize,
-        "is_throttled": result.throttled,
-    }
+
+    failures = lease.failures + 1
+    backoff_s = BACKOFF.delay_s(failures, random.random())  # noqa: S311 - jitter
+    values["delay_s"] = max(backoff_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
+    values["is_briefly_throttled"] = result.throttled and failures < OUTAGE_FAILURES
     row = await (await connection.execute(BACK_OFF, values)).fetchone()
-    return row[0] if row else None
+    if row is None:
+        return None
+
+    # Any status can mean that the batch is too large. A slow 502 or 503 is probably a gateway's timeout, not an outage.
+    was_quick = lease.slowness < QUICK_IN_A_ROW
+    is_unavailable = was_quick and (result.throttled or result.status in OUTAGE_STATUSES)
+    halving_failures = OUTAGE_FAILURES if is_unavailable else HALVING_FAILURES
+    if failures >= halving_failures and items > 0 and result.code not in NOT_SENT:
+        values |= {"is_unavailable": is_unavailable, "is_first_halving": failures == halving_failures and items > 1}
+        await connection.execute(RESIZE, values)
+    return row[0]

@@ -96,7 +96,7 @@ class Webhook(Result):
     """A webhook with its lag and health. The receiver has accepted everything up to `position`.
 
     `batchItems` is below `maxItems` after a 413 or repeated failures. `failures` counts the attempts since the last
-    success, change or `send-now`, except for immediate retries with a smaller batch.
+    success, change or `send-now`.
     """
 
     project: str
