@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 from plane import Opened, Plane
 
-from postseal.device import Device, HomeUnusable, OutboxFull, Unreachable, enrolment, identity, receive, results
-from postseal.device.home import FileLock, Home, read_file
+from postseal.device import Device, HomeUnusable, OutboxFull, Unreachable, enrolment, identity, receive, results, system
+from postseal.device.home import FileLock, Home, end_wait, measure_wait_s, read_file
 from postseal.device.store import Store
 
 FAULT = OSError(errno.EIO, "Input/output error")
@@ -91,7 +91,6 @@ def test_each_read_fault_gets_its_own_wait(plane: Plane, device: Device, monkeyp
 
 
 def test_a_single_bad_block_delays_commands_only_briefly(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    """A restart begins the wait again, and some devices never run for ten minutes."""
     device.receive(print)
     plane.deliver("sensor")
     with failing_reads(range(999), "value"):
@@ -99,6 +98,33 @@ def test_a_single_bad_block_delays_commands_only_briefly(plane: Plane, device: D
             device.receive(print)
         monkeypatch.setattr(time, "monotonic", lambda read=time.monotonic: read() + 62)
         assert device.receive(print).handled == 1
+
+
+def measure_at(file: Path, boot_id: str, uptime_s: float) -> float:
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(system, "read_boot_id", lambda: boot_id)
+        patched.setattr("postseal.device.home.time", Mock(monotonic=lambda: uptime_s))
+        return measure_wait_s(file)
+
+
+@pytest.mark.parametrize(
+    ("boot_ids", "uptimes_s", "boots"),
+    [("abcdefghijklmnopqrstuvwxyz", [20, 70, 120], 6), ([""] * 26, [20, 120], 6), ("ab" * 13, [30], 21)],
+    ids=["running", "no boot id", "one call per boot"],
+)
+def test_a_wait_adds_up_across_restarts(tmp_path: Path, boot_ids: str, uptimes_s: list[int], boots: int):
+    """Regression: a device that restarted every two minutes never gave up its bad sectors."""
+    waits_s = [[measure_at(tmp_path, boot_id, at_s) for at_s in uptimes_s][-1] for boot_id in boot_ids]
+    assert waits_s.index(results.POSTPONE_S) + 1 == boots
+    end_wait(tmp_path)
+    assert measure_at(tmp_path, "a", 500) == 0
+
+
+@pytest.mark.parametrize("changed_s", [0, 5, 946_684_800, 2**31 - 1])
+def test_a_wrong_clock_does_not_shorten_a_wait(tmp_path: Path, changed_s: int):
+    os.utime(tmp_path, (changed_s, changed_s))
+    assert measure_at(tmp_path, "a", 1_000) == 0
+    assert measure_at(tmp_path, "b", 20) == 20
 
 
 def test_the_end_of_a_long_read_fault_damages_no_result(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -302,6 +302,20 @@ def test_a_repair_waits_for_a_read_fault_to_end(home: Path, opened: Opened, code
     assert (len(pending(opened(home))) < 200) == is_lost
 
 
+def test_a_repair_ends_its_wait_on_a_machine_that_keeps_restarting(home: Path):
+    with Device(home) as device:
+        device.send_all([Event("heartbeat", beat(n)) for n in range(1, 201)])
+    code = """from postseal.device import repair
+repair.READ_RETRY_S = 0
+for boot in range(6):
+    print(os.path.exists(home + "/damaged-1"))
+    for uptime_s in (20, 120):
+        time.monotonic = lambda: uptime_s
+        Device.inspect(home)"""
+    output = run_program(home, code, env=with_bad_blocks(home.parent, home / "device.db", range(1, 25)))
+    assert (output.split(), (home / "damaged-1").exists()) == (["False"] * 6, True)
+
+
 def test_a_repair_waits_longer_while_both_copies_of_the_identity_are_unreadable(home: Path, opened: Opened):
     """Regression: two blocks that failed for five seconds cost all events, because their tenant was unknown."""
     with Device(home) as device:

@@ -24,7 +24,7 @@ from postseal.device.logs import get_logger
 from postseal.device.system import NO_SPACE
 from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
 from postseal.pids import read_pid_namespace
-from postseal.private_files import close_to_group, make_private_folder, open_private
+from postseal.private_files import close_to_group, make_private_folder, open_private, sync_path
 
 HOME_VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
 LOCK_POLL_S: Final = 0.1
@@ -44,6 +44,9 @@ SPARSE_CODES: Final = (
 STAMP_EPOCH_S: Final = 946_684_800  # The year 2000. ZIP and FAT cannot store a time before 1980.
 BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
 MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.
+POSTPONE_S: Final = 600  # The wait for the end of a read fault that puts much data at risk. Calls fail meanwhile.
+WAIT_EPOCH_S: Final = 700_000_000  # A wait looks like a time from 1992 to 1994. A reset clock shows other years.
+WAIT_TICKS: Final = 1 << 17  # A wait stores the monotonic clock modulo this many seconds, which exceed a day.
 OWNER_ADVICE: Final = (
     "Run this as the owner of the device's home. The owner must have access to the home and all files in it"
     " (`chmod -R u+rwX`), and must own them (`chown -R`)."
@@ -158,26 +161,39 @@ def read_file(file: Path) -> tuple[bytes, int]:
 
 
 def measure_wait_s(path: Path) -> float:
-    """Return the machine's running time since any process first called this for the unchanged path. Raises OSError.
+    """Return the machine's running time since the first call for the unchanged path, up to POSTPONE_S. Raises OSError.
 
-    The wall clock may step, so the path's modification time stores the monotonic clock. That needs no free block.
-    A change of the path or a restart of the machine can put this time into the future, and the wait then starts again.
+    The time adds up across processes and restarts, and ignores the wall clock. The path's modification time stores the
+    total and the monotonic clock of the last call, because that needs neither a free block nor an inode.
     """
-    now_s = time.monotonic()
-    if (since_s := path.stat().st_mtime) > now_s:
-        os.utime(path, (since_s := int(now_s), since_s))
-    return now_s - since_s
+    waited_s, last_tick = divmod(stored := int(path.stat().st_mtime) - WAIT_EPOCH_S, WAIT_TICKS)
+    if waited_s == POSTPONE_S:
+        return waited_s
+    running_s = int(time.monotonic())  # This follows `stat`, or another process could have stored a later time.
+    tick = (running_s + _hash_boot()) % WAIT_TICKS
+    # After a restart the difference is arbitrary, but the machine has run for `running_s` since the last call.
+    step_s = min((tick - last_tick) % WAIT_TICKS, running_s)
+    waited_s = min(waited_s + step_s, POSTPONE_S) if 0 <= waited_s < POSTPONE_S else 0
+    if (value := waited_s * WAIT_TICKS + tick) != stored:
+        _store_time(path, WAIT_EPOCH_S + value)
+    return waited_s
 
 
 def end_wait(path: Path) -> None:
     """Make the next call of `measure_wait_s` start a new wait."""
     with suppress(OSError):
-        if path.stat().st_mtime <= time.monotonic():
-            os.utime(path, (STAMP_EPOCH_S, STAMP_EPOCH_S))
+        if WAIT_EPOCH_S <= path.stat().st_mtime < STAMP_EPOCH_S:
+            _store_time(path, STAMP_EPOCH_S)
+
+
+def _store_time(path: Path, at_s: int) -> None:
+    os.utime(path, (at_s, at_s))
+    with suppress(OSError):
+        sync_path(path)  # A device on a battery may cut its power right after the call.
 
 
 def stamp(file: Path, ahead_s: float = 0) -> None:
-    """Create an empty file whose modification time stores the monotonic clock, as in `measure_wait_s`."""
+    """Create an empty file whose modification time stores the monotonic clock, because the wall clock may step."""
     with suppress(OSError):
         os.close(open_private(file))
         os.utime(file, (at_s := STAMP_EPOCH_S + time.monotonic() + ahead_s, at_s))

@@ -32,7 +32,9 @@ from postseal.device.home import (
     BLOCK,
     DISK_ADVICE,
     MAX_BAD_BLOCKS,
+    POSTPONE_S,
     Condition,
+    end_wait,
     file_error,
     measure_wait_s,
     read_at,
@@ -56,7 +58,6 @@ CONSTANTS: Final = {0: None, 8: 0, 9: 1}  # By serial type.
 FIRST_BLOB: Final = 12  # Serial type of an empty blob. 13 is an empty text, 14 a blob of one byte, and so on.
 MAX_LEAD: Final = 1_000  # Sequences that a stream may have assigned without any other trace.
 READ_RETRY_S: Final = 5.0  # A repair retries unreadable blocks for this long, and then gives up their rows.
-POSTPONE_S: Final = 600.0  # Replaces READ_RETRY_S if many events are at risk. Calls fail meanwhile.
 COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
 
 Row = dict[str, Any]
@@ -285,12 +286,13 @@ def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
         # Without both copies of the identity, the repair drops all events.
         may_lose_many = count > MAX_BAD_BLOCKS or 0 < len(snapshot.unreadable) < count
         if may_lose_many and READ_RETRY_S <= waited_s < POSTPONE_S:
-            advice = f"If the fault lasts for {POSTPONE_S / 60:g} minutes, the device goes on without their events."
+            minutes = POSTPONE_S / 60
+            advice = f"If the fault lasts for {minutes:g} minutes of uptime, the device goes on without their events."
             raise HomeUnusable(f"{count} blocks of {file} cannot be read", f"{DISK_ADVICE[errno.EIO]} {advice}")
         if waited_s >= READ_RETRY_S and time.monotonic() >= until_s:  # Each call retries before it gives up.
             return
         time.sleep(READ_RETRY_S / 20)
-    os.utime(folder)  # If this repair fails, the next fault gets a wait of its own.
+    end_wait(folder)  # If this repair fails, the next fault gets a wait of its own.
 
 
 def _apply_wal(pages: _Pages, wal: bytes) -> None:

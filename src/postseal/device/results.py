@@ -25,11 +25,10 @@ from typing import Final
 import msgspec
 
 from postseal.device.events import Event
-from postseal.device.home import MAX_BAD_BLOCKS, Home, end_wait, measure_wait_s, read_file
+from postseal.device.home import MAX_BAD_BLOCKS, POSTPONE_S, Home, end_wait, measure_wait_s, read_file
 from postseal.device.identity import Identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
-from postseal.device.repair import POSTPONE_S
 from postseal.device.store import retry_repaired
 from postseal.errors import DeviceError, HomeUnusable
 from postseal.private_files import open_private, rewrite_in_place
