@@ -7,17 +7,21 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from plane import Plane, beat, set_url
 
 from postseal.device import Device, Event, Unreachable, batches, connection, http, sender, sync
 from postseal.device.events import PendingEvent
+from postseal.device.identity import StoredSession
 from postseal.device.responses import foreign_response
 from postseal.wire.envelope import unwrap
 
 LARGE = Event("acme.note", {"text": "x" * 20_000})
 """An attempt with extra time takes 76 s."""
+INTERVAL_MS = int(sender.LOSS_INTERVAL_S + 60) * 1_000
+"""This has a margin, because the service's time is rounded."""
 
 
 class Killed(BaseException):
@@ -94,13 +98,34 @@ def test_the_losses_of_several_processes_reject_an_event_after_an_hour(
         device.outbox.drop_acknowledged()
     for _ in range(sender.MIN_LOSSES):
         assert reasons(device) == []
-        device._store.write("UPDATE events SET ended_ms = ended_ms - ?", int(sender.LOSS_INTERVAL_S * 1_000))
+        device._store.write("UPDATE events SET ended_ms = ended_ms - ?", INTERVAL_MS)
         cron.run(120)
     assert (reasons(device), plane.cursor("sensor")) == (["body_too_large"], (later + 1, later + 1))
     device.outbox.retry(1)
     device.send_all(beats(1))
     cron.run(120)
     assert reasons(device) == []  # The count starts again.
+
+
+@pytest.mark.parametrize("clock_s", [20, 2**32], ids=["behind", "ahead"])
+def test_losses_add_up_although_each_restart_resets_the_clock(
+    device: Device, cron: Cron, monkeypatch: pytest.MonkeyPatch, clock_s: int
+):
+    def on_contact(session: StoredSession, now_ms: int, **options: Any) -> None:
+        store_contact(session, now_ms + passed_ms, **options)
+
+    store_contact, passed_ms = StoredSession.on_contact, 0
+    device.send_all([LARGE, *beats(2)])
+    cron.duration_s = large_takes(math.inf)
+    monkeypatch.setattr(StoredSession, "on_contact", on_contact)
+    monkeypatch.setattr(sender, "MIN_LOSSES", 2)
+    for module in ("sender", "identity"):
+        monkeypatch.setattr(f"postseal.device.{module}.time", cron)
+    monkeypatch.setattr(cron, "time_ns", lambda: clock_s * 10**9)
+    for _ in range(5):
+        cron.run(120)
+        passed_ms += INTERVAL_MS
+    assert reasons(device) == ["body_too_large"]
 
 
 @pytest.mark.parametrize("size", [1, 20_000, 200_000])
@@ -249,7 +274,7 @@ def test_a_last_result_that_a_proxy_refuses_arrives_without_its_value(
     cron.run(120, 3)
     assert plane.cursor("sensor") == (0, count + 1)  # A short fault costs no value.
     for _ in range(3):
-        device._store.write("UPDATE events SET ended_ms = ended_ms - ?", int(sender.LOSS_INTERVAL_S * 1_000))
+        device._store.write("UPDATE events SET ended_ms = ended_ms - ?", INTERVAL_MS)
         cron.run(120, count)
     codes = [each["data"].get("code") for each in plane.retained("sensor").values()]
     assert codes == [None] * (count + 1) + ["value_invalid"] * count
