@@ -334,6 +334,7 @@ def test_a_read_only_disk_is_reported(plane: Plane, tmp_path: Path, opened: Open
             status = device.status()
             assert status.streams[0].pending == 1
             assert [each.advice for each in status.conditions] == [DISK_ADVICE[errno.EROFS]]
+            assert "further problems appear only in the log" in status.conditions[0].text
             with pytest.raises(HomeUnusable, match="cannot be written"):
                 plane.enrol(disk / "home", "other")
             with pytest.raises(HomeUnusable, match="cannot be created"):
@@ -394,7 +395,7 @@ def test_a_sync_does_not_report_that_a_full_disk_receives_again(
         fill(disk / "others")
         plane.deliver("sensor", 20)
         with Device(home) as device:
-            with pytest.raises(OutboxFull, match="too many results"):
+            with pytest.raises(OutboxFull, match=r"commands wait.* is full with \d+ results.*disk.*Free some"):
                 device.receive(lambda _command: {"text": "x" * 15_000})
             device.sync()
             assert "receiving" in [each.subject for each in device.status().conditions]

@@ -471,7 +471,10 @@ def _status(
     if receiving := next((each for each in conditions if each.subject == "receiving"), None):
         # A failed settlement also fails the `receive` call. Show that error only once.
         conditions = [c for c in conditions if not c.subject.startswith("settling") or c.code != receiving.code]
-    if failure and failure.code not in {condition.code for condition in conditions}:
+    if failure and home.is_read_only():
+        text = f"{failure.problem}. On a read-only disk, further problems appear only in the log"
+        conditions.append(Condition("database", failure.code, text, failure.advice))
+    elif failure and failure.code not in {condition.code for condition in conditions}:
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
     if identity:
         conditions += _derived_conditions(identity, rejected)
