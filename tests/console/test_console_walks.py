@@ -264,7 +264,7 @@ def administer_remotely(mouse: Mouse, _: Tenant):
     mouse.read("pump", "valve")
 
 
-@walk(*commands_between(OPERATIONS, "## Retention", "The *sweep*"))
+@walk(*commands_between(OPERATIONS, "## Retention", "A *legal hold*"))
 def set_retention(mouse: Mouse, _: Tenant):
     mouse.change("Holds", "Set for the tenant", days="30")
     mouse.change("Set", row="apollo", days="365")

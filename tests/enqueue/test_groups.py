@@ -12,7 +12,7 @@ from fleet import as_owner
 from outgoing import Destination, delivery_request, new_destination, require_whole, signing_key
 from postseal.database.access import Access
 from postseal.delivery.enqueue import Enqueued, NotEnqueued, Outbox
-from postseal.errors import TenantFenced, Unavailable
+from postseal.errors import DatabaseBusy, TenantFenced
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("public_key")]
 
@@ -40,7 +40,7 @@ async def test_a_locked_destination_fails_only_its_caller(outbox: Outbox, access
             enqueue_one(outbox, delivery_request(), tenant="beta"),
             return_exceptions=True,
         )
-    assert [type(result) for result in results] == [Unavailable, Enqueued, Enqueued]
+    assert [type(result) for result in results] == [DatabaseBusy, Enqueued, Enqueued]
 
 
 async def test_a_row_that_the_database_rejects_fails_only_its_caller(outbox: Outbox, access: Access):
