@@ -296,7 +296,7 @@ def test_migrate_restores_missing_grants(on_database: Cli, access: Access) -> No
     with as_owner(access) as owner:
         owner.execute("REVOKE ALL ON ALL TABLES IN SCHEMA postseal FROM postseal_ingest")
         owner.execute("REVOKE ALL ON ALL FUNCTIONS IN SCHEMA postseal FROM postseal_enqueue")
-        owner.execute("DROP TRIGGER intents_of_a_login ON intents")
+        owner.execute("DROP POLICY intents_to_seal ON intents")
         owner.execute(
             "GRANT EXECUTE ON FUNCTION read_command TO PUBLIC"
         )  # As after restoring a dump without privileges.
@@ -308,10 +308,10 @@ def test_migrate_restores_missing_grants(on_database: Cli, access: Access) -> No
 
 
 @pytest.mark.parametrize(
-    "change", ["credentials ENABLE", "credentials ENABLE ROW LEVEL SECURITY, FORCE", "intents ENABLE"]
+    "change", ["credentials ENABLE", "credentials ENABLE ROW LEVEL SECURITY, FORCE", "intents FORCE"]
 )
 def test_migrate_removes_stray_row_level_security(on_database: Cli, access: Access, change: str) -> None:
-    """A table that no migration creates keeps its security."""
+    """The security of `intents` keeps applications in their projects, and another table is not ours to open."""
     restricted = "SELECT relname, relforcerowsecurity FROM pg_class WHERE relrowsecurity ORDER BY relname"
     with as_owner(access) as owner:
         owner.execute(f"ALTER TABLE {change} ROW LEVEL SECURITY".encode())
@@ -319,7 +319,7 @@ def test_migrate_removes_stray_row_level_security(on_database: Cli, access: Acce
         assert on_database("migrate", "--plan").text.startswith("would restore 1 ")
         owner.execute("CREATE TABLE notes (); ALTER TABLE notes ENABLE ROW LEVEL SECURITY")
         assert on_database("migrate").text.startswith("restored 1 ")
-        assert owner.execute(restricted).fetchall() == [("notes", False)]
+        assert owner.execute(restricted).fetchall() == [("intents", False), ("notes", False)]
         owner.execute("DROP TABLE notes")
     assert on_database("verify").code == 0
 

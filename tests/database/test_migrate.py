@@ -331,9 +331,9 @@ def test_two_runs_restore_the_grants_one_after_the_other(access: Access, monkeyp
             return module.restore_grants(connection, access.prefix)
 
     with as_owner(access) as owner, as_owner(access) as reader, ThreadPoolExecutor(2) as threads:
-        owner.execute("ALTER TABLE intents DISABLE TRIGGER intents_of_a_login")
+        owner.execute("DROP POLICY intents_to_seal ON intents")
         with reader.transaction():
-            reader.execute("LOCK intents IN ROW EXCLUSIVE MODE")  # Stops the first run before its commit.
+            reader.execute("LOCK intents IN ACCESS SHARE MODE")  # Stops the first run before its commit.
             runs = [threads.submit(restore) for _ in range(2)]
             until(lambda: owner.execute(waiting).rowcount + polls.is_set() == 2)
         assert sorted(run.result() for run in runs) == [0, 1]

@@ -208,7 +208,7 @@ def test_forbidden_statements_fail_with_insufficient_privilege(shared_access: Ac
 
 
 def test_an_application_can_do_nothing_else(application_login: str):
-    """DROP OWNED would remove the grants that all applications share."""
+    """DROP OWNED would remove the policy that all applications share."""
     with psycopg.connect(application_login, autocommit=True, options="-c search_path=postseal") as connection:
         for statement in (*NOTHING_ELSE, *EVERY_PART_CANNOT, "DROP OWNED BY postseal_enqueue"):
             with pytest.raises(DENIED):

@@ -1,4 +1,4 @@
-"""Row-level security on postseal's tables causes an error. A hidden row must never look absent."""
+"""Row-level security on a table other than `intents` causes an error. A hidden row must never look absent."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -48,6 +48,20 @@ async def test_a_prepared_statement_fails_in_a_session_without_our_settings(acce
             owner.execute("ALTER TABLE streams ENABLE ROW LEVEL SECURITY")
         with pytest.raises(InsufficientPrivilege, match="row-level security"):
             await (exchange(connection, [*BEGIN_GROUP, read]) if is_group else in_one_exchange(connection, [read]))
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("prepare", [False, True])
+@pytest.mark.parametrize("part", [Part.ADMIN, Part.DELIVERY])
+async def test_a_role_that_reads_intents_fails_on_hidden_fences(access: Access, part: Part, prepare: bool) -> None:
+    read = [Statement("SELECT FROM intents")(), Statement("SELECT FROM fences")()]
+    async with await connect(access.of(part), prepare=prepare) as connection:
+        with as_owner(access) as owner:
+            owner.execute("CREATE TABLE notes (); ALTER TABLE notes ENABLE ROW LEVEL SECURITY")  # Not postseal's table.
+            await in_one_exchange(connection, read)
+            owner.execute("DROP TABLE notes; ALTER TABLE fences ENABLE ROW LEVEL SECURITY")
+        with pytest.raises(InsufficientPrivilege, match='row-level security policy for table "fences"'):
+            await in_one_exchange(connection, read[1:])
 
 
 def test_an_application_cannot_insert_while_the_fences_are_hidden(access: Access) -> None:

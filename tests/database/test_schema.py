@@ -106,3 +106,15 @@ def test_changing_stream_columns_are_not_indexed(shared_access: Access):
         "destinations": {"tenant", "stream", "project", "destination"},
         "destination_health": {"tenant", "stream"},
     }
+
+
+def test_only_intents_have_row_level_security(shared_access: Access):
+    """Applications write there under logins of their own; every other role names the tenant in each statement."""
+    with as_owner(shared_access) as owner:
+        rows = owner.execute(
+            "SELECT relname, relforcerowsecurity, array_agg(p.policyname::text ORDER BY p.policyname) FROM pg_class c "
+            "LEFT JOIN pg_policies p ON p.schemaname = 'postseal' AND p.tablename = c.relname "
+            "WHERE c.relnamespace = 'postseal'::regnamespace AND c.relrowsecurity GROUP BY 1, 2"
+        ).fetchall()
+    policies = ["intents_of_a_login", "intents_to_cancel", "intents_to_seal", "intents_to_see"]
+    assert rows == [("intents", False, policies)]

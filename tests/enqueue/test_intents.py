@@ -126,25 +126,29 @@ def test_login_without_a_grant_is_denied(application: Application) -> None:
         connection.execute(*new_intent().psycopg())
 
 
-@pytest.mark.parametrize("change", ["BYPASSRLS", "SET session_replication_role = replica"])
-def test_a_special_login_cannot_bypass_the_check(application: Application, change: str) -> None:
-    with new_application(application.access) as special, as_owner(application.access) as owner:
-        special.allow()
-        owner.execute(f'ALTER ROLE "{special.login}" {change}'.encode())
-        with special.connect() as connection, pytest.raises(errors.InsufficientPrivilege, match="may not insert"):
-            connection.execute(*new_intent(tenant="beta").psycopg())
+def test_a_stray_grant_exposes_no_intent(application: Application) -> None:
+    """An administrator may grant SELECT for an application's RETURNING or ON CONFLICT clause."""
+    application.insert(new_intent())
+    with new_application(application.access) as other, as_owner(application.access) as owner:
+        other.allow(tenant="beta")
+        owner.execute(f'GRANT ALL ON intents TO "{other.login}"; ANALYZE intents'.encode())
+        statements = [
+            "SELECT FROM postseal.intents",
+            "SELECT FROM pg_stats WHERE tablename = 'intents'",
+            "UPDATE postseal.intents SET tenant = 'beta'",
+            "DELETE FROM postseal.intents",
+        ]
+        with other.connect() as connection:
+            counts = [connection.execute(each.encode()).rowcount for each in statements]
+        owner.execute(f'DROP OWNED BY "{other.login}"'.encode())
+    assert counts == [0, 0, 0, 0]
 
 
-def test_copy_is_checked_for_each_row(application: Application) -> None:
-    statement = "COPY postseal.intents (tenant, project, destination, idempotency_key, data) FROM STDIN"
-    rows = "".join(f"{tenant}\tapollo\torders\tkey\t{{}}\n" for tenant in ("acme", "beta"))
-    with (
-        application.connect() as connection,
-        pytest.raises(errors.InsufficientPrivilege, match="may not insert"),
-        connection.cursor().copy(statement) as copy,
-    ):
-        copy.write(rows)
-    assert stored(application) == []
+def test_an_insert_fails_without_the_check(access: Access) -> None:
+    with new_application(access) as application, as_owner(access) as owner:
+        owner.execute("DROP FUNCTION may_enqueue CASCADE")
+        with pytest.raises(errors.InsufficientPrivilege):
+            application.insert(new_intent())
 
 
 INSERT = "INSERT INTO postseal.intents (tenant, project, destination, idempotency_key, data, {}) VALUES {}"

@@ -24,7 +24,7 @@ from postseal.database.pool import Database
 from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.failover import detect_rollback
-from postseal.delivery.relay import TENANTS_WITH_INTENTS, Relay, WaitingIntent, _Rounds, drop_intents, take_intents
+from postseal.delivery.relay import Relay, WaitingIntent, _Rounds, drop_intents, take_intents
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
@@ -437,14 +437,15 @@ async def test_slow_search_delays_one_tenant(
 ):
     monkeypatch.setattr("postseal.delivery.relay.SEARCH_TIMEOUT_S", 0.1)
     blocked = "CASE WHEN tenant = 'acme' THEN pg_advisory_xact_lock_shared(7)::text = '' ELSE true END"
-    monkeypatch.setattr("postseal.delivery.relay.TENANTS_WITH_INTENTS", f"{TENANTS_WITH_INTENTS} WHERE {blocked}")
     with as_owner(other.access) as owner:
-        owner.execute("BEGIN; SELECT pg_advisory_xact_lock(7) FROM destinations WHERE tenant = 'acme' FOR UPDATE")
+        owner.execute("SELECT pg_advisory_lock(7)")
+        owner.execute(f"ALTER POLICY intents_to_seal ON intents USING ({blocked})")
         async with run_in_background(relay):
             await until_enqueued(other, 1)
             assert destination.highest() == 0
-            owner.execute("COMMIT")
+            owner.execute("SELECT pg_advisory_unlock(7)")
             await until_enqueued(destination, 1)
+        owner.execute("ALTER POLICY intents_to_seal ON intents USING (true)")
 
 
 async def test_slow_key_delays_one_tenant(outbox: Outbox, database: Database, other: Destination):

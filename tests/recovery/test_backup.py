@@ -148,7 +148,7 @@ def reader(access: Access, *rights: str) -> Iterator[Access]:
 
 def test_read_only_login_is_sufficient(access: Access, archive: Path):
     enrol(access)
-    with reader(access, "GRANT pg_read_all_data TO {}") as login:
+    with reader(access, "ALTER ROLE {} BYPASSRLS", "GRANT pg_read_all_data TO {}") as login:
         manifest = back_up(login, archive)
         with as_owner(login) as connection, pytest.raises(psycopg.errors.InsufficientPrivilege):
             connection.execute("DELETE FROM tenants")
@@ -157,8 +157,6 @@ def test_read_only_login_is_sufficient(access: Access, archive: Path):
 
 @pytest.mark.parametrize("right", ["ALTER ROLE {} BYPASSRLS", "GRANT pg_read_all_data TO {}"])
 def test_login_that_cannot_read_every_row_is_refused(access: Access, archive: Path, right: str):
-    with as_owner(access) as owner:
-        owner.execute("ALTER TABLE holds ENABLE ROW LEVEL SECURITY")
     with reader(access, right) as login, pytest.raises((ArchiveError, psycopg.errors.InsufficientPrivilege)):
         back_up(login, archive)
     assert list(archive.parent.iterdir()) == []

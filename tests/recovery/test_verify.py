@@ -285,7 +285,7 @@ BROKEN: dict[str, set[Found]] = {
         ("grants", None, None, None)
     },
     "REVOKE INSERT ON audit_events FROM postseal_ingest": {("grants", None, None, None)},
-    "ALTER TABLE intents DISABLE TRIGGER ALL": {("grants", None, None, None)},
+    "ALTER TABLE intents DISABLE ROW LEVEL SECURITY": {("grants", None, None, None)},
     "ALTER TABLE audit_events OWNER TO postseal_admin": {("grants", None, None, None)},
     "INSERT INTO schema_migrations (version, name) VALUES (9999, 'later')": {("schema", None, None, None)},
     "DROP SCHEMA postseal CASCADE": {("schema", None, None, None)},

@@ -278,18 +278,18 @@ BEGIN
   GRANT EXECUTE ON FUNCTION pg_try_advisory_lock(bigint), pg_try_advisory_lock(integer, integer) TO pg_database_owner;
 END $$;
 """
-CREATE_TRIGGER = r"CREATE (TRIGGER (\w+) BEFORE \w+ ON (\w+) [^;]+)"
 
 
 def listed_grants(prefix: str) -> frozenset[str]:
-    """Return the privileges and triggers that the migrations create, as lines of `object: role privilege`."""
+    """Return the privileges and policies that the migrations create, as lines of `object: role privilege`."""
     return _parse_grants("\n".join(migration.text for migration in migrations()), prefix)
 
 
 @lru_cache(maxsize=1)  # Cached, because each readiness probe calls this.
 def _parse_grants(statements: str, prefix: str) -> frozenset[str]:
     text = " ".join(re.sub(r"--.*", "", statements).split()).replace(", ", ",").replace("{prefix}", prefix)
-    lines = {f"trigger {name}: {table} enabled" for _, name, table in re.findall(CREATE_TRIGGER, text)}
+    policies = re.findall(r"CREATE POLICY (\w+) ON (\w+) FOR (\w+) TO (\w+)", text)
+    lines = {f"policy {table}.{policy}: {role} {command}" for policy, table, command, role in policies}
     grants = re.findall(r"GRANT ([^;]+) ON (?:(SCHEMA|FUNCTION) |SEQUENCE |TABLE )?(\S+) TO (\S+);", text)
     for privileges, kind, objects, roles in grants:
         names = [objects] if kind else objects.split(",")
@@ -318,8 +318,10 @@ FROM (
     SELECT 'schema ' || n.nspname, n.nspacl FROM pg_namespace n WHERE n.nspname = 'postseal'
 ) AS g, aclexplode(g.acl) AS a LEFT JOIN pg_roles r ON r.oid = a.grantee
 UNION ALL
-SELECT 'trigger ' || t.tgname, c.relname, 'enabled' FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid
-WHERE t.tgfoid = to_regproc('postseal.refuse_intent') AND t.tgenabled IN ('A', 'O')
+SELECT 'policy ' || c.relname || '.' || p.policyname, role, p.cmd || CASE WHEN c.relrowsecurity THEN '' ELSE ' off' END
+FROM pg_policies p JOIN pg_class c ON c.relname = p.tablename AND c.relnamespace = 'postseal'::regnamespace,
+     unnest(p.roles) AS role
+WHERE p.schemaname = 'postseal'
 UNION ALL
 SELECT 'table ' || c.relname, r.rolname, 'OWNS'
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_roles r ON r.oid = c.relowner
@@ -339,8 +341,12 @@ ORDER BY r.rolname
 """
 
 
+# Tables on which row-level security is forced, or enabled although the migrations create no policy. It hides every row
+# from a role that has no policy, and if it is forced, also from the owner.
 RESTRICTED: LiteralString = """
-SELECT relname FROM pg_class WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%s) AND relrowsecurity
+SELECT relname, relname = ANY (%(secured)s) FROM pg_class
+WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND relrowsecurity
+  AND (relforcerowsecurity OR relname <> ALL (%(secured)s))
 ORDER BY relname
 """
 POLICIES: LiteralString = """
@@ -349,8 +355,13 @@ SELECT tablename, policyname FROM pg_policies WHERE schemaname = 'postseal' AND 
 MISSING_GRANT = "missing grant: "
 
 
-def _listed_tables() -> list[str]:
-    return re.findall(r"CREATE (?:UNLOGGED )?TABLE (\w+)", "\n".join(migration.text for migration in migrations()))
+def _listed_tables() -> dict[str, list[str]]:
+    """Return the tables that the migrations create, and the ones with policies, as parameters of RESTRICTED."""
+    text = "\n".join(migration.text for migration in migrations())
+    return {
+        "tables": re.findall(r"CREATE (?:UNLOGGED )?TABLE (\w+)", text),
+        "secured": re.findall(r"CREATE POLICY \w+ ON (\w+)", text),
+    }
 
 
 async def compare_grants(connection: Connection) -> list[str]:
@@ -363,9 +374,9 @@ async def compare_grants(connection: Connection) -> list[str]:
     expected = listed_grants(prefix)
     roles = {"groups": [owner, f"{prefix}_enqueue"], "logins": [f"{prefix}_{part}" for part in Part]}
     overprivileged = await connection.execute(OVERPRIVILEGED, roles)
-    hidden = await (await connection.execute(RESTRICTED, [_listed_tables()])).fetchall()
+    hidden = await (await connection.execute(RESTRICTED, _listed_tables())).fetchall()
     return [
-        *(f"{MISSING_GRANT}the rows of table {table}, which row-level security hides" for (table,) in hidden),
+        *(f"{MISSING_GRANT}the rows of table {table}, which row-level security hides" for table, _ in hidden),
         *(f"unexpected grant: {grant}" for grant in sorted(actual - expected)),
         *(f"{MISSING_GRANT}{grant}" for grant in sorted(expected - actual)),
         *(f"the role {role} has privileges beyond its grants" for (role,) in await overprivileged.fetchall()),
@@ -373,9 +384,9 @@ async def compare_grants(connection: Connection) -> list[str]:
 
 
 def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: bool = False) -> int:
-    """Restore a current schema's privileges and triggers, and disable row-level security. Count the repairs.
+    """Restore the privileges, policies and row-level security of a current schema. Return the number of repairs.
 
-    Raises StartupError if some remain missing, or if a repair would disable a policy.
+    Raises StartupError if some remain missing, or if a repair would disable a policy that no migration creates.
     """
     text = re.sub(r"--.*", "", "\n".join(each.text for each in migrations())).replace("{prefix}", prefix)
 
@@ -385,24 +396,28 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
     # Take the migration lock, because GRANT locks nothing and fails if another transaction changes the same privileges.
     with nullcontext() if is_dry_run else _migration_lock(connection), connection.transaction():
         connection.execute("SET LOCAL search_path = postseal")
-        missing, hidden = find_missing(), [table for (table,) in connection.execute(RESTRICTED, [_listed_tables()])]
-        for table, policy in connection.execute(POLICIES, [hidden]):
-            raise StartupError(
-                f"postseal cannot work with the policy {policy} on table {table}. Use a view to restrict the"
-                " policy's roles, drop the policy, and run `postseal migrate` again."
-            )
+        missing, hidden = find_missing(), connection.execute(RESTRICTED, _listed_tables()).fetchall()
+        for table, policy in connection.execute(POLICIES, [[table for table, _ in hidden]]):
+            if f"CREATE POLICY {policy} ON {table} " not in text:
+                raise StartupError(
+                    f"postseal cannot work with the policy {policy} on table {table}. Use a view to restrict the"
+                    " policy's roles, drop the policy, and run `postseal migrate` again."
+                )
         if not (missing or hidden) or is_dry_run:
             return len(missing) + len(hidden)
         _execute(connection, "SET LOCAL ROLE {}", f"{prefix}_owner")
         connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
         # Without the revocations, the grant on the schema would let every application call all functions.
         connection.execute("".join(re.findall(r"(?:GRANT|REVOKE) [^;]+;", text)).encode())
-        for statement, trigger, table in re.findall(CREATE_TRIGGER, text):
-            if f"trigger {trigger}: {table} enabled" in missing:
-                connection.execute(f"CREATE OR REPLACE {statement}".encode())
-                _execute(connection, "ALTER TABLE {} ENABLE ALWAYS TRIGGER {}", table, trigger)
-        for table in hidden:
-            _execute(connection, "ALTER TABLE {} NO FORCE ROW LEVEL SECURITY, DISABLE ROW LEVEL SECURITY", table)
+        for statement, policy, table in re.findall(r"(CREATE POLICY (\w+) ON (\w+) [^;]+)", text):
+            if any(each.startswith(f"policy {table}.{policy}:") for each in missing):
+                _execute(connection, "ALTER TABLE {} ENABLE ROW LEVEL SECURITY", table)
+                _execute(connection, "DROP POLICY IF EXISTS {} ON {}", policy, table)
+                connection.execute(statement.encode())
+        for table, is_secured in hidden:
+            _execute(connection, "ALTER TABLE {} NO FORCE ROW LEVEL SECURITY", table)
+            if not is_secured:
+                _execute(connection, "ALTER TABLE {} DISABLE ROW LEVEL SECURITY", table)
         if remaining := find_missing():
             raise StartupError(f"Cannot restore the grant on {min(remaining)}. Check that {prefix}_owner owns it.")
     return len(missing) + len(hidden)

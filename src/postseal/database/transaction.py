@@ -39,14 +39,24 @@ INTERRUPT_STEPS = 50
 """INTERRUPT_WAIT_S is split into this many short waits, so that a stall of the process uses up only one of them."""
 
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
+# With `row_security` off, row-level security causes an error. Otherwise a hidden row, such as a legal hold, would look
+# absent. The policies of `intents` need the setting on. A role that reads `intents` therefore gets it on, unless
+# row-level security restricts the role on another table. Unlike pg_class, pg_depend has an index on the schema.
+ROW_SECURITY: LiteralString = """
+CASE WHEN has_any_column_privilege(to_regclass('postseal.intents'), 'SELECT') THEN NOT EXISTS (
+    SELECT FROM pg_depend
+    WHERE refclassid = 'pg_namespace'::regclass AND refobjid = to_regnamespace('postseal') AND CASE
+        WHEN row_security_active(objid)
+        THEN objid <> to_regclass('postseal.intents') AND has_any_column_privilege(objid, 'SELECT')
+    END
+) ELSE false END::text
+"""
 # The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
 # turns `synchronous_commit` on, because a session that connected while it was off keeps that value after it is fixed.
 # A higher `client_min_messages` would hide the warning of an unconfirmed commit.
-# With `row_security` off, row-level security causes an error. Otherwise a hidden row, such as a legal hold, would look
-# absent.
 SET_BOUNDS: LiteralString = f"""
 SELECT set_config('search_path', 'postseal', true), set_config('client_min_messages', 'warning', true),
-       set_config('row_security', 'off', true), set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
+       set_config('row_security', {ROW_SECURITY}, true), set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
        set_config('statement_timeout', '{STATEMENT_TIMEOUT}', true),
        set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
        CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END,

@@ -5,8 +5,8 @@
 -- * Tables with frequent updates leave half of each page free (fillfactor), which allows heap-only updates.
 -- * Some primary keys are added after the other indexes. When two indexes cost the same, as in a table that was never
 --   analysed, the planner takes the newer one.
--- * `postseal verify` compares the database with the GRANT and CREATE TRIGGER statements of the migrations.
--- * No table may have row-level security, because the service runs with `row_security` off.
+-- * `postseal verify` compares the database with the GRANT and CREATE POLICY statements of the migrations.
+-- * Only `intents` may have row-level security. See ROW_SECURITY in transaction.py.
 --
 -- Roles: `ingest` accepts and reads events, `delivery` signs, claims and settles deliveries, `admin` runs operations and
 -- enrolment, `sweep` deletes expired payloads, and applications insert intents as members of `enqueue`.
@@ -619,7 +619,7 @@ CREATE DOMAIN intent_data AS json
     );
 
 -- An application inserts an intent in its own transaction, and the outbox relay turns it into a delivery with the same
--- id. The relay reads in batches, so every value from the application is bounded (tenant and project by a trigger).
+-- id. The relay reads in batches, so every value from the application is bounded (tenant and project by the policy).
 CREATE TABLE intents (
     tenant          text COLLATE "C" NOT NULL,
     delivery        uuid NOT NULL DEFAULT gen_random_uuid(),
@@ -663,17 +663,11 @@ CREATE FUNCTION may_enqueue(wanted_tenant text, wanted_project text) RETURNS boo
     ) IS TRUE;
 REVOKE ALL ON FUNCTION may_enqueue FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION may_enqueue(text, text) TO {prefix}_enqueue;
-CREATE FUNCTION refuse_intent() RETURNS trigger LANGUAGE plpgsql AS $$
-BEGIN
-    RAISE insufficient_privilege USING MESSAGE = 'this login may not insert intents for this tenant and project',
-                                       HINT = 'Run `postseal login allow`.';
-END $$;
-REVOKE ALL ON FUNCTION refuse_intent FROM PUBLIC;
--- The owner is exempt, because it restores backups and moves tenants. ALWAYS ignores `session_replication_role`.
-CREATE TRIGGER intents_of_a_login BEFORE INSERT ON intents FOR EACH ROW
-    WHEN ((pg_has_role('{prefix}_owner', 'USAGE') OR may_enqueue(NEW.tenant, NEW.project)) IS NOT TRUE)
-    EXECUTE FUNCTION refuse_intent();
-ALTER TABLE intents ENABLE ALWAYS TRIGGER intents_of_a_login;
+ALTER TABLE intents ENABLE ROW LEVEL SECURITY;
+CREATE POLICY intents_of_a_login ON intents FOR INSERT TO {prefix}_enqueue WITH CHECK (may_enqueue(tenant, project));
+CREATE POLICY intents_to_seal ON intents FOR ALL TO {prefix}_delivery USING (true) WITH CHECK (true);
+CREATE POLICY intents_to_see ON intents FOR SELECT TO {prefix}_admin USING (true);
+CREATE POLICY intents_to_cancel ON intents FOR DELETE TO {prefix}_admin USING (true);
 
 
 -- Broadcasts
