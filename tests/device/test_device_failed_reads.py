@@ -1,6 +1,7 @@
 """A read that fails briefly never counts as an empty or missing file."""
 
 import errno
+import math
 import os
 import time
 from collections.abc import Callable, Container, Generator
@@ -100,7 +101,7 @@ def test_a_single_bad_block_delays_commands_only_briefly(plane: Plane, device: D
         assert device.receive(print).handled == 1
 
 
-def measure_at(file: Path, boot_id: str, uptime_s: float) -> float:
+def measure_at(file: Path, uptime_s: float, boot_id: str = "") -> float:
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(system, "read_boot_id", lambda: boot_id)
         patched.setattr("postseal.device.home.time", Mock(monotonic=lambda: uptime_s))
@@ -108,23 +109,36 @@ def measure_at(file: Path, boot_id: str, uptime_s: float) -> float:
 
 
 @pytest.mark.parametrize(
-    ("boot_ids", "uptimes_s", "boots"),
-    [("abcdefghijklmnopqrstuvwxyz", [20, 70, 120], 6), ([""] * 26, [20, 120], 6), ("ab" * 13, [30], 21)],
-    ids=["running", "no boot id", "one call per boot"],
+    ("uptimes_s", "calls"), [([20, 70, 120], 16), ([32, 30], 38)], ids=["three calls per boot", "one call per boot"]
 )
-def test_a_wait_adds_up_across_restarts(tmp_path: Path, boot_ids: str, uptimes_s: list[int], boots: int):
+def test_a_wait_adds_up_across_restarts(tmp_path: Path, uptimes_s: list[int], calls: int):
     """Regression: a device that restarted every two minutes never gave up its bad sectors."""
-    waits_s = [[measure_at(tmp_path, boot_id, at_s) for at_s in uptimes_s][-1] for boot_id in boot_ids]
-    assert waits_s.index(results.POSTPONE_S) + 1 == boots
+    waits_s = [measure_at(tmp_path, uptime_s) for uptime_s in uptimes_s * 20]
+    assert waits_s.index(results.POSTPONE_S) + 1 == calls
     end_wait(tmp_path)
-    assert measure_at(tmp_path, "a", 500) == 0
+    assert measure_at(tmp_path, 500) == 0
+
+
+def test_a_container_with_its_own_boot_id_does_not_shorten_a_wait(tmp_path: Path):
+    """Regression: a second boot id counted as a restart, so a fault of a few seconds cost events."""
+    assert [measure_at(tmp_path, 5_000, boot_id) for boot_id in ("host", "container", "", "host")] == [0] * 4
+
+
+@pytest.mark.parametrize("to_whole", [math.floor, math.ceil])
+def test_coarse_file_times_do_not_shorten_a_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, to_whole: Callable[[float], int]
+):
+    """FAT stores only even seconds."""
+    utime = os.utime
+    monkeypatch.setattr(os, "utime", lambda path, times_s: utime(path, (to_whole(times_s[1] / 2) * 2,) * 2))
+    assert [measure_at(tmp_path, 5_000 + tenths / 10) for tenths in range(101)][-1] == 10
 
 
 @pytest.mark.parametrize("changed_s", [0, 5, 946_684_800, 2**31 - 1])
 def test_a_wrong_clock_does_not_shorten_a_wait(tmp_path: Path, changed_s: int):
     os.utime(tmp_path, (changed_s, changed_s))
-    assert measure_at(tmp_path, "a", 1_000) == 0
-    assert measure_at(tmp_path, "b", 20) == 20
+    assert measure_at(tmp_path, 1_000) == 0
+    assert measure_at(tmp_path, 20) == 20
 
 
 def test_the_end_of_a_long_read_fault_damages_no_result(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):

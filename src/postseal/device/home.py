@@ -44,9 +44,9 @@ SPARSE_CODES: Final = (
 STAMP_EPOCH_S: Final = 946_684_800  # The year 2000. ZIP and FAT cannot store a time before 1980.
 BLOCK: Final = 4096  # The system reads and caches files in blocks of this size.
 MAX_BAD_BLOCKS: Final = 8  # More unreadable blocks suggest a fault of the whole disk, which may end.
-POSTPONE_S: Final = 600  # The wait for the end of a read fault that puts much data at risk. Calls fail meanwhile.
-WAIT_EPOCH_S: Final = 700_000_000  # A wait looks like a time from 1992 to 1994. A reset clock shows other years.
-WAIT_TICKS: Final = 1 << 17  # A wait stores the monotonic clock modulo this many seconds, which exceed a day.
+POSTPONE_S: Final = 600  # Calls fail for this long before the device gives up a large amount of unreadable data.
+WAIT_EPOCH_S: Final = 700_000_000  # Waits are stored as times from 1992 to 1994, which a reset clock does not show.
+UPTIME_MODULUS_S: Final = 1 << 17  # A wait stores the uptime modulo this value, about 36 hours.
 OWNER_ADVICE: Final = (
     "Run this as the owner of the device's home. The owner must have access to the home and all files in it"
     " (`chmod -R u+rwX`), and must own them (`chown -R`)."
@@ -161,20 +161,22 @@ def read_file(file: Path) -> tuple[bytes, int]:
 
 
 def measure_wait_s(path: Path) -> float:
-    """Return the machine's running time since the first call for the unchanged path, up to POSTPONE_S. Raises OSError.
+    """Return the machine's uptime since the first call for the unchanged path, up to POSTPONE_S. Raises OSError.
 
-    The time adds up across processes and restarts, and ignores the wall clock. The path's modification time stores the
-    total and the monotonic clock of the last call, because that needs neither a free block nor an inode.
+    The wait adds up across processes and restarts, and ignores the wall clock. The path's modification time stores the
+    total and the uptime at the last call, because that needs neither a free block nor an inode.
     """
-    waited_s, last_tick = divmod(stored := int(path.stat().st_mtime) - WAIT_EPOCH_S, WAIT_TICKS)
+    stored = int(path.stat().st_mtime) - WAIT_EPOCH_S
+    waited_s, last_uptime_s = divmod(stored, UPTIME_MODULUS_S)
     if waited_s == POSTPONE_S:
         return waited_s
-    running_s = int(time.monotonic())  # This follows `stat`, or another process could have stored a later time.
-    tick = (running_s + _hash_boot()) % WAIT_TICKS
-    # After a restart the difference is arbitrary, but the machine has run for `running_s` since the last call.
-    step_s = min((tick - last_tick) % WAIT_TICKS, running_s)
-    waited_s = min(waited_s + step_s, POSTPONE_S) if 0 <= waited_s < POSTPONE_S else 0
-    if (value := waited_s * WAIT_TICKS + tick) != stored:
+    # Read the clock after `stat`, because another process may store a later uptime. FAT stores only even seconds.
+    uptime_s = int(time.monotonic()) // 2 * 2
+    # A lower uptime shows a restart, and then all of it counts. The boot id is no help: a container may have its own.
+    step_s = min((uptime_s - last_uptime_s) % UPTIME_MODULUS_S, uptime_s)
+    has_begun = 0 <= waited_s < POSTPONE_S
+    waited_s = min(waited_s + step_s, POSTPONE_S) if has_begun else 0
+    if (value := waited_s * UPTIME_MODULUS_S + uptime_s % UPTIME_MODULUS_S) != stored:
         _store_time(path, WAIT_EPOCH_S + value)
     return waited_s
 
@@ -188,7 +190,7 @@ def end_wait(path: Path) -> None:
 
 def _store_time(path: Path, at_s: int) -> None:
     os.utime(path, (at_s, at_s))
-    with suppress(OSError):
+    with suppress(OSError):  # Windows refuses this sync.
         sync_path(path)  # A device on a battery may cut its power right after the call.
 
 
