@@ -76,9 +76,9 @@ def fetch_key_set(source: str, authorization: str | None = None) -> bytes:
         except OSError as error:
             raise KeysUnreadable(f"Cannot read {source}: {error.strerror}.") from None
     url = urlsplit(source)
-    connect = partial(HTTPSConnection, context=create_client_context()) if url.scheme == "https" else HTTPConnection
     headers = {"Authorization": authorization} if authorization else {}
     try:
+        connect = partial(HTTPSConnection, context=create_client_context()) if url.scheme == "https" else HTTPConnection
         with closing(connect(url.netloc, timeout=FETCH_TIMEOUT_S)) as connection:
             connection.request("GET", url._replace(scheme="", netloc="", fragment="").geturl(), headers=headers)
             with connection.getresponse() as response:

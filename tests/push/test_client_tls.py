@@ -101,3 +101,9 @@ async def test_an_unreadable_ssl_cert_file_is_named(name: str, tmp_path: Path, m
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / name))
     for message in (network_error("a.example", error, is_connected=False).advice, broker.describe(error)):
         assert f"SSL_CERT_FILE, because {tmp_path / name} cannot be read" in message
+
+
+async def test_a_failed_tls_setup_counts_as_unreadable_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("SSLKEYLOGFILE", str(tmp_path / "missing" / "keys.log"))
+    with pytest.raises(KeysUnreadable, match="FileNotFoundError"):
+        fetch_key_set("https://127.0.0.1:1/")
