@@ -412,7 +412,7 @@ def test_commands_wait_when_no_further_result_fits(plane: Plane, device: Device,
         patched.setattr(Store, "growing", full)
         patched.setattr(results, "RESULTS_BYTES", 2 * MAX_VALUE_BYTES + 100)
         assert device.receive(echo).handled == 1
-        with pytest.raises(OutboxFull, match="is full with 1 results"):
+        with pytest.raises(OutboxFull, match="cannot take another result"):
             device.receive(echo)
     plane.make_due()
     device.receive(echo)

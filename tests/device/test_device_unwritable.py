@@ -395,7 +395,7 @@ def test_a_sync_does_not_report_that_a_full_disk_receives_again(
         fill(disk / "others")
         plane.deliver("sensor", 20)
         with Device(home) as device:
-            with pytest.raises(OutboxFull, match=r"commands wait.* is full with \d+ results.*disk.*Free some"):
+            with pytest.raises(OutboxFull, match=r"commands wait.* cannot take another result.*disk.*Free some"):
                 device.receive(lambda _command: {"text": "x" * 15_000})
             device.sync()
             assert "receiving" in [each.subject for each in device.status().conditions]

@@ -40,7 +40,7 @@ from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
 from postseal.device.responses import LONGEST_PAUSE_S
-from postseal.device.results import WAITING, Result, Results, ResultsUnreadable
+from postseal.device.results import Result, Results, ResultsUnreadable
 from postseal.device.settlements import Settlement, Settlements
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -355,13 +355,13 @@ class Receiver:
                 if not self._results.is_writable():
                     raise  # A command that cannot be recorded could run again.
         if not self._has_room():
-            if not (waiting := self._results.waiting()):
+            if not self._results.waiting():
                 problem = f"{self._home.results} cannot be allocated, so a command could run twice"
                 raise OutboxFull(problem, "Free some space, and check that this account can write the file.")
-            problem = f"commands wait, because {self._home.results} is full with {len(waiting)} results"
-            if cause := self._conditions.logged.get("results"):  # On a full disk, the status lacks this text.
-                raise OutboxFull(f"{problem}: {cause.text.removeprefix(f'{WAITING}: ')}", cause.advice)
-            raise OutboxFull(problem, "Free some space, so that the outbox can take them.")
+            problem = f"commands wait, because {self._home.results} cannot take another result"
+            if cause := self._conditions.logged.get("results"):  # A full disk keeps the cause out of the status.
+                raise OutboxFull(f"{problem} ({cause.text})", cause.advice)
+            raise OutboxFull(problem, "Free some space, so that the outbox can take the waiting results.")
 
     def _record(self, delivery: Delivery, result: Result) -> str:
         """Store a result and return its verdict. If the disk does not record the result, the verdict is `retry`."""
