@@ -6,10 +6,11 @@ from pathlib import Path
 
 
 def create_client_context() -> ssl.SSLContext:
-    """Return a context that verifies the chain, the dates and the host name alike on every version of Python."""
+    """Return a context that verifies the chain, the dates and the host name. Its rules are the same on every Python."""
     context = ssl.create_default_context()
-    # Python 3.13 turns both flags on. Strict mode refuses a CA from a plain `openssl req -x509`, which lacks keyUsage.
-    # A partial chain ends at a trusted certificate that is not a root. curl accepts that CA and that chain.
+    # Python 3.13 turns both flags on, and earlier versions turn both off. This context follows curl:
+    # PARTIAL_CHAIN is on, so a trusted certificate need not be a root.
+    # STRICT is off, because it refuses a CA without keyUsage, such as one from a plain `openssl req -x509`.
     context.verify_flags = (context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
     return context
 

@@ -21,7 +21,7 @@ from postseal.wire.envelope import unwrap
 LARGE = Event("acme.note", {"text": "x" * 20_000})
 """An attempt with extra time takes 76 s."""
 INTERVAL_MS = int(sender.LOSS_INTERVAL_S + 60) * 1_000
-"""This has a margin, because the service's time is rounded."""
+"""The interval between two losses, plus a margin because the service's time is rounded."""
 
 
 class Killed(BaseException):

@@ -41,7 +41,7 @@ WATCH_INTERVAL_S: Final = 1.0
 SUSPENSION_S: Final = 5.0  # If a deadline goes unwatched for this long, the process or the machine was suspended.
 MAX_INTERIM_RESPONSES: Final = 100
 TLS_ERRORS: Final = (ssl.SSLError, ssl.SSLCertVerificationError)  # The other subclasses report a broken connection.
-NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
+NOT_TLS_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
 NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 
 
@@ -479,9 +479,9 @@ def _proxy_for(host: str, address: str) -> SplitResult | None:
     proxies = getproxies()
     if not (setting := proxies.get("https")) or proxy_bypass(host) or proxy_bypass(address):
         return None
-    for exception in proxies.get("no", "").split(","):  # `proxy_bypass` ignores networks such as 10.0.0.0/8.
+    for entry in proxies.get("no", "").split(","):  # `proxy_bypass` ignores networks such as 10.0.0.0/8.
         with suppress(ValueError):
-            if ip_address(host) in ip_network(exception.strip(), strict=False):
+            if ip_address(host) in ip_network(entry.strip(), strict=False):
                 return None
     with suppress(ValueError):
         proxy = split_server_url(setting if "//" in setting else f"//{setting}")
@@ -515,7 +515,7 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
     elif type(error) is ssl.SSLError and not is_connected:
         cause = f"the TLS handshake failed ({reason or error})"
         remedy = "look for a gateway or an inspecting proxy with outdated TLS, and ask its operator to update it"
-        if not reason or reason in NOT_TLS:  # An older Python has no name for RECORD_LAYER_FAILURE.
+        if not reason or reason in NOT_TLS_REASONS:  # Older Pythons report RECORD_LAYER_FAILURE without a reason.
             remedy = "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
         elif "_ALERT_" in reason:
             remedy = (

@@ -550,7 +550,7 @@ class Sender:
         # Only a 413 is definite. `TooLarge` also covers the service's 408, which a briefly slow link can cause.
         if beyond and pause and pause.error.code == "request_too_large":
             return control
-        # This is the service's time, because each restart may reset the local clock.
+        # Use the service's time, because a restart may reset the local clock.
         now_ms = time.time_ns() // 1_000_000 - (read_identity(self._store).skew_ms or 0)
         return control if self._outbox.start_link_test(event.number, now_ms, LOSS_INTERVAL_S * 1_000) else []
 
