@@ -157,6 +157,15 @@ async def test_ratelimit_reset_replaces_a_missing_retry_after():
         assert (await attempt(response(429, header), now=lambda: NOW_S)).retry_after_s == wait_s
 
 
+@pytest.mark.parametrize(
+    ("status", "remaining", "wait_s"), [(403, 0, 90), (503, 0, 90), (403, 10, None), (400, 0, None), (500, 0, None)]
+)
+async def test_another_refusal_is_a_rate_limit_if_no_request_remains(status: int, remaining: int, wait_s: int | None):
+    headers = f"X-RateLimit-Remaining: {remaining}\r\nX-RateLimit-Reset: {NOW_S + 90}"
+    result = await attempt(response(status, headers), now=lambda: NOW_S)
+    assert (result.retry_after_s, result.throttled) == (wait_s, wait_s is not None)
+
+
 @pytest.mark.parametrize("skew_s", [86_400, -600, 2])
 async def test_clock_skew_is_reported_and_never_used_for_signing(skew_s: int):
     async with receiving(response(401, f"Date: {date(skew_s)}")) as receiver:

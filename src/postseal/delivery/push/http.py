@@ -321,7 +321,7 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
 
 
 def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:
-    """Read the longest Retry-After (seconds or a date), or for status 429 RateLimit-Reset (seconds or Unix time)."""
+    """Read the longest Retry-After (seconds or a date), or else the RateLimit-Reset of an exhausted limit."""
     waits_s: list[float] = []
     for value in headers.get("retry-after", "").split(",")[:16]:  # A date still parses without its weekday.
         if number := _SECONDS.fullmatch(value.strip()):
@@ -331,7 +331,9 @@ def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: f
     if waits_s:
         return min(max(0.0, *waits_s), MAX_RETRY_AFTER_S)
     reset = headers.get("ratelimit-reset", headers.get("x-ratelimit-reset", "")).strip()
-    if status != HTTPStatus.TOO_MANY_REQUESTS or not _SECONDS.fullmatch(reset):
+    remaining = headers.get("ratelimit-remaining", headers.get("x-ratelimit-remaining", "")).strip()
+    is_exhausted = status == HTTPStatus.TOO_MANY_REQUESTS or remaining == "0"
+    if not (is_exhausted and _SECONDS.fullmatch(reset)):
         return None
     seconds = float(reset)
     if seconds >= _MIN_UNIX_TIME_S * 1000:  # Unix time in milliseconds.
