@@ -393,6 +393,11 @@ async def revoke_key(operator: Operator, request: KeyName) -> None:
     if key.device is None and key.state is KeyState.ACTIVE:
         verb = "rotate" if await operator.execute(SIGNING_KEYS + "AND k.state = 'next'") else "create"
         operator.warnings.add(f"tenant {tenant!r} cannot sign deliveries until you run `postseal key {verb} {tenant}`")
+    if key.device is None and key.state not in (KeyState.NEXT, KeyState.REVOKED):
+        operator.warnings.add(
+            "receivers will refuse pending deliveries and commands that this key signed, and later ones may wait behind"
+            " them: cancel them and send them again"
+        )
 
 
 @operation(
