@@ -324,6 +324,35 @@ def test_migrate_removes_stray_row_level_security(on_database: Cli, access: Acce
     assert on_database("verify").code == 0
 
 
+@pytest.mark.parametrize(
+    "relation", ["TABLE postseal.queue", "SEQUENCE postseal.stream_ids", "SEQUENCE postseal.audit_events_id_seq"]
+)
+def test_verify_and_migrate_name_an_unlogged_relation(on_database: Cli, access: Access, relation: str) -> None:
+    """A crash emptied the queue, and so lost acknowledged deliveries. Another table may be unlogged."""
+    with as_owner(access) as owner:
+        owner.execute(f"ALTER {relation} SET UNLOGGED".encode())
+        runs = [on_database("verify"), on_database("migrate", "--plan"), on_database("migrate")]
+        owner.execute(f"ALTER {relation} SET LOGGED".encode())
+        owner.execute("CREATE UNLOGGED TABLE notes (id int GENERATED ALWAYS AS IDENTITY)")
+        repaired = on_database("migrate")
+        owner.execute("DROP TABLE notes")
+    assert [(run.code, f"`ALTER {relation} SET LOGGED`" in run.out + run.err) for run in runs] == [(1, True)] * 3
+    assert repaired.code == 0
+
+
+@pytest.mark.parametrize("login", ["restorer", "restorer_owner"])
+def test_commands_name_the_role_that_must_own_the_schema(on_database: Cli, access: Access, login: str) -> None:
+    """After `pg_restore --no-owner`, `migrate` advised running `migrate`, and `verify` invented roles."""
+    with as_owner(access) as owner:
+        owner.execute(f"CREATE ROLE {login} LOGIN; ALTER SCHEMA postseal OWNER TO {login}".encode())
+        runs = [on_database("migrate", "--plan"), on_database("migrate"), on_database("tenant", "list")]
+        report = on_database("verify").out
+        owner.execute(f"ALTER SCHEMA postseal OWNER TO postseal_owner; DROP ROLE {login}".encode())
+    assert [(run.code, "must belong to the role postseal_owner" in run.err) for run in runs] == [(1, True)] * 3
+    assert "must belong to the role <role_prefix>_owner" in report
+    assert "restorer_admin" not in report
+
+
 def test_migrate_advances_the_ids_that_logical_replication_left_behind(on_database: Cli, access: Access) -> None:
     assert on_database("tenant", "create", "acme").code == 0
     with as_owner(access) as owner:

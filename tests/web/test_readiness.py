@@ -122,6 +122,31 @@ def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -
         assert not fault(site)
 
 
+@pytest.mark.parametrize(
+    ("change", "undo", "advice"),
+    [
+        ("ALTER TABLE queue SET UNLOGGED", "ALTER TABLE queue SET LOGGED", "`ALTER TABLE postseal.queue SET LOGGED`"),
+        (
+            "ALTER SCHEMA postseal OWNER TO postgres",
+            "ALTER SCHEMA postseal OWNER TO postseal_owner",
+            "must belong to the role <role_prefix>_owner",
+        ),
+        (
+            "REVOKE USAGE ON SCHEMA postseal FROM postseal_ingest",
+            "GRANT USAGE ON SCHEMA postseal TO postseal_ingest",
+            "Run `postseal migrate` if the object is in the schema postseal",
+        ),
+    ],
+)
+def test_a_changed_schema_fails_readiness_with_advice(site: Site, change: str, undo: str, advice: str) -> None:
+    with as_owner(site.access) as owner:
+        owner.execute(change.encode())
+        found = fault(site)
+        owner.execute(undo.encode())
+    assert advice in found
+    assert not fault(site)
+
+
 @pytest.mark.parametrize("relation", ["audit_events", "payloads", "queue_push"])
 def test_a_missing_file_fails_readiness_before_a_request_does(site: Site, relation: str) -> None:
     """A tablespace was not mounted."""
@@ -139,7 +164,7 @@ def test_row_level_security_fails_requests_and_readiness(site: Site, table: str)
     with as_owner(site.access) as owner, capture_logs() as logged:
         owner.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY".encode())
         assert site.ask(read).status == (200 if table == "schema_migrations" else 503)
-        assert "row-level security: `postseal verify` shows which" in fault(site)
+        assert "row-level security: PostgreSQL's log names the object" in fault(site)
         restore_grants(owner, site.access.prefix)
         assert not fault(site)
     assert [item["type"] for item in site.ask(read).document["items"]] == ["event"]

@@ -15,7 +15,10 @@ from postseal.errors import PostsealError, TenantFenced, Unavailable
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
 REMEDIES = {  # by SQLSTATE
-    "42501": "Use the login that owns the database and has CREATEROLE. `postseal migrate` restores missing grants",
+    "42501": (
+        "Use the login that owns the database and has CREATEROLE. "
+        "`postseal migrate` restores missing grants only in the schema postseal"
+    ),
     "55P03": "Another session holds the lock. Try again, or look for the session in pg_locks",
 }
 

@@ -17,7 +17,14 @@ import psycopg
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
-from postseal.database.migrate import Migration, check_durability, migrate, read_passwords, require_current_schema
+from postseal.database.migrate import (
+    Migration,
+    check_durability,
+    migrate,
+    read_passwords,
+    require_current_schema,
+    require_schema_owner,
+)
 from postseal.database.pool import Part, connect, conninfo_for
 from postseal.database.session import SET_UP, Session, explain_connect_error, require_target
 from postseal.database.transaction import Connection, within_deadline
@@ -75,6 +82,7 @@ class Access:
         for part in COMMITTING_PARTS:
             with connect_at_startup(self.of(part)) as connection:
                 if part is Part.ADMIN:
+                    require_schema_owner(connection, self.prefix)
                     require_current_schema(connection)
                 check_durability(connection)
 

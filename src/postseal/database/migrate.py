@@ -90,6 +90,36 @@ def _require_utf8(connection: psycopg.Connection) -> None:
         )
 
 
+SCHEMA_OWNER: LiteralString = "SELECT pg_get_userbyid(nspowner) FROM pg_namespace WHERE nspname = 'postseal'"
+# For callers that do not know the prefix. Some providers also give the database's login a name that ends in _owner.
+FIND_WRONG_OWNER: LiteralString = """
+SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner
+WHERE n.nspname = 'postseal'
+  AND (r.rolname !~ '_owner$' OR r.rolcanlogin AND NOT EXISTS (
+      SELECT FROM pg_roles WHERE rolname = regexp_replace(r.rolname, 'owner$', 'enqueue')
+  ))
+"""
+WRONG_OWNER = (
+    "the schema postseal must belong to the role {prefix}_owner. If you restored a dump, stop the service and restore "
+    "it again: run `postseal migrate` on an empty database, then `pg_restore --clean --if-exists --schema=postseal "
+    "--no-owner --no-acl --role={prefix}_owner`, then `postseal migrate`"
+)
+
+
+def require_schema_owner(connection: psycopg.Connection, prefix: str) -> None:
+    """Raise StartupError if the schema exists and belongs to another role than the prefix's owner."""
+    for (owner,) in connection.execute(SCHEMA_OWNER):
+        if owner != f"{prefix}_owner":
+            problem = WRONG_OWNER.format(prefix=prefix)
+            raise StartupError(f"with the role_prefix {prefix}, {problem}. The schema now belongs to {owner}.")
+
+
+async def find_wrong_owner(connection: Connection) -> str | None:
+    """The remedy if the schema belongs to a role that no migration created; otherwise None."""
+    is_wrong = (await connection.execute(FIND_WRONG_OWNER)).rowcount
+    return WRONG_OWNER.format(prefix="<role_prefix>") if is_wrong else None
+
+
 def migrate(
     connection: psycopg.Connection, prefix: str, passfile: Path, *, new_passwords: bool = False, embedded: bool = False
 ) -> list[Migration]:
@@ -100,6 +130,7 @@ def migrate(
     With `new_passwords`, or on an `embedded` server, the password is replaced instead.
     """
     _require_utf8(connection)
+    require_schema_owner(connection, prefix)
     with _migration_lock(connection):
         if connection.execute("SELECT WHERE row_security_active(to_regclass('postseal.schema_migrations'))").rowcount:
             # The version must be readable. `restore_grants` repairs the other tables.
@@ -364,10 +395,35 @@ def _listed_tables() -> dict[str, list[str]]:
     }
 
 
+# The listed tables and sequences that are unlogged, including the sequences of identity columns. The order is that of
+# the migrations, because a table cannot become logged while it refers to an unlogged table.
+UNLOGGED: LiteralString = """
+SELECT CASE c.relkind WHEN 'S' THEN 'sequence' ELSE 'table' END, c.relname
+FROM pg_class c
+LEFT JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'i'
+LEFT JOIN pg_class parent ON parent.oid = d.refobjid
+JOIN unnest(%s::text[]) WITH ORDINALITY AS listed (name, place) ON listed.name = coalesce(parent.relname, c.relname)
+WHERE c.relnamespace = 'postseal'::regnamespace AND c.relkind IN ('r', 'S') AND c.relpersistence = 'u'
+ORDER BY listed.place, parent.oid NULLS FIRST
+"""
+
+
+def _listed_as_logged() -> list[str]:
+    return re.findall(r"CREATE (?:TABLE|SEQUENCE) (\w+)", "\n".join(migration.text for migration in migrations()))
+
+
+def _describe_unlogged(kind: str, name: str) -> str:
+    return f"the {kind} {name} is unlogged, so a crash resets it: run `ALTER {kind.upper()} postseal.{name} SET LOGGED`"
+
+
+async def find_unlogged(connection: Connection) -> list[str]:
+    """Describe each table and sequence that should be logged but is not, with the remedy."""
+    return [_describe_unlogged(*row) async for row in await connection.execute(UNLOGGED, [_listed_as_logged()])]
+
+
 async def compare_grants(connection: Connection) -> list[str]:
     """Describe each privilege that differs from the migrations. The schema must be in the search path."""
-    cursor = await connection.execute("SELECT pg_get_userbyid(nspowner) FROM pg_namespace WHERE nspname = 'postseal'")
-    [[owner]] = await cursor.fetchall()
+    [[owner]] = await (await connection.execute(SCHEMA_OWNER)).fetchall()
     prefix = owner.removesuffix("_owner")
     granted = await connection.execute(GRANTED)
     actual = {f"{target}: {role} {privilege}" async for target, role, privilege in granted if role != owner}
@@ -387,7 +443,11 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
     """Restore the privileges, policies and row-level security of a current schema. Return the number of repairs.
 
     Raises StartupError if some remain missing, or if a repair would disable a policy that no migration creates.
+    An unlogged table raises it too: that repair rewrites the table and blocks requests, so the operator picks the time.
     """
+    require_schema_owner(connection, prefix)
+    for kind, name in connection.execute(UNLOGGED, [_listed_as_logged()]):
+        raise StartupError(_describe_unlogged(kind, name))
     text = re.sub(r"--.*", "", "\n".join(each.text for each in migrations())).replace("{prefix}", prefix)
 
     def find_missing() -> frozenset[str]:

@@ -93,8 +93,8 @@ POOLER_ADVICE = (
 )
 VOLUME_FULL = "the database's volume is full: free some space"
 NO_PRIVILEGE = (
-    "a privilege is missing, or a table has row-level security: `postseal verify` shows which, "
-    "and `postseal migrate` repairs it"
+    "a privilege is missing, or a table has row-level security: PostgreSQL's log names the object. "
+    "Run `postseal migrate` if the object is in the schema postseal, and otherwise grant the privilege"
 )
 ADVICE = dict.fromkeys(NO_SUCH_STATEMENT, POOLER_ADVICE) | {
     "42501": NO_PRIVILEGE,

@@ -14,7 +14,7 @@ import psycopg
 from msgspec import Struct
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from postseal.database.migrate import compare_grants, migrations
+from postseal.database.migrate import compare_grants, find_unlogged, find_wrong_owner, migrations
 from postseal.database.pool import connect
 from postseal.database.session import first_line
 from postseal.database.transaction import Connection
@@ -123,6 +123,9 @@ async def run_checks(
 ) -> Report:
     """Run all checks in the caller's transaction, which must have the settings of `allow_long_work`."""
     report = Report(await _scalar(connection, "SELECT now()"), schema_version=0)
+    if detail := await find_wrong_owner(connection):
+        report.add(Violation(Invariant.SCHEMA, detail=detail))
+        return report
     if await _scalar(connection, "SELECT to_regclass('postseal.schema_migrations') IS NOT NULL"):
         report.schema_version = await _scalar(connection, "SELECT coalesce(max(version), 0) FROM schema_migrations")
     expected = migrations()[-1].version
@@ -133,6 +136,8 @@ async def run_checks(
         report.rows[table] = await _scalar(connection, f"SELECT count(*) FROM {table}")  # noqa: S608 - a constant
     report.archive_parts = await _scalar(connection, "SELECT count(*) FROM archive_parts")
     report.went_back = await last_rollback(connection)
+    for detail in await find_unlogged(connection):
+        report.add(Violation(Invariant.SCHEMA, detail=detail))
     for detail in await compare_grants(connection):
         report.add(Violation(Invariant.GRANTS, detail=detail))
     for name, query in (*CHECKS.items(), *await (await connection.execute(CATALOGUE_CHECKS)).fetchall()):

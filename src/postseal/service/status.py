@@ -16,7 +16,15 @@ from psycopg.rows import dict_row
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
-from postseal.database.migrate import MISSING_GRANT, NOT_DURABLE, SETTINGS_OFF, compare_grants, migrations
+from postseal.database.migrate import (
+    MISSING_GRANT,
+    NOT_DURABLE,
+    SETTINGS_OFF,
+    compare_grants,
+    find_unlogged,
+    find_wrong_owner,
+    migrations,
+)
 from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
@@ -524,9 +532,14 @@ async def _probe_audit_ids(connection: Connection) -> None:
 
 
 async def _probe_grants(connection: Connection) -> None:
+    if problem := await find_wrong_owner(connection):
+        raise Unavailable(problem)
     [[version]] = await (await connection.execute("SELECT max(version) FROM schema_migrations")).fetchall()
-    # During an upgrade, the newer schema may have other grants than this release lists.
-    if version == len(migrations()) and any(MISSING_GRANT in each for each in await compare_grants(connection)):
+    if version != len(migrations()):
+        return  # During an upgrade, the newer schema may have other tables and grants than this release lists.
+    if unlogged := await find_unlogged(connection):
+        raise Unavailable(unlogged[0])
+    if any(MISSING_GRANT in each for each in await compare_grants(connection)):
         advice = "`postseal verify` shows which, and `postseal migrate` restores privileges"
         raise Unavailable(f"a table or a privilege is missing in the database: {advice}")
 
