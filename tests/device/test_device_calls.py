@@ -773,6 +773,47 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
     assert SECRET.encode() not in b"".join(requests)
 
 
+def test_a_session_pauses_while_a_proxy_refuses_the_login(two_addresses: SSLContext, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a hundred failed logins in a minute could lock an account that a whole fleet shares."""
+    monkeypatch.setattr(http, "REFUSAL_PAUSE_S", 600.0)
+    monkeypatch.setenv("no_proxy", "other.example")
+    requests = list[bytes]()
+    with (
+        listening(responding(answer("200 OK", b"{}")), two_addresses) as port,
+        listening(forwarding(requests)) as proxy,
+        closing(HttpClient(Session(f"https://two.example:{port}"))) as client,
+    ):
+        monkeypatch.setenv("https_proxy", f"user:old@127.0.0.1:{proxy}")
+        for logins in (3, 4):
+            for _ in range(10):
+                with pytest.raises(Unreachable, match=r"status 407.*USER:PASS") as raised:
+                    client.get("/")
+                assert raised.value.code == "proxy_failed"
+            assert len(requests) == logins
+            assert client.session.refusals.paused_until_s <= time.monotonic() + 600
+            client.session.refusals.paused_until_s = 0.0
+        monkeypatch.setenv("https_proxy", f"user:pa%3Ass@127.0.0.1:{proxy}")
+        assert client.get("/").body == b"{}"
+
+
+def test_advice_names_the_proxy_variable_that_takes_precedence(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("no_proxy", "other.example")
+    monkeypatch.setenv("https_proxy", "socks5://old:1")
+    for upper, is_overridden in (("http://new:1", True), ("socks5://old:1", False)):
+        monkeypatch.setenv("HTTPS_PROXY", upper)
+        with pytest.raises(Unreachable) as raised:
+            _proxy_for("a.example", "a.example:443")
+        assert ("https_proxy" in raised.value.advice) == is_overridden
+
+
+def test_spaces_around_the_proxy_url_are_ignored(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("no_proxy", "other.example")
+    monkeypatch.setenv("https_proxy", " http://proxy.example:3128 \r")
+    proxy = _proxy_for("a.example", "a.example:443")
+    assert proxy is not None
+    assert proxy.netloc == "proxy.example:3128"
+
+
 def test_no_proxy_may_list_networks(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("https_proxy", "proxy.example:3128")
     monkeypatch.setenv("no_proxy", "other.example,,10.0.0.0/33, 192.168.1.1/16 ,fd00::/8")

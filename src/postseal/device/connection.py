@@ -49,6 +49,10 @@ class TimedOut(RequestLost):
     """A request had a connection, and got no complete response in time."""
 
 
+class LoginRefused(Unreachable):
+    """A proxy has refused a tunnel with status 407."""
+
+
 class _FinalResponse(http.client.HTTPResponse):
     """Skips interim responses such as 103. The base class skips only 100."""
 
@@ -430,9 +434,8 @@ class Connection:
                 response.begin()
                 if response.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
                     remedy = "put a valid login into HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT"
-                    raise _proxy_error(
-                        f"the proxy {proxy.hostname} cannot be used: it demands a login (status 407)", remedy
-                    )
+                    problem = f"the proxy {proxy.hostname} cannot be used: it demands a login (status 407)"
+                    raise _proxy_error(problem, remedy, LoginRefused)
                 if response.status != HTTPStatus.OK:
                     raise ConnectionRefusedError(None, f"it does not connect to {target} (status {response.status})")
         except (OSError, http.client.HTTPException) as error:
@@ -477,7 +480,7 @@ def _create_tls_context() -> ssl.SSLContext:
 
 def _proxy_for(host: str, address: str) -> SplitResult | None:
     proxies = getproxies()
-    if not (setting := proxies.get("https")) or proxy_bypass(host) or proxy_bypass(address):
+    if not (setting := proxies.get("https", "").strip()) or proxy_bypass(host) or proxy_bypass(address):
         return None
     for entry in proxies.get("no", "").split(","):  # `proxy_bypass` ignores networks such as 10.0.0.0/8.
         with suppress(ValueError):
@@ -491,8 +494,12 @@ def _proxy_for(host: str, address: str) -> SplitResult | None:
     raise _proxy_error(f"HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128 ({rules})")
 
 
-def _proxy_error(problem: str, remedy: str = "check HTTPS_PROXY, NO_PROXY and the proxy") -> Unreachable:
-    return Unreachable(problem, advice=f"{RETRIES} {remedy}.", code="proxy_failed")
+def _proxy_error(
+    problem: str, remedy: str = "check HTTPS_PROXY, NO_PROXY and the proxy", failure: type[Unreachable] = Unreachable
+) -> Unreachable:
+    if os.environ.get("https_proxy") not in (None, os.environ.get("HTTPS_PROXY")):
+        remedy += ". The lowercase https_proxy is set and overrides HTTPS_PROXY, so correct or unset it"
+    return failure(problem, advice=f"{RETRIES} {remedy}.", code="proxy_failed")
 
 
 def network_error(host: str | None, error: Exception, *, is_connected: bool) -> Unreachable:

@@ -20,7 +20,7 @@ import msgspec
 
 from postseal import tracing
 from postseal.device import responses, system
-from postseal.device.connection import Connection, network_error
+from postseal.device.connection import Connection, LoginRefused, network_error
 from postseal.device.failover import Failover, LastResponse, blames_address, choose_outcome
 from postseal.device.responses import (
     LONGEST_PAUSE_S,
@@ -47,6 +47,7 @@ LIMIT_STATUSES: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
 ADMITTED_STATUSES: Final = (401, 404, 409, 502, 504)
 REFUSALS_BEFORE_PAUSE: Final = 30
 REFUSALS_AFTER_PAUSE: Final = 8  # Enough to split a batch and send a probe, in case a filter is the cause.
+LOGINS_BEFORE_PAUSE: Final = 3
 REFUSAL_PAUSE_S: Final = LONGEST_PAUSE_S
 FIRST_PAUSE_S: Final = 0.5
 SHORT_PAUSE_S: Final = 2.0
@@ -96,11 +97,13 @@ class Refusals:
     together they would stay above such a limit for ever.
     A status outside LIMIT_STATUSES may be an outage. The session then pauses briefly after each request, instead of
     longer after several. The average rate is the same, but the recovery is delayed by only a few seconds.
+    A proxy's refusal of the login pauses sooner, and after each request, because failed logins can lock an account.
     """
 
     def __init__(self) -> None:
         self.paused_until_s = 0.0
         self._count = self._status = 0
+        self._login: LoginRefused | None = None  # Set if the latest refusal was a proxy's.
 
     @property
     def is_paused(self) -> bool:
@@ -110,14 +113,23 @@ class Refusals:
     def require_no_pause(self) -> None:
         """Raise the last status as a rate limit. A request that was not sent says nothing about its content or key."""
         if self.is_paused:
+            if login := self._login:
+                raise Unreachable(login.problem, advice=login.advice, code=login.code)
             raise RateLimited(self._status, responses.foreign_response(self._status).advice)
 
     def record(self, outcome: Response | Unreachable) -> bool:
         """Count a refusal, and return whether it is one. A response of the service ends the series."""
         if isinstance(outcome, Response):
-            self._count, self.paused_until_s = 0, 0.0
+            self._count, self.paused_until_s, self._login = 0, 0.0, None
+        elif isinstance(outcome, LoginRefused):
+            if outcome is not self._login:  # Connections that wait for one handshake share its error.
+                self._count = min(self._count + REFUSALS_BEFORE_PAUSE // LOGINS_BEFORE_PAUSE, REFUSALS_BEFORE_PAUSE)
+            self._login = outcome
+            if self._count >= REFUSALS_BEFORE_PAUSE:
+                self.paused_until_s = time.monotonic() + REFUSAL_PAUSE_S
+            return True
         elif isinstance(outcome, ForeignResponse) and outcome.status not in ADMITTED_STATUSES:
-            self._count, self._status = self._count + 1, outcome.status
+            self._count, self._status, self._login = self._count + 1, outcome.status, None
             if self._count >= REFUSALS_BEFORE_PAUSE:
                 requests = REFUSALS_AFTER_PAUSE if outcome.status in LIMIT_STATUSES else 1
                 self._count -= requests
