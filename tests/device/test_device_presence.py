@@ -195,6 +195,23 @@ def test_only_new_problems_are_reported_early(plane: Plane, device: Device, monk
     assert shown(plane).rejected_events == 1
 
 
+def test_the_end_of_a_reported_backlog_is_reported_once(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a long sync reported halfway, and operators saw that backlog until the next run."""
+    monkeypatch.setattr(report, "REPORT_INTERVAL_S", 1e6)
+    reporter, stop = device._workers._reporter, threading.Event()
+    send(device, 1)
+    assert reporter.send_if_due(stop)
+    assert not reporter.send_if_due(stop)
+    assert shown(plane).waiting_events == 1
+    device.sync()
+    drained = shown(plane)
+    assert drained.waiting_events == 0
+    send(device, 1)
+    assert not reporter.send_if_due(stop)
+    device.sync()
+    assert shown(plane).reported_at_ms == drained.reported_at_ms
+
+
 def test_an_idle_device_keeps_reporting(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(background, "IDLE_SYNC_S", 0.05)
     monkeypatch.setattr(background, "POLL_S", 0.05)

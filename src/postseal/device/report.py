@@ -34,19 +34,22 @@ class Reporter:
         self._home, self._outbox, self._http, self._renewer = home, outbox, http, renewer
         self._sent_s = self._paused_until_s = -math.inf
         self._problems: list[tuple[str, int, str | None]] = []
+        self._had_backlog = False  # In the latest report.
 
     def send_if_due(self, stop: threading.Event) -> ReportReceipt | None:
-        """Report once a minute, or sooner if the problems have changed. Return the response, if there is one.
+        """Report once a minute, or sooner if the problems have changed or the reported backlog has drained.
 
-        A failure is not raised, because it must not stop the events.
+        Return the response, if there is one. A failure is not raised, because it must not stop the events.
         """
         if stop.is_set() or time.monotonic() < self._paused_until_s:
             return None
         with suppress(DeviceError, OSError):
             streams = self._outbox.streams()
             problems = [(stream.project, stream.rejected, stream.blocked) for stream in streams]
-            if problems != self._problems or time.monotonic() - self._sent_s >= REPORT_INTERVAL_S:
-                self._problems, self._sent_s = problems, time.monotonic()
+            has_backlog = any(stream.pending and not stream.blocked for stream in streams)
+            has_changed = problems != self._problems or (self._had_backlog and not has_backlog)
+            if has_changed or time.monotonic() - self._sent_s >= REPORT_INTERVAL_S:
+                self._problems, self._had_backlog, self._sent_s = problems, has_backlog, time.monotonic()
                 document = msgspec.to_builtins(self._describe(streams))
                 try:
                     response = self._renewer.send_signed(partial(self._http.post, report.REPORT_PATH, document), stop)
