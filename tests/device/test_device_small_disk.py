@@ -347,6 +347,19 @@ def test_a_send_to_another_project_does_not_hide_a_refused_backlog(plane: Plane,
         assert device.status().conditions == []
 
 
+def test_a_disk_that_another_program_has_filled_is_not_blamed_on_the_backlog(plane: Plane, small_home: Path | None):
+    """Regression: the error advised a sync, which frees nothing on this disk."""
+    if not small_home:
+        return
+    plane.with_tenant("apollo", "zeus").enrol(small_home, "sensor", "apollo", "zeus")
+    with Device(small_home) as device:
+        device.send_all([replace(SMALL, project="apollo")])
+        small_home.with_name("other").write_bytes(bytes(shutil.disk_usage(small_home).free))
+        with pytest.raises(OutboxFull, match=r"the disk under .* is full") as raised:
+            device.send_all([replace(SMALL, project="apollo")])
+    assert "sync" not in raised.value.advice
+
+
 def test_the_limit_of_a_project_does_not_blame_the_events_of_another(plane: Plane, tmp_path: Path):
     """Regression: the error advised deleting rejected events that did not count towards the limit."""
     plane.with_tenant("apollo", "zeus").enrol(home := tmp_path / "limited", "sensor", "apollo", "zeus")

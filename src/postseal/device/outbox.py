@@ -269,6 +269,8 @@ class Outbox:
         # If the project has no unsent events, it has taken no room. Only a full outbox refuses it.
         if missing <= 0 or not stream.pending + stream.rejected:
             return {}
+        if error := self._store.find_full_disk():  # A sync would free nothing.
+            return {stream.project: error}
         problem = (
             f"the outbox is nearly full, and {stream.project} has {stream.rejected} rejected and {stream.pending}"
             " pending events. The remaining disk space is kept for other projects and for a repair: nothing was stored"

@@ -286,6 +286,10 @@ class Store:
         total, free = self._disk_bytes(needed_bytes)
         return free - min(reserve_bytes, total // 4) if total else math.inf
 
+    def find_full_disk(self) -> OutboxFull | None:
+        """Return an error if most of the reserve is gone. New events never take it, so the cause is elsewhere."""
+        return disk_full(self._file) if self.spare_bytes(RESERVE_BYTES // 2) < 0 else None
+
     def _disk_bytes(self, needed_bytes: int = 0) -> tuple[int, int]:
         """Like `system.disk_bytes`, but a quota that is nearly reached counts as a small disk. The size may be 0.
 
