@@ -215,6 +215,40 @@ async def test_future_times_hide_no_problem(watched: Watched, access: Access):
     assert await watched.firing() == {"device_silent device/sensor", *(f"no_progress {each}" for each in stalled)}
 
 
+LEASED = "UPDATE queue SET stage = 'leased', token = gen_random_uuid()"
+SEEN_EARLIER = "UPDATE presence SET last_seen_at = now() - interval '3 minutes'"
+OVERDUE_COMMANDS = {
+    "never claimed": (f"{RETURN}, reported_at = now()", True),
+    "handler hangs": (f"{LEASED}, attempt = 1 WHERE sequence = 1", True),
+    "earlier success": ("UPDATE destination_health SET last_success_at = now() - interval '16 minutes'", True),
+    "clock set back": ("UPDATE destination_health SET last_success_at = now() + interval '1 day'", True),
+    "not due for long": ("UPDATE queue SET due_at = now() - interval '5 minutes'", False),
+    "silent": (SILENCE, False),
+    "between two runs": (f"{SEEN_EARLIER}, reported_at = now() - interval '4 minutes'", False),
+    "never reports": (SEEN_EARLIER, True),
+    "no longer reports": (f"{SEEN_EARLIER}, reported_at = now() - interval '1 hour'", True),
+    "just claimed": (f"{LEASED}, due_at = now() + interval '1 minute' WHERE sequence = 1", False),
+    "handles a backlog": ("UPDATE destination_health SET last_success_at = now()", False),
+    "rejects a backlog": ("UPDATE destination_health SET last_failure_at = now()", False),
+    "backoff": ("UPDATE queue SET stage = 'retry', due_at = now() + interval '1 hour' WHERE sequence = 1", False),
+    "backoff after a lease": (f"{LEASED}, attempt = 10 WHERE sequence = 1", False),
+    "disabled": ("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator'", False),
+    "left": ("UPDATE devices SET left_projects = '{apollo}'", False),
+}
+
+
+@pytest.mark.parametrize("case", OVERDUE_COMMANDS)
+async def test_an_overdue_command_is_reported_only_if_its_device_could_handle_it(
+    watched: Watched, access: Access, case: str
+):
+    change, is_reported = OVERDUE_COMMANDS[case]
+    new_destination(access, "sensor", mode="pull")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor"), delivery_request("sensor")], "test")
+    watched.execute("UPDATE destinations SET unordered = false; UPDATE queue SET due_at = now() - interval '30 min'")
+    await watched.evaluate(change, WAIT)
+    assert ("no_progress device/sensor" in await watched.firing()) == is_reported
+
+
 @pytest.mark.parametrize("code", ["NULL", "'destination_full'"])
 async def test_intents_and_broadcasts_that_no_worker_signs_are_reported(watched: Watched, access: Access, code: str):
     webhook = new_destination(access, "on-call")

@@ -25,6 +25,7 @@ from postseal.database.pool import OPTIONAL
 from postseal.database.transaction import SET_PLANS
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued, Outbox
+from postseal.delivery.queue import NEXT_ATTEMPT
 from postseal.errors import AdminError, Reason
 from postseal.fleet import health
 from postseal.fleet.health import DeviceStatus
@@ -105,6 +106,24 @@ SELECT destination, project FROM destinations d
 WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
   AND (SELECT attempt > 1 FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1)
 """
+# A single request counts as contact for no longer than the rule's delay. So a device that connects only briefly raises
+# no alert, and a device that returns has time to claim. A backlog has old commands, but recent results.
+# A device with a damaged key cannot report, and makes a request only every ten minutes, so its contact counts longer.
+COMMAND_STALLED: LiteralString = """
+SELECT destination, project FROM destinations d
+WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
+  AND CASE WHEN (SELECT {next_attempt} < now() - interval '15 minutes' FROM queue q
+                 WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1)
+      THEN (SELECT last_seen_at > now() - CASE WHEN reported_at > last_seen_at - interval '15 minutes'
+                                               THEN interval '3 minutes' ELSE interval '15 minutes' END
+                   AND {is_member}
+            FROM presence p
+            WHERE p.tenant = d.tenant AND p.device = d.destination AND p.project = d.project)
+       AND (SELECT greatest(last_success_at, last_failure_at)
+                   BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
+            FROM destination_health h WHERE h.tenant = d.tenant AND h.stream = d.stream)
+      END
+""".replace("{next_attempt}", NEXT_ATTEMPT).replace("{is_member}", health.IS_MEMBER)
 # The whole fleet can fall silent at once, so streams are looked up only if the query does not name the project.
 ABOUT_DEVICES: LiteralString = """
 SELECT coalesce(found.project, s.project), 'device/' || found.device, '{detail}'
@@ -230,6 +249,7 @@ RULES: Final = (
         AlertKind.NO_PROGRESS,
         [
             _about_devices("has events that do not arrive", OUTBOX_STALLED),
+            _about_devices("is online, but does not handle its commands", COMMAND_STALLED),
             PUSH_STALLED,
             INTENTS_STALLED,
             BROADCASTS_STALLED,
