@@ -308,6 +308,10 @@ async def test_verify_reads_the_files(history: History) -> None:
     file.parent.rename(history.folder / "acme" / "forged")
     report = await run("verify", "--archive", history.folder)
     assert (report["counts"], report["unrecordedParts"]) == ({"archive_broken": 1}, ["acme/forged"])
+    history.execute("ALTER TABLE queue SET UNLOGGED")  # Regression: this violation hid the archive's.
+    report = await run("verify", "--archive", history.folder)
+    history.execute("ALTER TABLE queue SET LOGGED")
+    assert "archive_broken" in report["counts"]
 
 
 async def test_fingerprints_move_with_their_tenant(history: History, shared_access: Access) -> None:

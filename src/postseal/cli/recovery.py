@@ -173,7 +173,7 @@ def verify_database(
     storage = None if archive is None else open_storage(archive)
     with session.access(as_owner=True) as access, _progress_bar() as progress:
         report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress))
-        if storage and Invariant.SCHEMA not in report.counts:
+        if storage and report.rows:  # `verify` counts no rows if it cannot use the schema.
             run_until_signal(verify_parts(access.owner, storage, report, progress))
     if report.archive_parts and not storage:
         say(f"{report.archive_parts} archive parts were not read. Name their location with --archive.")
