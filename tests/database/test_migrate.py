@@ -104,6 +104,14 @@ def test_concurrent_runs_apply_each_migration_once(empty: Access):
     empty.check()
 
 
+def test_a_wrong_role_prefix_is_not_blamed_on_a_restore(empty: Access):
+    """Regression: the error advised restoring a healthy database from a dump."""
+    empty.migrate()
+    with pytest.raises(StartupError, match=rf"Set role_prefix to {empty.prefix}\.") as raised:
+        replace(empty, prefix="mistyped").migrate()
+    assert "restore" not in str(raised.value)
+
+
 def test_existing_roles_with_unknown_passwords_are_refused(empty: Access):
     empty.migrate()
     elsewhere = replace(empty, passfile=empty.passfile.with_name("elsewhere.pgpass"))

@@ -91,7 +91,8 @@ def _require_utf8(connection: psycopg.Connection) -> None:
 
 
 SCHEMA_OWNER: LiteralString = "SELECT pg_get_userbyid(nspowner) FROM pg_namespace WHERE nspname = 'postseal'"
-# For callers that do not know the prefix. Some providers also give the database's login a name that ends in _owner.
+# Returns a row if no migration created the schema's owner. The suffix _owner does not prove that one did, because some
+# providers use the same suffix for the database's login.
 FIND_WRONG_OWNER: LiteralString = """
 SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner
 WHERE n.nspname = 'postseal'
@@ -109,9 +110,14 @@ WRONG_OWNER = (
 def require_schema_owner(connection: psycopg.Connection, prefix: str) -> None:
     """Raise StartupError if the schema exists and belongs to another role than the prefix's owner."""
     for (owner,) in connection.execute(SCHEMA_OWNER):
-        if owner != f"{prefix}_owner":
-            problem = WRONG_OWNER.format(prefix=prefix)
-            raise StartupError(f"with the role_prefix {prefix}, {problem}. The schema now belongs to {owner}.")
+        if owner == f"{prefix}_owner":
+            continue
+        if connection.execute(FIND_WRONG_OWNER).rowcount:
+            raise StartupError(f"The schema's owner is {owner}, but {WRONG_OWNER.format(prefix=prefix)}.")
+        raise StartupError(
+            f"The schema postseal belongs to {owner}, but role_prefix is {prefix}. "
+            f"Set role_prefix to {owner.removesuffix('_owner')}. For a second deployment, use another database."
+        )
 
 
 async def find_wrong_owner(connection: Connection) -> str | None:
