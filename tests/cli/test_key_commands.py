@@ -131,7 +131,7 @@ def test_revoking_the_active_signing_key_warns_and_names_the_fix(commands: Cli) 
     revoked = commands("key", "revoke", "acme", created["keyid"])
     assert revoked.code == 0
     assert "cannot sign deliveries until you run `postseal key rotate acme`" in revoked.err
-    assert "cancel them and send them again" in revoked.err
+    assert "cancel the affected deliveries and commands" in revoked.err
     assert "run `postseal key rotate`" in commands("key", "create", "acme").why
     rotated = commands("key", "rotate", "acme", "--json").document
     assert (rotated["keyid"], rotated["retiring"], rotated["acceptUntilMs"]) == (created["nextKeyid"], None, None)

@@ -97,7 +97,7 @@ class Refusals:
     together they would stay above such a limit for ever.
     A status outside LIMIT_STATUSES may be an outage. The session then pauses briefly after each request, instead of
     longer after several. The average rate is the same, but the recovery is delayed by only a few seconds.
-    A proxy's refusal of the login pauses sooner, and after each request, because failed logins can lock an account.
+    If a proxy refuses the login, the session pauses sooner and after each request: failed logins can lock an account.
     """
 
     def __init__(self) -> None:

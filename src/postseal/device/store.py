@@ -287,7 +287,7 @@ class Store:
         return free - min(reserve_bytes, total // 4) if total else math.inf
 
     def find_full_disk(self) -> OutboxFull | None:
-        """Return an error if most of the reserve is gone. New events never take it, so the cause is elsewhere."""
+        """Return an error if most of the disk reserve is gone. New events never use the reserve."""
         return disk_full(self._file) if self.spare_bytes(RESERVE_BYTES // 2) < 0 else None
 
     def _disk_bytes(self, needed_bytes: int = 0) -> tuple[int, int]:

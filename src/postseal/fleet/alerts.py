@@ -106,9 +106,10 @@ SELECT destination, project FROM destinations d
 WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
   AND (SELECT attempt > 1 FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1)
 """
-# A single request counts as contact for no longer than the rule's delay. So a device that connects only briefly raises
-# no alert, and a device that returns has time to claim. A backlog has old commands, but recent results.
-# A device with a damaged key cannot report, and makes a request only every ten minutes, so its contact counts longer.
+# Finds online devices whose first command is overdue. A recent result shows that the device only has a backlog.
+# A device counts as online for 3 minutes after a request, which is the rule's delay. A brief connection therefore
+# raises no alert, and a device that returns has time to claim. Without a recent report, the limit is 15 minutes: a
+# device with a damaged key cannot report, and makes a request only every ten minutes.
 COMMAND_STALLED: LiteralString = """
 SELECT destination, project FROM destinations d
 WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL

@@ -395,8 +395,8 @@ async def revoke_key(operator: Operator, request: KeyName) -> None:
         operator.warnings.add(f"tenant {tenant!r} cannot sign deliveries until you run `postseal key {verb} {tenant}`")
     if key.device is None and key.state not in (KeyState.NEXT, KeyState.REVOKED):
         operator.warnings.add(
-            "receivers will refuse pending deliveries and commands that this key signed, and later ones may wait behind"
-            " them: cancel them and send them again"
+            "receivers will refuse the pending deliveries and commands that this key signed, which can block later"
+            " ones: cancel the affected deliveries and commands, then send them again"
         )
 
 
