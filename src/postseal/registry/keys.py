@@ -396,7 +396,7 @@ async def revoke_key(operator: Operator, request: KeyName) -> None:
     if key.device is None and key.state not in (KeyState.NEXT, KeyState.REVOKED):
         operator.warnings.add(
             "receivers will refuse the pending deliveries and commands that this key signed, which can block later"
-            " ones: cancel the affected deliveries and commands, then send them again"
+            " ones: cancel the affected deliveries and commands, and resend each unless it has already taken effect"
         )
 
 
