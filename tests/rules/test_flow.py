@@ -381,15 +381,17 @@ def test_payloads_are_suspected_while_timeouts_keep_the_limit_low(duration_s: fl
     assert not flow.shared.suspects_payloads
 
 
-def send_to_queueing_receiver(workers: int, work_s: float, *, stalls: bool, is_warm: bool = False) -> int:
-    """Send a backlog for 20 minutes to a receiver with one thread that also serves abandoned requests.
+def send_to_queueing_receiver(
+    workers: int, work_s: float, *, stalls: bool, is_warm: bool = False, minutes: int = 20
+) -> int:
+    """Send a backlog to a receiver with one thread that also serves abandoned requests.
 
     If the receiver stalls, it does so during the second minute. Return the number of successes after two minutes.
     """
     flows = [make_warm_flow() if is_warm else Flow(16, 0.0) for _ in range(workers)]
     in_flight = {flow: list[tuple[float, float]]() for flow in flows}  # each request's start and end
     idle_s, delivered, chance = 0.0, 0, Random(1)
-    for step in range(12_000):
+    for step in range(minutes * 600):
         now_s = step / 10
         idle_s = max(idle_s, 120 if stalls and now_s > 60 else 0, now_s)
         for flow, requests in chance.sample([*in_flight.items()], workers):
@@ -426,6 +428,21 @@ def test_a_receiver_with_time_for_only_one_request_rarely_gets_two(work_s: float
 def test_waiting_workers_do_not_overload_a_receiver_that_has_recovered(workers: int, work_s: float):
     """After one success, each waiting worker added a request every 30 seconds, and nearly all requests timed out."""
     assert send_to_queueing_receiver(workers, work_s, stalls=False) * work_s > 0.35 * 1080
+
+
+def test_many_waiting_workers_let_the_queue_of_a_very_slow_receiver_drain():
+    """Each worker added a request every five minutes, so the queue grew forever."""
+    assert send_to_queueing_receiver(12, 12.0, stalls=False, minutes=75) > 10
+
+
+def test_a_long_wait_for_other_workers_does_not_raise_the_shared_limit():
+    """The next timeout counted as a new overload, so the worker relied on an old duration and sent a burst."""
+    flow = make_warm_flow()
+    for now_s in (15.0, 100.0):
+        flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=now_s - 15, now_s=now_s)
+    flow.shared.on_counted(1, 999.0)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=1_000.0, now_s=1_015.0)
+    assert flow.shared.limit == 1
 
 
 @pytest.mark.parametrize("work_s", [0.9, 3.0])
@@ -484,14 +501,22 @@ def test_the_shared_limit_ends_gradually():
     assert (limits[:3], limits[-1]) == ([2.375, 2.875, 3.375], None)
 
 
-@pytest.mark.parametrize(("leased", "wait_s"), [(8, 30), (4, 300)])
-def test_other_workers_do_not_keep_a_worker_out(leased: int, wait_s: float):
+def test_a_worker_leaves_the_only_request_to_the_others_after_a_timeout():
+    """The worker's own network may be broken."""
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
+    assert flow.room(15.9, 0) == 0
+    flow.shared.on_counted(0, 16.0)
+    assert flow.room(16.0, 0) == 1
+
+
+def test_busy_workers_do_not_keep_a_worker_out():
     flow = Flow(16, 0.0)
     flow.record(AttemptResult(), began_s=-1.0, now_s=1.0)
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=1.0, now_s=16.0)
     rooms = list[int]()
-    for now_s in (17.0, wait_s + 15, wait_s + 16, wait_s + 17):
-        flow.shared.on_counted(leased, now_s)
+    for now_s in (17.0, 45.0, 46.0, 47.0):
+        flow.shared.on_counted(8, now_s)
         rooms.append(flow.room(now_s, 0))
     assert rooms == [0, 0, 1, 0]
 

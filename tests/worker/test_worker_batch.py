@@ -809,5 +809,7 @@ async def test_hanging_payloads_do_not_keep_another_delivery_waiting(access: Acc
         return AttemptResult(None if request.delivery == delivery else Code.SEND_TIMEOUT)
 
     worker = batch_worker(database, FakeSender(answer), clock=clock, destination_concurrency=2)
-    batches = [await run_batch(worker) for _ in range(8)]
-    assert sum(batch.delivered for batch in batches) == 1
+    for _ in range(8):
+        await run_batch(worker)
+        clock.now_s += 1.5
+    assert worker.totals.delivered == 1

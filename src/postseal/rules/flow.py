@@ -286,9 +286,8 @@ QUEUED_FACTOR = 1.5  # a success that takes this much longer than the quickest h
 QUEUED_SHARED_STEP = 0.02  # replaces SHARED_STEP for such a success
 MAX_SHARED_WORKERS = 4  # the limit ends once it allows this many workers their full concurrency
 RECOUNT_S = 1.0  # how long a count of all workers' leases is valid
-LONGEST_WAIT_S = 300.0  # a worker sends one request after waiting this long for the others
-REJOIN_S = 30.0  # replaces LONGEST_WAIT_S once the others have more than INITIAL_CONCURRENCY in flight
-TIMEOUT_GAP_S = 2 * LONGEST_WAIT_S  # two timeouts that are further apart belong to separate overloads
+REJOIN_S = 30.0  # after this wait, a worker sends one request if more than INITIAL_CONCURRENCY are in flight
+TIMEOUT_GAP_S = 600.0  # an overload ends after this time without a timeout or a wait for room
 
 
 class SharedLimit:
@@ -305,7 +304,8 @@ class SharedLimit:
         self._leased, self._claimed_s = 0, inf  # the count at this worker's latest claim, and its time
         self._gateway_timeouts = 0  # since the last success
         self._timeouts_since_s = inf  # the first of the current series of timeouts, which a success ends
-        self._timed_out_s, self._timeout_s = -inf, 0.0  # the time and the duration of the latest timeout
+        self._overloaded_s = -inf  # the time of the latest timeout or wait for room
+        self._timeout_s = 0.0  # the duration of the latest timeout
         self._duration_s = inf  # of the latest success
         self._shortest_s = inf  # the shortest duration of a success under the limit
 
@@ -320,11 +320,12 @@ class SharedLimit:
 
     def on_counted(self, leased: int, now_s: float) -> None:
         """Record the number of all workers' leases. Call this before each claim while `limit` is set."""
-        # Allow one request after a long wait. Otherwise a worker with a broken network could use up the limit forever.
-        is_overdue = now_s - self._claimed_s >= (REJOIN_S if leased > INITIAL_CONCURRENCY else LONGEST_WAIT_S)
+        is_overdue = leased > INITIAL_CONCURRENCY and now_s - self._claimed_s >= REJOIN_S
         self._room, self._counted_s = max(int(self.limit or 0) - leased, int(is_overdue)), now_s
         if self._room:
             self._leased, self._claimed_s = leased, now_s
+        else:
+            self._overloaded_s = now_s
 
     def on_failure(self, attempted: AttemptResult, began_s: float, now_s: float, *, saw_success: bool) -> None:
         """Set the limit after a timeout. `saw_success` says that another request succeeded meanwhile."""
@@ -335,12 +336,14 @@ class SharedLimit:
             self._gateway_timeouts += 1
             is_timeout = self._gateway_timeouts >= GATEWAY_TIMEOUTS
         if is_timeout and not saw_success:
-            is_continued = began_s - self._timed_out_s < TIMEOUT_GAP_S
+            is_continued = began_s - self._overloaded_s < TIMEOUT_GAP_S
             self._timeouts_since_s = min(self._timeouts_since_s, now_s) if is_continued else now_s
-            self._claimed_s, self._timed_out_s, self._timeout_s = now_s, now_s, now_s - began_s
+            self._claimed_s, self._overloaded_s, self._timeout_s = now_s, now_s, now_s - began_s
             # The receiver may have slowed down since the last success, so assume longer requests as timeouts continue.
             duration_s = max(self._duration_s, (now_s - self._timeouts_since_s) / DURATION_AGING)
             self.limit = max(1, self._estimate_limit(duration_s))
+            if int(self.limit) == 1:  # Let another worker send next, because this worker's network may be broken.
+                self._room, self._counted_s = 0, now_s
 
     def on_success(self, duration_s: float) -> None:
         """Raise the limit by a step. Ending it at once would overload the receiver again."""
