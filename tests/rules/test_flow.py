@@ -259,6 +259,15 @@ def test_a_limit_that_answers_503_slows_the_destination():
     assert receiver.refused < 100
 
 
+@pytest.mark.parametrize(("later_s", "is_rate_limit"), [(3_700.0, True), (7_300.0, False)])
+def test_a_limit_that_answers_503_is_remembered_beyond_the_longest_backoff(later_s: float, is_rate_limit: bool):
+    """At one request a minute, the retries came after the limit was forgotten, and cost attempts."""
+    flow, refusal = Flow(16, 0.0), AttemptResult(Code.STATUS_5XX, status=503)
+    for now_s, result in ((0.0, refusal), (1.0, refusal), (3.0, AttemptResult()), (later_s, refusal)):
+        flow.record(result, began_s=now_s, now_s=now_s)
+    assert flow.is_rate_limit(refusal, later_s) == is_rate_limit
+
+
 def test_one_delivery_that_always_gets_503_slows_nothing():
     """Even if no other request succeeds between its attempts."""
     flow = make_warm_flow()

@@ -19,6 +19,7 @@ LONGEST_PAUSE_S = 30.0  # unless `Retry-After` asks for more, or the receiver se
 BLOCKED_AFTER_429S = 8  # more 429s without `Retry-After` suggest a block that restarts with each request
 LONGEST_BLOCKED_PAUSE_S = 120.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
+FORGET_LIMIT_S = 7200.0  # how long a 503 counts as a rate limit; it must outlast a delivery's longest backoff
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
 ISOLATED_REFUSAL_S = 2.0  # a refusal is isolated after this long without one; shorter than a delivery's first backoff
@@ -77,7 +78,7 @@ class Flow:
 
         Without that success, the 503 may be an outage, in which the attempt limit must apply.
         """
-        return attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and now_s - self._limited_s <= FORGET_PAUSE_S
+        return attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and now_s - self._limited_s <= FORGET_LIMIT_S
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
