@@ -326,4 +326,5 @@ def plain_rule(message: str) -> str:
 
 
 def _plain_types(types: str) -> str:
-    return " or ".join(_TYPES.get(each, each) for each in types.split(" | "))
+    # An optional value can be left out. Forms, options and settings cannot express null.
+    return " or ".join(_TYPES.get(each, each) for each in types.removesuffix(" | null").split(" | "))

@@ -116,8 +116,7 @@ def read_request(request_type: type[In], texts: Mapping[str, str]) -> In:
     try:
         return msgspec.convert(values, request_type, strict=False)
     except msgspec.ValidationError as error:
-        rule = broken_rule(error, request_type, "the form").replace(" or null", "")
-        raise AdminError(Reason.REQUEST_INVALID, rule) from None
+        raise AdminError(Reason.REQUEST_INVALID, broken_rule(error, request_type, "the form")) from None
 
 
 @dataclass(frozen=True, slots=True)
