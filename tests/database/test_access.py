@@ -1,7 +1,11 @@
 """Database access with different libpq variables and file locations."""
 
 import os
+import socket
+import struct
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import product
 from pathlib import Path
 
@@ -175,6 +179,34 @@ def test_a_used_up_connection_limit_is_reported_with_a_remedy(empty: Access):
         owner.execute(f"ALTER ROLE {empty.prefix}_admin CONNECTION LIMIT 0".encode())
     with pytest.raises(StartupError, match=r"too many connections .* raise the connection limit$"):
         empty.check()
+
+
+@pytest.mark.parametrize("hosts", ["127.0.0.1", "127.0.0.1,127.0.0.1"])
+@pytest.mark.parametrize("sqlstate", [b"28P01", b"3D000"])
+def test_a_refused_password_gets_advice_in_any_language(shared_access: Access, hosts: str, sqlstate: bytes):
+    """New passwords lock other machines out, so no other refusal may get that advice."""
+    refusal = b"SFATAL\0C%s\0MAnmeldung fehlgeschlagen\0\0" % sqlstate
+
+    def refuse_logins() -> None:
+        while True:
+            with listener.accept()[0] as client, suppress(ConnectionError):
+                for response in (b"R" + struct.pack("!ii", 8, 3), b"E" + struct.pack("!i", 4 + len(refusal)) + refusal):
+                    client.recv(4096)
+                    client.sendall(response)
+
+    with ThreadPoolExecutor(1) as thread, socket.create_server(("127.0.0.1", 0)) as listener:
+        thread.submit(refuse_logins)
+        server = f"host={hosts} port={listener.getsockname()[1]} sslmode=disable gssencmode=disable"
+        try:
+            with (
+                pytest.raises(StartupError, match="Anmeldung") as raised,
+                connect_at_startup(f"{shared_access.of(Part.ADMIN)} {server}"),
+            ):
+                pass
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)
+    assert ("--new-passwords" in str(raised.value)) == (sqlstate == b"28P01")
+    assert "\n" not in str(raised.value)
 
 
 def test_a_pooler_in_statement_mode_is_refused_at_startup(shared_access: Access, monkeypatch: pytest.MonkeyPatch):

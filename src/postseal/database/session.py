@@ -77,6 +77,8 @@ CONNECT_ADVICE: Final = {
     "is a standby": "Check that `database_url` includes the primary",
 }
 """By a pattern in the message, because libpq reports a failed login without an SQLSTATE."""
+WRONG_PASSWORD = "password retrieved from file|password authentication failed"  # noqa: S105 - a pattern
+"""libpq adds the first text to PostgreSQL's refusal in any language. The second text is PgBouncer's."""
 OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 """How long a client waits for a silent server, unless its connection string says otherwise.
 
@@ -115,7 +117,7 @@ def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str
     uses_roles_file = parameters.get("password") == ""  # See `conninfo_for`.
     if isinstance(error, NotConnected):
         return problem
-    if not (uses_roles_file and "password authentication failed" in problem):
+    if not (uses_roles_file and re.search(WRONG_PASSWORD, str(error))):
         return ". ".join([problem, *(advice for text, advice in CONNECT_ADVICE.items() if re.search(text, problem))])
     return (
         f"{problem}. If PostgreSQL's log says that the password has expired, run "
@@ -419,7 +421,7 @@ async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
     """
     if len(attempts) == 1:
         return await attempts[0]()
-    winner, failures = asyncio.Future[S](), [asyncio.Future[str]() for _ in attempts]
+    winner, failures = asyncio.Future[S](), [asyncio.Future[Exception]() for _ in attempts]
     tasks: list[asyncio.Task[None]] = []
     try:
         for attempt, failure in zip(attempts, failures, strict=True):
@@ -427,7 +429,8 @@ async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
             await asyncio.wait([winner, failure], timeout=NEXT_HOST_S, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.wait([winner, asyncio.gather(*failures)], return_when=asyncio.FIRST_COMPLETED)
         if not winner.done():
-            raise psycopg.OperationalError("; ".join(failure.result() for failure in failures))
+            errors = [failure.result() for failure in failures]  # `explain_connect_error` also reads their hints.
+            raise psycopg.OperationalError("\n".join(["; ".join(map(first_line, errors)), *map(str, errors)]))
         return winner.result()
     finally:
         winner.cancel()  # This also ends a task whose cancellation gets lost, as it can before Python 3.12.
@@ -436,14 +439,14 @@ async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
 
 
 async def _keep_trying(
-    attempt: Callable[[], Awaitable[S]], winner: asyncio.Future[S], first_failure: asyncio.Future[str]
+    attempt: Callable[[], Awaitable[S]], winner: asyncio.Future[S], first_failure: asyncio.Future[Exception]
 ) -> None:
     while not winner.done():
         try:
             connection = await attempt()
         except Exception as error:  # noqa: BLE001 - `_race` reports it
             if not first_failure.done():
-                first_failure.set_result(first_line(error))
+                first_failure.set_result(error)
             await asyncio.sleep(RETRY_HOST_S)
         else:
             if winner.done():
