@@ -155,7 +155,7 @@ class Metrics:
         self.pool_idle = {pool: connections.labels(pool, "idle") for pool in Pool}
         self.pool_waiting = _series(gauge("pool_waiting", "Requests waiting for a connection", "pool"), Pool)
         self.pool_timeouts = _series(counter("pool_timeouts_total", "Timeouts waiting for a connection", "pool"), Pool)
-        self.accepting = gauge("accepting", "0 if low disk space or unsafe commits stop ingest", mode="livemin")
+        self.accepting = gauge("accepting", "0 if low disk space or a durability problem stops ingest", mode="livemin")
         self.failover_unsafe = gauge("failover_unsafe", "1 if commits wait for none of the standbys", mode="livemax")
         self.disk_free = gauge("disk_free_bytes", "Free database disk space; NaN if external", mode="livemostrecent")
         self.processes = gauge("processes", "Serving processes")

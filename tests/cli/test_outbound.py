@@ -176,6 +176,15 @@ def key_of(access: Access) -> bytes:
     return public_key
 
 
+def test_enqueue_refuses_an_unlogged_queue(outbound: Cli, access: Access, destination: Destination) -> None:
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE queue SET UNLOGGED")
+    ran = outbound("delivery", "enqueue", "acme", "apollo", "orders", "--data", data())
+    assert (ran.code, destination.highest()) == (1, 0)
+    assert "`ALTER TABLE postseal.queue SET LOGGED`" in ran.err
+    assert outbound("delivery", "list", "acme", "apollo").code == 0
+
+
 def test_enqueue_signs_one_delivery_per_idempotency_key(
     outbound: Cli, access: Access, destination: Destination
 ) -> None:

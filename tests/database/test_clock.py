@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from fleet import as_owner
 from postseal.database import clock
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
 from postseal.delivery import failover
@@ -59,7 +59,7 @@ def serve_until_due(access: Access) -> None:
     async def serve() -> None:
         async with (
             Database(access.of(Part.DELIVERY), prepare=True, size=1) as database,
-            watched_database(database, lease_s=60),
+            watched_database(database, WriteGate(None), lease_s=60),
         ):
             await until_async(lambda: max(waits(access)) <= 0)
 

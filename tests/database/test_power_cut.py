@@ -18,9 +18,9 @@ from faults import Log, loaded_service, missing
 from holders import own_folder, start, stop_servers_in
 
 from postseal.database import embedded
+from postseal.database.access import WriteGate
 from postseal.database.embedded import Home, living_pid
 from postseal.database.pool import conninfo_for
-from postseal.service.status import Sampler
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio]
 
@@ -93,5 +93,5 @@ async def test_acknowledged_envelopes_survive_a_power_cut(folder: Path):
 async def test_a_power_cut_without_fsync_loses_envelopes(folder: Path, monkeypatch: pytest.MonkeyPatch):
     """Shows that the simulated power cut is effective."""
     monkeypatch.setitem(embedded.SETTINGS, "fsync", "off")
-    monkeypatch.setattr(Sampler, "on_durability", lambda *_: None)  # The service would refuse the envelopes.
+    monkeypatch.setattr(WriteGate, "find_blocker", lambda _: None)  # The service would refuse the envelopes.
     assert await lost_by_power_cut(folder) >= ENVELOPES // 2

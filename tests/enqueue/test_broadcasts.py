@@ -369,6 +369,30 @@ async def test_the_relay_does_not_fill_the_disk(
             assert (destination.highest(), devices[0].highest()) == (intents, commands)
 
 
+@pytest.mark.parametrize("first", ["once", "serve_broadcasts"])
+async def test_the_relay_waits_while_the_queue_is_unlogged(
+    outbox: Outbox,
+    devices: list[Destination],
+    destination: Destination,
+    access: Access,
+    folder: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    first: str,
+):
+    """The relay moved durable intents and broadcasts into a table that a crash empties."""
+    await send(outbox, "command-1")
+    insert_intent(access, data=json.dumps(decision()))
+    monkeypatch.setattr("postseal.database.access.GATE_VALID_S", 0.0)
+    async with composed_worker(Settings(data_dir=str(folder.parent), signing_keys_dir=str(folder)), access) as delivery:
+        for persistence, expected in (("UNLOGGED", 0), ("LOGGED", 1)):
+            with as_owner(access) as owner:
+                owner.execute(f"ALTER TABLE queue SET {persistence}".encode())
+            delivery.relay._failed_tenants.discard(TENANT)
+            for step in (first, "once", "serve_broadcasts"):
+                await getattr(delivery.relay, step)()
+            assert (destination.highest(), devices[0].highest()) == (expected, expected)
+
+
 async def test_cancelling_waits_for_a_transaction_that_is_signing(
     outbox: Outbox, devices: list[Destination], access: Access
 ):

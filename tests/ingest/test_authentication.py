@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import time
+from unittest.mock import Mock
 from uuid import uuid4
 
 import psycopg
@@ -10,7 +11,7 @@ import pytest
 from triggers import raising, trigger
 
 from fleet import Device
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import FAILURES_IN_A_ROW, Connection, Database, Part
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.limits import Rate
@@ -66,7 +67,8 @@ def test_service_with_a_nearly_full_disk_is_not_ready(access: Access):
 
     async def ask(*, accepting: bool) -> None:
         async with running_service(Settings(), access) as service:
-            await Readiness([service.ingest], service.committer, lambda: accepting, lambda: 0.0).require()
+            gate = WriteGate(Mock(has_room=accepting))
+            await Readiness([service.ingest], service.committer, gate, lambda: 0.0).require()
 
     asyncio.run(ask(accepting=True))
     with pytest.raises(Unavailable, match="almost full"):
@@ -81,7 +83,7 @@ async def test_a_kind_of_request_that_always_fails_is_noticed(access: Access):
 
     async with running_service(Settings(), access) as service:
         clock = itertools.count()
-        readiness = Readiness([service.delivery], service.committer, lambda: True, lambda: next(clock))
+        readiness = Readiness([service.delivery], service.committer, WriteGate(None), lambda: next(clock))
         for _ in range(FAILURES_IN_A_ROW):
             await readiness.require()
             with pytest.raises(psycopg.errors.InvalidSqlStatementName):

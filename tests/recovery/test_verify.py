@@ -530,7 +530,7 @@ async def test_every_dropped_unique_key_is_reported_with_the_statement_that_rest
         await connection.execute("".join(f"{drop} CASCADE;" for (drop,) in drops).encode())
         violations = (await run_checks(connection)).violations
         assert {each.invariant for each in violations} == {Invariant.SCHEMA}
-        remedies = [detail.split("`")[1] for detail in await migrate.find_missing_keys(connection)]
+        remedies = [detail.split("`")[1] for detail in await migrate.find_unsafe_tables(connection)]
         assert len(remedies) == len(drops)
         await connection.execute(";".join(remedies).encode())
         assert (await run_checks(connection)).holds

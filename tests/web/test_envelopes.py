@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from wire import Answer, get, post, post_batch
 
 from fleet import Device, as_owner, enrol
-from postseal.database.access import Access
+from postseal.database.access import WriteGate
 from postseal.settings import Settings
 from postseal.wire.envelope import unwrap
 from until import until, waits_for_lock
@@ -90,7 +90,7 @@ def test_bearer_scheme_is_case_insensitive(site: Site) -> None:
 
 
 def test_full_database_gets_503_before_authentication(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Access, "accepting", lambda _access: False)
+    monkeypatch.setattr(WriteGate, "find_blocker", lambda _gate: "the disk is full")
     with running_site(site.access, Settings(), device=site.device) as full:
         for credential in (None, site.device.token.reveal()):
             answer = full.ask(post(credential, b"x" * 9000))

@@ -23,7 +23,7 @@ from outgoing import signing_key
 from own_server import own_server
 from postseal.cli import supervisor
 from postseal.database import migrate, pool
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.migrate import restore_grants
 from postseal.database.session import NotConnected
 from postseal.database.transaction import WRITE_AHEAD, Connection
@@ -114,11 +114,11 @@ def test_a_ban_on_temporary_files_does_not_fail_readiness(access: Access) -> Non
 
 
 def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -> None:
-    """A newer schema may lack a grant that this release lists, and must not take the old processes out of service."""
+    """A newer schema may lack a listed grant or key, and must not take the old processes out of service."""
     with as_owner(site.access) as owner:
         owner.execute("REVOKE INSERT ON holds FROM postseal_admin")
         assert "postseal verify" in fault(site)
-        owner.execute("INSERT INTO schema_migrations VALUES (1000, 'newer')")
+        owner.execute("INSERT INTO schema_migrations VALUES (1000, 'newer'); DROP INDEX signing_keys_one_next")
         assert not fault(site)
 
 
@@ -126,6 +126,16 @@ def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -
     ("change", "undo", "advice"),
     [
         ("ALTER TABLE queue SET UNLOGGED", "ALTER TABLE queue SET LOGGED", "`ALTER TABLE postseal.queue SET LOGGED`"),
+        (
+            "ALTER TABLE identities DROP CONSTRAINT identities_tenant_stream_event_id_key",
+            "CREATE UNIQUE INDEX CONCURRENTLY equivalent ON identities (tenant, stream, event_id) INCLUDE (sequence)",
+            "`ALTER TABLE postseal.identities ADD UNIQUE (tenant, stream, event_id)`",
+        ),
+        (
+            "RESET ROLE; UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'identities_pkey'::regclass",
+            "REINDEX TABLE identities",
+            "`REINDEX TABLE postseal.identities`",
+        ),
         ("ALTER SCHEMA postseal RENAME TO gone", "ALTER SCHEMA gone RENAME TO postseal", "then restore a backup"),
         (
             "ALTER SCHEMA postseal OWNER TO postgres",
@@ -226,7 +236,7 @@ def test_missing_or_wrong_deployment_key_fails_readiness(site: Site, tmp_path: P
 
 def test_disabling_durability_after_startup_fails_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """The embedded server's `fsync` cannot be changed, so a setting that is off stands in for it."""
-    monkeypatch.setattr(status, "SETTINGS_OFF", status.SETTINGS_OFF.replace("fsync", "zero_damaged_pages"))
+    monkeypatch.setattr(migrate, "SETTINGS_OFF", migrate.SETTINGS_OFF.replace("fsync", "zero_damaged_pages"))
     assert "zero_damaged_pages off" in fault(site)
 
 
@@ -300,7 +310,7 @@ async def test_a_slow_probe_serves_only_the_callers_that_waited_for_it() -> None
         await asyncio.sleep(0)
         probes += 1
 
-    readiness = status.Readiness([], SimpleNamespace(probe=probe), lambda: True, clock=lambda: probes * 3.0)
+    readiness = status.Readiness([], SimpleNamespace(probe=probe), WriteGate(None), clock=lambda: probes * 3.0)
     await asyncio.gather(readiness.require(), readiness.require())
     assert probes == 1
     await readiness.require()
@@ -316,7 +326,7 @@ async def test_a_caller_that_leaves_does_not_cancel_the_probe() -> None:
         probes.append(None)
         await may_end.wait()
 
-    readiness = status.Readiness([], SimpleNamespace(probe=probe), lambda: True, clock=lambda: 0.0)
+    readiness = status.Readiness([], SimpleNamespace(probe=probe), WriteGate(None), clock=lambda: 0.0)
     leaving, staying = (asyncio.create_task(readiness.require()) for _ in range(2))
     await until_async(lambda: bool(probes))
     leaving.cancel()
@@ -526,7 +536,9 @@ async def test_readiness_names_only_the_connection_failure_that_delays_it(
     async def find_fault(*conninfos: str) -> str:
         async with AsyncExitStack() as stack:
             databases = [await stack.enter_async_context(pool.Database(each, prepare=False)) for each in conninfos]
-            readiness = status.Readiness(databases, SimpleNamespace(probe=partial(asyncio.sleep, 0)), lambda: True, int)
+            readiness = status.Readiness(
+                databases, SimpleNamespace(probe=partial(asyncio.sleep, 0)), WriteGate(None), int
+            )
             with pytest.raises(Unavailable) as raised:
                 await readiness.require()
             return str(raised.value)
@@ -580,7 +592,7 @@ async def test_a_full_server_fails_readiness_and_only_the_probe_gets_the_cause(
     device = enrol(access)
     async with running_service(Settings(), access) as service:
         await service.inbox.receive(device.inbound(device.envelope(1)))
-        readiness = status.Readiness([], service.committer, lambda: True, int)
+        readiness = status.Readiness([], service.committer, WriteGate(None), int)
         await service.committer._connections[0].aclose()
         with as_owner(access) as owner:
             owner.execute("RESET ROLE")

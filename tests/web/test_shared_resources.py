@@ -21,7 +21,7 @@ from wire import request
 
 from fleet import as_owner, enrol, issue
 from postseal import limits
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Connection, Database, Part, Shares
 from postseal.http.app import App
 from postseal.http.request import Request
@@ -119,7 +119,7 @@ async def test_a_flood_pauses_for_the_readiness_probe(clock: Clock) -> None:
 
     async def probe() -> float:
         committer: Any = SimpleNamespace(probe=commit)
-        await Readiness([], committer, lambda: True, clock.monotonic).require()
+        await Readiness([], committer, WriteGate(None), clock.monotonic).require()
         return clock.now_s
 
     busy = uuid4().hex

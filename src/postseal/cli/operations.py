@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from inspect import Parameter, Signature
 from pathlib import Path
 from time import monotonic, sleep
@@ -16,8 +16,9 @@ from typer import Argument, BadParameter, Option, Typer
 
 from postseal.cli.command import Session, command
 from postseal.cli.output import OUTCOME_UNKNOWN, confirm, echo, fail, print_json, print_record, print_table, say, text
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
+from postseal.delivery.enqueue import outbox_of
 from postseal.errors import REPEATED_PAGE, AdminError, PostsealError, Refused, Unavailable
 from postseal.process import run_until_signal
 from postseal.registry.operation import (
@@ -316,8 +317,13 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
     async def run(access: Access) -> Any:
         async with AsyncExitStack() as stack:
             admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
-            delivery = await stack.enter_async_context(session.pool(access, Part.DELIVERY)) if operation.sends else None
-            operator = Operator(admin, session.settings, session.account, tenant, delivery_database=delivery)
+            operator = Operator(admin, session.settings, session.account, tenant)
+            if operation.sends:
+                delivery = await stack.enter_async_context(session.pool(access, Part.DELIVERY))
+                gate = WriteGate(access.disk)
+                await gate.refresh(delivery)
+                operator.delivery_database = delivery
+                operator.outbox = replace(outbox_of(session.settings, delivery), find_blocker=gate.find_blocker)
             pager = Pager(operation, request)
             while pager.request is not None:
                 pager.add(await operation(operator, pager.request))

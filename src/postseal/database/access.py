@@ -14,18 +14,20 @@ from pathlib import Path
 from typing import Any, LiteralString
 
 import psycopg
+import structlog
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
 from postseal.database.migrate import (
     Migration,
     check_durability,
+    find_durability_problem,
     migrate,
     read_passwords,
     require_current_schema,
     require_schema_owner,
 )
-from postseal.database.pool import Part, connect, conninfo_for
+from postseal.database.pool import Database, Part, connect, conninfo_for
 from postseal.database.session import SET_UP, Session, explain_connect_error, require_target
 from postseal.database.transaction import Connection, within_deadline
 from postseal.errors import StartupError, Unavailable
@@ -41,6 +43,11 @@ FROZEN_AFTER_S = 10.0
 STOP_WAIT_S = 0.2
 MAX_LOCKS_PER_LOGIN = 10_000
 """About a third of the embedded database's lock table."""
+GATE_VALID_S = 2.0
+DISK_FULL = "the database's disk is almost full: writes are refused until it has space"
+UNSAFE_WRITE = "the database could lose or duplicate this write: see `durability_problem` in the log"
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,18 +59,6 @@ class Access:
     prefix: str
     disk: Disk | None = None
     """None for an external database, whose disk is not monitored."""
-
-    def accepting(self) -> bool:
-        """False while the embedded database's disk is almost full."""
-        return self.disk is None or self.disk.has_room
-
-    def find_blocker(self) -> str | None:
-        """Why events and deliveries are refused for lack of space; None if they are not."""
-        return None if self.accepting() else "the database's disk is almost full; writes are refused until it has space"
-
-    def is_disk_low(self) -> bool:
-        """Whether the embedded database's disk has less than twice the space at which writes stop."""
-        return self.disk is not None and self.disk.free_bytes < 2 * self.disk.min_free_bytes
 
     def of(self, part: Part) -> str:
         """The connection string of one part's role."""
@@ -89,6 +84,41 @@ class Access:
                     require_schema_owner(connection, self.prefix)
                     require_current_schema(connection)
                 check_durability(connection)
+
+
+class WriteGate:
+    """Stops new events and deliveries while the disk is almost full, or the database could lose or duplicate them.
+
+    The service calls `check` regularly. The outbox relay and commands call `refresh` before they write.
+    """
+
+    def __init__(self, disk: Disk | None) -> None:
+        self._disk = disk
+        self._problem: str | None = None
+        self._checked_s = -math.inf
+
+    def find_blocker(self) -> str | None:
+        """Why writes are refused, as of the last check; None if they are accepted."""
+        if self._disk is not None and not self._disk.has_room:
+            return DISK_FULL
+        return self._problem and UNSAFE_WRITE
+
+    def is_disk_low(self) -> bool:
+        """Whether the embedded database's disk has less than twice the space at which writes stop."""
+        return self._disk is not None and self._disk.free_bytes < 2 * self._disk.min_free_bytes
+
+    async def check(self, connection: Connection) -> str | None:
+        """Examine the database, and log a new problem. Returns why writes are refused, with the remedy."""
+        problem = await find_durability_problem(connection)
+        if problem not in (None, self._problem):
+            _log.error("durability_problem", why=problem)
+        self._problem, self._checked_s = problem, time.monotonic()
+        return problem or self.find_blocker()
+
+    async def refresh(self, database: Database) -> None:
+        """Run `check` unless its last result is recent. Raises Unavailable."""
+        if time.monotonic() - self._checked_s >= GATE_VALID_S:
+            await database.transact(self.check, tenant=None)
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from psycopg import sql
 
 from postseal.database.embedded import make_data_folder
 from postseal.database.pool import Part
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, NO_STANDBY, WAITS_FOR_STANDBY, Connection
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, replace_private
 from postseal.process import exit_if_signalled
@@ -51,6 +51,11 @@ def migrations() -> list[Migration]:
     """Return all migrations of this release, in order."""
     files = sorted(Path(__file__).with_name("migrations").glob("[0-9]*.sql"))
     return [Migration(int(file.name[:4]), file.name, file.read_text("utf-8")) for file in files]
+
+
+def _read_statements() -> str:
+    """Return the text of all migrations, without comments."""
+    return re.sub(r"--.*", "", "\n".join(migration.text for migration in migrations()))
 
 
 def schema_version(connection: psycopg.Connection) -> int:
@@ -317,12 +322,12 @@ END $$;
 
 def listed_grants(prefix: str) -> frozenset[str]:
     """Return the privileges and policies that the migrations create, as lines of `object: role privilege`."""
-    return _parse_grants("\n".join(migration.text for migration in migrations()), prefix)
+    return _parse_grants(_read_statements(), prefix)
 
 
 @lru_cache(maxsize=1)  # Cached, because each readiness probe calls this.
 def _parse_grants(statements: str, prefix: str) -> frozenset[str]:
-    text = " ".join(re.sub(r"--.*", "", statements).split()).replace(", ", ",").replace("{prefix}", prefix)
+    text = " ".join(statements.split()).replace(", ", ",").replace("{prefix}", prefix)
     policies = re.findall(r"CREATE POLICY (\w+) ON (\w+) FOR (\w+) TO (\w+)", text)
     lines = {f"policy {table}.{policy}: {role} {command}" for policy, table, command, role in policies}
     grants = re.findall(r"GRANT ([^;]+) ON (?:(SCHEMA|FUNCTION) |SEQUENCE |TABLE )?(\S+) TO (\S+);", text)
@@ -392,7 +397,7 @@ MISSING_GRANT = "missing grant: "
 
 def _listed_tables() -> dict[str, list[str]]:
     """Return the tables that the migrations create, and the ones with policies, as parameters of RESTRICTED."""
-    text = "\n".join(migration.text for migration in migrations())
+    text = _read_statements()
     return {
         "tables": re.findall(r"CREATE (?:UNLOGGED )?TABLE (\w+)", text),
         "secured": re.findall(r"CREATE POLICY \w+ ON (\w+)", text),
@@ -413,45 +418,54 @@ ORDER BY listed.place, parent.oid NULLS FIRST
 
 
 def _listed_as_logged() -> list[str]:
-    return re.findall(r"CREATE (?:TABLE|SEQUENCE) (\w+)", "\n".join(migration.text for migration in migrations()))
+    return re.findall(r"CREATE (?:TABLE|SEQUENCE) (\w+)", _read_statements())
 
 
 def _describe_unlogged(kind: str, name: str) -> str:
     return f"the {kind} {name} is unlogged, so a crash resets it: run `ALTER {kind.upper()} postseal.{name} SET LOGGED`"
 
 
-async def find_unlogged(connection: Connection) -> list[str]:
-    """Describe each table and sequence that should be logged but is not, with the remedy."""
-    return [_describe_unlogged(*row) async for row in await connection.execute(UNLOGGED, [_listed_as_logged()])]
-
-
+# Lists each unique index under its name and, unless it is partial, under its columns. An index that replaces a
+# constraint therefore counts, as after CREATE UNIQUE INDEX CONCURRENTLY.
 UNIQUE_KEYS: LiteralString = """
-SELECT relname, replace(pg_get_constraintdef(k.oid), '"', '') FROM pg_constraint k JOIN pg_class t ON t.oid = conrelid
-WHERE connamespace = 'postseal'::regnamespace AND contype IN ('p', 'u')
-UNION ALL
-SELECT tablename, indexname FROM pg_indexes WHERE schemaname = 'postseal'
+SELECT t.relname, key, indisvalid
+FROM pg_index JOIN pg_class t ON t.oid = indrelid JOIN pg_class i ON i.oid = indexrelid, unnest(ARRAY[i.relname::text, (
+    SELECT string_agg(attname, ', ' ORDER BY array_position(indkey, attnum)) FROM pg_attribute
+    WHERE attrelid = indrelid AND attnum = ANY (indkey[:indnkeyatts - 1]) AND indpred IS NULL AND indexprs IS NULL
+)]) AS key
+WHERE t.relnamespace = 'postseal'::regnamespace AND indisunique
 """
 
 
-def _listed_keys() -> dict[tuple[str, str], str]:
-    """Map each unique key of the migrations, as a row of UNIQUE_KEYS, to the statement that creates it."""
-    text = re.sub(r"--.*", "", "\n".join(migration.text for migration in migrations()))
+@lru_cache(maxsize=1)
+def _parse_keys(text: str) -> dict[tuple[str, str], str]:
+    """Map the table and key of each unique index, as UNIQUE_KEYS lists them, to the statement that creates it."""
     keys: dict[tuple[str, str], str] = {}
     for table, body in re.findall(r"(?:CREATE|UNLOGGED|ALTER) TABLE (\w+)([^;]+)", text):
         of_table = re.findall(r"(PRIMARY KEY|UNIQUE) \((.+?)\)", body)  # UNIQUE (tenant, stream)
         of_column = re.findall(r"[(,]\s*(\w+) [^,]*(PRIMARY KEY|UNIQUE)(?! \()", body)  # code_hash bytea UNIQUE
         for kind, columns in of_table + [(kind, column) for column, kind in of_column]:
-            keys[table, f"{kind} ({columns})"] = f"ALTER TABLE postseal.{table} ADD {kind} ({columns})"
+            keys[table, columns] = f"ALTER TABLE postseal.{table} ADD {kind} ({columns})"
     for index in re.finditer(r"CREATE UNIQUE INDEX .*?(?P<name>\w+) ON (?P<table>\w+)[^;]+", text):
         keys[index["table"], index["name"]] = index[0].replace(" ON ", " ON postseal.")
     return keys
 
 
-async def find_missing_keys(connection: Connection) -> list[str]:
-    """Describe each primary key, unique constraint and unique index of the migrations that the database lacks."""
-    present = await (await connection.execute(UNIQUE_KEYS)).fetchall()
-    remedies = [statement for key, statement in _listed_keys().items() if key not in present]
-    return [f"a unique key is missing, so duplicates can be stored: run `{remedy}`" for remedy in remedies]
+async def find_unsafe_tables(connection: Connection) -> list[str]:
+    """Describe each unlogged table or sequence and each missing or invalid unique key, with the remedy."""
+    problems = [_describe_unlogged(*row) async for row in await connection.execute(UNLOGGED, [_listed_as_logged()])]
+    present = set(await (await connection.execute(UNIQUE_KEYS)).fetchall())
+    for (table, key), create in _parse_keys(_read_statements()).items():
+        if (table, key, True) not in present:
+            remedy = f"REINDEX TABLE postseal.{table}" if (table, key, False) in present else create
+            problems.append(f"a unique key is missing or invalid, so duplicates can be stored: run `{remedy}`")
+    return problems
+
+
+async def has_current_schema(connection: Connection) -> bool:
+    """False during an upgrade. The newer schema may have other tables, keys and grants than this release lists."""
+    [[version]] = await (await connection.execute("SELECT max(version) FROM schema_migrations")).fetchall()
+    return version == len(migrations())
 
 
 async def compare_grants(connection: Connection) -> list[str]:
@@ -481,7 +495,7 @@ def restore_grants(connection: psycopg.Connection, prefix: str, *, is_dry_run: b
     require_schema_owner(connection, prefix)
     for kind, name in connection.execute(UNLOGGED, [_listed_as_logged()]):
         raise StartupError(_describe_unlogged(kind, name))
-    text = re.sub(r"--.*", "", "\n".join(each.text for each in migrations())).replace("{prefix}", prefix)
+    text = _read_statements().replace("{prefix}", prefix)
 
     def find_missing() -> frozenset[str]:
         return listed_grants(prefix) - {f"{on}: {role} {what}" for on, role, what in connection.execute(GRANTED)}
@@ -531,11 +545,12 @@ def check_durability(connection: psycopg.Connection) -> None:
 
 
 async def find_durability_problem(connection: Connection) -> str | None:
-    """Why a crash can undo commits, or else NO_STANDBY if commits do not finish; None if no cause is known."""
-    [[off, waits]] = await (await connection.execute(f"SELECT ({SETTINGS_OFF}), ({WAITS_FOR_STANDBY})")).fetchall()
+    """Why the database can lose or duplicate writes, with the remedy; None if no cause is known."""
+    [[off]] = await (await connection.execute(SETTINGS_OFF)).fetchall()
     if off:
         return NOT_DURABLE.format(off)
-    return next(iter(await find_unlogged(connection)), NO_STANDBY if waits else None)
+    problems = await find_unsafe_tables(connection)
+    return problems[0] if problems and await has_current_schema(connection) else None
 
 
 # Returns a row if a standby is connected. Unprivileged roles cannot see `sync_state`, so this reads the settings,

@@ -277,6 +277,7 @@ class Outbox:
         locked = await lock_destinations(connection, tenant, names, lock_timeout)
         batch = _Batch(self, tenant, self.kinds, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])
         if locked.has_broadcasts:
+            self.require_writable()
             await batch.enqueue_broadcasts(connection)
         batch.max_payload_bytes = self.max_payload_bytes
         yield batch
@@ -409,7 +410,7 @@ class Outbox:
         return result
 
     def require_writable(self) -> None:
-        """Raise Unavailable while the database's disk is almost full or commits are not durable."""
+        """Raise Unavailable while the write gate refuses new deliveries."""
         if blocker := self.find_blocker():
             raise Unavailable(blocker)
 

@@ -22,9 +22,10 @@ import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.migrate import find_durability_problem, find_failover_risk
+from postseal.database.access import WriteGate
+from postseal.database.migrate import find_failover_risk
 from postseal.database.pool import OPTIONAL, Database
-from postseal.database.transaction import NO_STANDBY, SET_PLANS, Connection
+from postseal.database.transaction import NO_STANDBY, SET_PLANS, WAITS_FOR_STANDBY, Connection
 from postseal.delivery.pending import execute_indexed
 from postseal.errors import Unavailable
 from postseal.logs import logging_errors
@@ -337,26 +338,21 @@ def _warn_of_skew(ahead_s: float) -> None:
 
 @asynccontextmanager
 async def watched_database(
-    database: Database,
-    *,
-    lease_s: float,
-    on_risk: Callable[[str | None], None] = lambda _: None,
-    on_durability: Callable[[bool], None] = lambda _: None,
+    database: Database, gate: WriteGate, *, lease_s: float, on_risk: Callable[[str | None], None] = lambda _: None
 ) -> AsyncGenerator[None]:
     """Monitor the database for rollbacks, clock changes and durability problems until the block exits.
 
-    `on_risk` receives each result of `find_failover_risk`, and `on_durability` whether commits survive a crash.
+    `on_risk` receives each result of `find_failover_risk`.
     """
-    scan = START
-    problem: str | None = None
+    scan, is_waiting = START, False
 
     async def check(connection: Connection) -> ClockScan:
-        nonlocal problem
-        # This is logged first, because a missing synchronous standby keeps the transaction from finishing.
-        before, problem = problem, await find_durability_problem(connection)
-        on_durability(problem in (None, NO_STANDBY))  # A commit that waits for the standby is not acknowledged.
-        if problem not in (None, before):
-            _log.error("durability_problem", why=problem)
+        nonlocal is_waiting
+        # These checks come first, because a missing synchronous standby keeps the transaction from finishing.
+        await gate.check(connection)
+        was_waiting, [[is_waiting]] = is_waiting, await (await connection.execute(WAITS_FOR_STANDBY)).fetchall()
+        if is_waiting and not was_waiting:
+            _log.error("durability_problem", why=NO_STANDBY)
         await detect_rollback(connection)
         return await check_clock(connection, scan, lease_s=lease_s)
 

@@ -27,6 +27,7 @@ from uuid import UUID, uuid4
 
 from psycopg import sql
 
+from postseal.database.migrate import find_durability_problem
 from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment_key_file, read_fingerprint
 from postseal.delivery.failover import READ_TIMELINE, check_timeline
 from postseal.delivery.push.secrets import load_deployment_key
@@ -83,6 +84,8 @@ class Move:
         """Start or continue the move. After any error or crash, run it again or abort it."""
         source, target = self.source, self.target
         has_switched = await self._has_switched()
+        if problem := await find_durability_problem(target.connection):
+            raise conflict(f"Cell {target.number} cannot take the tenant: {problem}.")
         if not has_switched:
             await _check_cells(source, target)
             await _check_columns(source, target)

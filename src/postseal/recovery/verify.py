@@ -14,7 +14,7 @@ import psycopg
 from msgspec import Struct
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from postseal.database.migrate import compare_grants, find_missing_keys, find_unlogged, find_wrong_owner, migrations
+from postseal.database.migrate import compare_grants, find_unsafe_tables, find_wrong_owner, migrations
 from postseal.database.pool import connect
 from postseal.database.session import first_line
 from postseal.database.transaction import Connection
@@ -136,7 +136,7 @@ async def run_checks(
         report.rows[table] = await _scalar(connection, f"SELECT count(*) FROM {table}")  # noqa: S608 - a constant
     report.archive_parts = await _scalar(connection, "SELECT count(*) FROM archive_parts")
     report.went_back = await last_rollback(connection)
-    for detail in await find_unlogged(connection) + await find_missing_keys(connection):
+    for detail in await find_unsafe_tables(connection):
         report.add(Violation(Invariant.SCHEMA, detail=detail))
     for detail in await compare_grants(connection):
         report.add(Violation(Invariant.GRANTS, detail=detail))

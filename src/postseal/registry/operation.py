@@ -285,7 +285,7 @@ class Operator:
         self.sender = sender
         """The service's shared push sender. A command has none."""
         self.outbox = outbox
-        """The service's outbox. A command has none."""
+        """The outbox, for operations that declare `sends`."""
         self.access = access
         """The service's logins for the other database roles. A command has none."""
         self.on_transaction: Callable[[float], None] = lambda _duration_s: None

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import POOL_SIZE, READ_POOL_SIZE, Database, Part, connect
 from postseal.delivery.destination_secrets import load_key_at_start
 from postseal.delivery.enqueue import Enqueued, Outbox, outbox_of
@@ -39,7 +39,6 @@ from postseal.wire.payload import Kinds
 
 NOTIFY_CONNECTIONS = 2  # NOTIFY and LISTEN
 REAPER_CONNECTIONS = 2  # The second is open only while the reaper inspects another role.
-REFUSED_AS_NOT_DURABLE = "a crash of the database could lose this write: see `durability_problem` in the service's log"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,9 +103,7 @@ async def running_service(
     pools = {Pool.INGEST: ingest, Pool.ADMIN: admin, Pool.READS: reads, Pool.DELIVERY: delivery}
 
     pulling = PullQueue(delivery, sync_rate, lease_s=settings.lease_s, max_waiting=settings.max_waiting_reads)
-
-    def find_blocker() -> str | None:
-        return access.find_blocker() if sampler.is_durable else REFUSED_AS_NOT_DURABLE
+    gate = WriteGate(access.disk)
 
     def on_commit(tenant: str, new: Sequence[Enqueued]) -> None:
         if any(each.needs_worker for each in new):
@@ -114,7 +111,7 @@ async def running_service(
         for project, destination in {(each.project, each.destination) for each in new}:
             pulling.wake(tenant, project, destination)
 
-    outbox = replace(outbox_of(settings, delivery, signing_keys), on_commit=on_commit, find_blocker=find_blocker)
+    outbox = replace(outbox_of(settings, delivery, signing_keys), on_commit=on_commit, find_blocker=gate.find_blocker)
 
     waiting = LongPolls(reads, notify, limit=settings.max_waiting_reads)
 
@@ -143,13 +140,13 @@ async def running_service(
         admin=admin,
         committer=committer,
         presence=presence,
-        find_blocker=find_blocker,
+        find_blocker=gate.find_blocker,
         clock=clock,
         max_envelope_bytes=settings.max_envelope_bytes,
         max_payload_bytes=settings.max_payload_bytes,
         kinds=outbox.kinds,
     )
-    sampler = Sampler(metrics, access, pools, authenticator, inbox, committer)
+    sampler = Sampler(metrics, access, gate, pools, authenticator, inbox, committer)
     default_sender = configured_sender(settings, push_connections(settings))
     check_keys = partial(check_key_files, settings, delivery, outbox.keys)
     service = Service(
@@ -164,14 +161,14 @@ async def running_service(
         waiting=waiting,
         authenticator=authenticator,
         presence=presence,
-        evaluator=alerts.Evaluator(Operator(admin, settings, alerts.ACCOUNT), outbox, access.is_disk_low),
+        evaluator=alerts.Evaluator(Operator(admin, settings, alerts.ACCOUNT), outbox, gate.is_disk_low),
         inbox=inbox,
         committer=committer,
         kinds=outbox.kinds,
         metrics=metrics,
         sampler=sampler,
         outcomes=outcomes,
-        readiness=Readiness(list(pools.values()), committer, access.accepting, clock, check_keys, admin),
+        readiness=Readiness(list(pools.values()), committer, gate, clock, check_keys, admin),
     )
     await committer.connect()  # The pools could take the database's last free slots, and keep them.
     async with AsyncExitStack() as stack:
@@ -180,9 +177,7 @@ async def running_service(
         await stack.enter_async_context(committer.running())
         if sender is None:
             await stack.enter_async_context(default_sender)
-        monitor = watched_database(
-            delivery, lease_s=settings.lease_s, on_risk=sampler.on_failover_risk, on_durability=sampler.on_durability
-        )
+        monitor = watched_database(delivery, gate, lease_s=settings.lease_s, on_risk=sampler.on_failover_risk)
         await stack.enter_async_context(monitor)
         await stack.enter_async_context(sampling(sampler))
         await stack.enter_async_context(presence.flushing())

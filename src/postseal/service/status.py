@@ -15,16 +15,8 @@ from prometheus_client import Counter, ProcessCollector
 from psycopg.rows import dict_row
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.access import Access
-from postseal.database.migrate import (
-    MISSING_GRANT,
-    NOT_DURABLE,
-    SETTINGS_OFF,
-    compare_grants,
-    find_unlogged,
-    find_wrong_owner,
-    migrations,
-)
+from postseal.database.access import Access, WriteGate
+from postseal.database.migrate import MISSING_GRANT, compare_grants, find_wrong_owner, has_current_schema
 from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
@@ -208,6 +200,7 @@ class Sampler:
 
     metrics: Metrics
     access: Access
+    gate: WriteGate
     pools: Mapping[Pool, Database]
     authenticator: Authenticator
     inbox: Inbox
@@ -216,7 +209,6 @@ class Sampler:
     sweeper: Sweeper | None = None
     pusher: Pusher | None = None
     failover_risk: str | None = None
-    is_durable: bool = True
     _totals: dict[Counter, float] = field(default_factory=dict[Counter, float])
     _process: ProcessCollector = field(default_factory=lambda: ProcessCollector(registry=None))
     _reading: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -227,10 +219,6 @@ class Sampler:
         """Also sample a worker and its pool."""
         self._worker = worker
         self.pools = {**self.pools, Pool.WORKER: pool}
-
-    def on_durability(self, is_durable: bool) -> None:
-        """Record whether commits survive a crash."""
-        self.is_durable = is_durable
 
     def on_failover_risk(self, risk: str | None) -> None:
         """Record why a failover could lose acknowledged events, and log a new cause."""
@@ -302,7 +290,7 @@ class Sampler:
 
     def _sample_database(self) -> None:
         metrics = self.metrics
-        metrics.accepting.set(self.access.accepting() and self.is_durable)
+        metrics.accepting.set(not self.gate.find_blocker())
         disk = self.access.disk
         metrics.disk_free.set(math.nan if disk is None else disk.free_bytes)
         for name, database in self.pools.items():
@@ -419,7 +407,7 @@ class Readiness:
     """Probes for faults that fail a kind of request for all tenants. At most one probe starts per second.
 
     The probe commits to the write-ahead log on each pool, which detects a server in recovery, a full disk, an
-    unresponsive standby and a failed login. It also checks table locks, grants, durability settings, key files and the
+    unresponsive standby and a failed login. It also checks table locks, grants, the write gate, key files and the
     commit queue. Repeated failures of one kind of real request fail the probe too.
     """
 
@@ -427,7 +415,7 @@ class Readiness:
         self,
         databases: Sequence[Database],
         committer: Committer,
-        accepting: Callable[[], bool],
+        gate: WriteGate,
         clock: Callable[[], float],
         check_keys: Callable[[], Awaitable[None]] | None = None,
         admin: Database | None = None,
@@ -437,7 +425,7 @@ class Readiness:
         self._databases = databases
         self._watched = list(databases)
         self._committer = committer
-        self._accepting = accepting
+        self._gate = gate
         self._clock = clock
         self._probing = SharedTask(self._refresh)
         self._valid_until_s: float = -math.inf
@@ -472,21 +460,21 @@ class Readiness:
     async def _probe(self, unconnected: set[Database]) -> str | None:
         """Return the fault. A pool is in `unconnected` while the probe waits for its connection."""
 
-        async def run(database: Database, check: Callable[[Connection], Awaitable[None]]) -> None:
+        async def run(database: Database, check: Callable[[Connection], Awaitable[str | None]]) -> None:
             async def on_connected(connection: Connection) -> None:
                 unconnected.discard(database)
-                await check(connection)
+                if fault := await check(connection):
+                    raise Unavailable(fault)
 
             unconnected.add(database)
             await database.transact(on_connected, tenant=None, kind=check.__name__)
 
-        if not self._accepting():
-            return "the database's disk is almost full: free some space"
         try:
             async with asyncio.timeout(PROBE_DEADLINE_S):
                 await asyncio.gather(*(run(each, _probe_writes) for each in self._databases))
                 for database in self._databases[:1]:  # Every role can read the grants of all roles.
                     await run(database, _probe_grants)
+                    await run(database, self._gate.check)
                     if self._fault or self._clock() - self._had_space_s >= SPACE_EVERY_S:
                         await run(database, _probe_space)
                         if self._admin is not None:
@@ -518,9 +506,6 @@ async def _probe_writes(connection: Connection) -> None:
         await connection.execute(LOCK_TABLES)
     except psycopg.errors.LockNotAvailable:
         raise Unavailable("a table, index or sequence is locked: look for its holder in pg_locks") from None
-    [[off]] = await (await connection.execute(SETTINGS_OFF)).fetchall()
-    if off:
-        raise Unavailable(NOT_DURABLE.format(off))
 
 
 async def _probe_space(connection: Connection) -> None:
@@ -539,12 +524,7 @@ async def _probe_audit_ids(connection: Connection) -> None:
 async def _probe_grants(connection: Connection) -> None:
     if problem := await find_wrong_owner(connection):
         raise Unavailable(problem)
-    [[version]] = await (await connection.execute("SELECT max(version) FROM schema_migrations")).fetchall()
-    if version != len(migrations()):
-        return  # During an upgrade, the newer schema may have other tables and grants than this release lists.
-    if unlogged := await find_unlogged(connection):
-        raise Unavailable(unlogged[0])
-    if any(MISSING_GRANT in each for each in await compare_grants(connection)):
+    if await has_current_schema(connection) and any(MISSING_GRANT in each for each in await compare_grants(connection)):
         advice = "`postseal verify` shows which, and `postseal migrate` restores privileges"
         raise Unavailable(f"a table or a privilege is missing in the database: {advice}")
 

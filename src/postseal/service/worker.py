@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Database, Part
 from postseal.delivery.destination_secrets import Targets, deployment_key_file, load_key_at_start
 from postseal.delivery.enqueue import Outbox, outbox_of
@@ -75,7 +75,8 @@ async def composed_worker(
     async with AsyncExitStack() as stack:
         size, prepare = worker_connections(settings), settings.prepared_statements
         database = await stack.enter_async_context(Database(access.of(Part.DELIVERY), prepare=prepare, size=size))
-        outbox = replace(outbox_of(settings, database, signing_keys), find_blocker=access.find_blocker)
+        gate = WriteGate(access.disk)
+        outbox = replace(outbox_of(settings, database, signing_keys), find_blocker=gate.find_blocker)
         key = await load_key_at_start(settings, database)
         sender = sender or await stack.enter_async_context(configured_sender(settings, connections))
         targets = Targets(database, key, clock, deployment_key_file(settings))
@@ -87,7 +88,7 @@ async def composed_worker(
             replace(worker_config(settings), max_pushes=connections - webhooks),
             clock=clock,
         )
-        relay = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake, is_disk_low=access.is_disk_low)
+        relay = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake, gate=gate)
         yield Delivery(database, outbox, relay, worker, Pusher(database, sender, targets, settings, webhooks))
 
 
