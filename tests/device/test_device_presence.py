@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import sqlite3
+import subprocess
 import threading
 import time
 from base64 import b64encode
@@ -15,7 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 from hostile import between, forward, listening
-from plane import PROJECT, Opened, Plane, beat, running_plane, send, set_url
+from plane import PROJECT, Opened, Plane, beat, program, running_plane, send, set_url
 
 from disks import in_own_namespace, mounted, read_only
 from postseal.database.pool import Database, Part
@@ -340,6 +341,50 @@ def test_an_unwritable_disk_blocks_the_device(plane: Plane, tmp_path: Path, requ
         assert shown(plane).statuses == ["online"]
 
 
+@pytest.mark.parametrize("process", ["application", "sync", "receive"])
+def test_a_damaged_outbox_on_a_full_disk_blocks_the_device(
+    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, process: str
+):
+    """Regression: the device could not read its credential, so it only fell silent."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(home := disk / "home", "sensor")
+        with Device(home) as device:
+            send(device, *range(1, 301))
+            device._store.disconnect_if_idle()
+            with (home / "device.db").open("r+b") as file:
+                file.write(bytes(4_096))
+            with suppress(OSError):
+                (disk / "others").write_bytes(bytes(2 << 20))
+            if process == "application":
+                with pytest.raises(OutboxFull, match="too full to repair it"):
+                    device.sync()
+            else:
+                code = f"from postseal.cli import own_device; own_device.run([{process!r}, '--home', home])"
+                ran = subprocess.run(program(home, code), capture_output=True, text=True, check=False)
+                assert (ran.returncode, "too full to repair it" in ran.stderr) == (1, True)
+            assert (shown(plane).status, shown(plane).blocked_reason) == ("blocked", "disk_full")
+            (disk / "others").unlink()
+            assert (device.sync().acknowledged, shown(plane).statuses) == (300, ["online"])
+
+
+def test_an_unreadable_outbox_is_reported_once_and_its_end_at_once(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(report, "REPORT_INTERVAL_S", 1e6)
+    monkeypatch.setattr(report, "send_fault", send_fault := Mock(wraps=report.send_fault))
+    (home / "device.db-copy").unlink()  # The credential then comes from the database.
+    reporter, stop = device._workers._reporter, threading.Event()
+    with monkeypatch.context() as patched:
+        patched.setattr(device.outbox, "streams", Mock(side_effect=HomeUnusable("a read failed")))
+        for _ in range(2):
+            reporter.send_if_due(stop)
+    assert (send_fault.call_count, shown(plane).blocked_reason) == (1, "home_unusable")
+    reporter.send_if_due(stop)
+    assert shown(plane).statuses == ["online"]
+
+
 def test_a_nearly_full_disk_blocks_the_device_only_once_a_send_fails(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
@@ -539,7 +584,7 @@ def test_the_report_after_receive_follows_the_signing_keys(device: Device, monke
 
 def test_a_failed_disk_is_neither_a_bad_key_nor_read_only(device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("tempfile.TemporaryFile", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
-    assert device._workers._reporter._name_fault(KeyUnusable("cannot be read")) == "home_unusable"
+    assert report._name_fault(device._home, KeyUnusable("cannot be read")) == "home_unusable"
     assert database_error(device._home.database, sqlite3.SQLITE_CANTOPEN).advice == "Check this disk: see `dmesg`."
 
 

@@ -24,19 +24,21 @@ from datetime import UTC, datetime
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, Any, NoReturn, cast
+from typing import IO, Any, NoReturn, TypeVar, cast
 
 from postseal import tracing
 from postseal.cli import ON_DEVICE
 from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
-from postseal.device import Command, Device, Event, Reject, Sent, Status, system
+from postseal.device import Command, Device, Event, HomeUnusable, OutboxFull, Reject, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.home import Condition, Home, condition_log, file_error
+from postseal.device.http import HttpClient, Session
 from postseal.device.identity import Identity, read_identity
 from postseal.device.repair import can_repair
+from postseal.device.report import send_fault
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
 from postseal.device.sync import name_projects
@@ -64,6 +66,8 @@ STUCK_SYNC = ("sending", "stuck")
 LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
+
+D = TypeVar("D", bound=Device)
 
 _programs: set[int] = set()  # The process ids of the running `--exec` programs.
 _starting = threading.Lock()  # Held from the start of a program until it is in `_programs`.
@@ -301,9 +305,20 @@ def _send(args: Namespace) -> None:
         fail(f"the events are queued, but stdout cannot be written: {error.strerror}. Do not send them again.")
 
 
+def _open_or_report(home: Home, open_device: Callable[[], D]) -> D:
+    """Open the device. If that fails, tell the service why, because the device would otherwise only fall silent."""
+    try:
+        return open_device()
+    except (HomeUnusable, OutboxFull) as error:
+        with closing(HttpClient(Session())) as http:
+            send_fault(home, http, error)
+        raise
+
+
 @tracing.enabled("postseal-device")
 def _sync(args: Namespace) -> None:
-    with Device(args.home) as device:
+    home = Home(args.home)
+    with _open_or_report(home, partial(Device, args.home)) as device:
         if args.follow:
             _stay_connected(device, None)
             return
@@ -386,7 +401,7 @@ def _receive(args: Namespace) -> None:
         raise DeviceError("stdout is closed, so commands cannot be printed", "Open it, or use --exec.")
     home = Home(args.home)
     handler = _program_handler(args.exec, home, args.timeout) if args.exec else partial(_print_received, args)
-    with _Receiver(args) as device:
+    with _open_or_report(home, partial(_Receiver, args)) as device:
         if args.follow:
             _stay_connected(device, handler)
             return

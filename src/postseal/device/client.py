@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from functools import partial
 from numbers import Real
 from pathlib import Path
@@ -36,8 +36,8 @@ from postseal.device.http import NEW_CODE, Backoff
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, read_identity
 from postseal.device.outbox import MAX_PENDING, Outbox, Stream
 from postseal.device.receive import ReceiveReport
-from postseal.device.repair import past_repairs, read_snapshot
-from postseal.device.report import read_version
+from postseal.device.repair import past_repairs
+from postseal.device.report import read_saved_state, read_version
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import WAITING, Results
 from postseal.device.sender import BLOCKED, SyncReport, rejected_condition
@@ -377,7 +377,7 @@ class Device:
             if self._home.is_read_only():  # A sync cannot record that damage has stopped it.
                 self._store.require_intact()
         except (HomeUnusable, OutboxFull) as error:
-            return _status_from_snapshot(self._home, error)
+            return _status(self._home, *read_saved_state(self._home), error)
         try:
             if all(condition.subject != "database" for condition in self._home.find_stuck()):
                 self._store.require_writable()
@@ -393,7 +393,7 @@ class Device:
             with cls(home) as device:
                 return device.status()
         except (HomeUnusable, OutboxFull) as error:
-            return _status_from_snapshot(Home(home), error)
+            return _status(Home(home), *read_saved_state(Home(home)), error)
 
     def rotate_key(self) -> str:
         """Switch to a new signing key and return its id. Raises Unreachable and NotEnrolled."""
@@ -424,15 +424,6 @@ def load_lazy_modules() -> None:
     read_version()
     for encoding in ("ascii", "idna", "utf-8-sig"):
         codecs.lookup(encoding)
-
-
-def _status_from_snapshot(home: Home, failure: DeviceError) -> Status:
-    identity, streams = None, list[Stream]()
-    if snapshot := read_snapshot(home.database):
-        with suppress(KeyError):  # Another release wrote the snapshot.
-            streams = [Stream(*(row[column.name] for column in fields(Stream))) for row in snapshot["streams"]]
-            identity = next(map(Identity.from_row, snapshot["device"]), None)
-    return _status(home, identity, streams, failure)
 
 
 def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_room: bool) -> bool:

@@ -295,11 +295,12 @@ class HttpClient:
         advice = f"Check that no proxy changes the Authorization header. Otherwise: {NEW_CODE}"
         raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
 
-    def probe(self, url: str, path: str, credential: str | None) -> Response | None:
-        """GET `path` with this credential instead of the session's. Return None for any response with status 401."""
+    def probe(self, url: str, path: str, credential: str | None, json: bytes | None = None) -> Response | None:
+        """GET `path`, or POST `json`, with this credential instead of the session's. Return None for any status 401."""
         headers = {"Authorization": f"Bearer {credential}"} if credential else {}
+        headers |= {"Content-Type": "application/json"} if json else {}
         try:
-            response = self._transmit("GET", url, path, None, headers, 0)
+            response = self._transmit("POST" if json else "GET", url, path, json, headers, 0)
         except HiddenRefusal as error:
             if error.status == HTTPStatus.UNAUTHORIZED:
                 return None

@@ -8,6 +8,7 @@ import re
 import threading
 import time
 from contextlib import suppress
+from dataclasses import fields
 from functools import cache, partial
 from pathlib import Path
 from typing import Final
@@ -17,9 +18,9 @@ import msgspec
 from postseal.device import system
 from postseal.device.home import ABANDONED_S, KEY_CODES, Home
 from postseal.device.http import HttpClient, upkeep_pause_s
-from postseal.device.identity import KeyStore, Renewer, read_identity
+from postseal.device.identity import Identity, KeyStore, Renewer, read_identity
 from postseal.device.outbox import Outbox, Stream
-from postseal.device.repair import count_lost
+from postseal.device.repair import count_lost, read_snapshot
 from postseal.device.responses import MAX_RETRY_AFTER_S
 from postseal.device.store import Locked, Store
 from postseal.errors import (
@@ -59,36 +60,40 @@ class Reporter:
         """
         if stop.is_set() or time.monotonic() < self._paused_until_s:
             return None
-        with suppress(DeviceError, OSError):
+        streams = list[Stream]()
+        with suppress(DeviceError, OSError):  # `_send` reads the streams again, and reports the fault.
             streams = self._outbox.streams()
-            problems = [(stream.project, stream.rejected, stream.blocked) for stream in streams]
-            has_backlog = any(stream.pending and not stream.blocked for stream in streams)
-            has_changed = problems != self._problems or (self._had_backlog and not has_backlog)
-            if has_changed or time.monotonic() - self._sent_s >= REPORT_INTERVAL_S:
-                self._problems, self._had_backlog, self._sent_s = problems, has_backlog, time.monotonic()
-                try:
-                    document = msgspec.to_builtins(self._describe(streams))
-                    response = self._renewer.send_signed(partial(self._http.post, report.REPORT_PATH, document), stop)
-                    receipt = response.read(ReportReceipt)
-                except (HomeUnusable, OutboxFull) as error:  # The key may be the problem, so this is not signed.
-                    if fault := self._name_fault(error):
-                        self._http.send(report.FAULT_PATH, msgspec.json.encode(FaultReport(fault)), "application/json")
-                    return None
-                except NotEnrolled as error:  # An idle device makes no other request that would show this.
-                    if not stop.is_set():
-                        self._home.conditions.report("reporting", error.code, error.problem, error.advice)
-                    return None
-                except Unreachable as error:
-                    self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
-                    is_revoked = (known := self._home.conditions.get("reporting")) and known.code == Reason.KEY_REVOKED
-                    # This condition would outlast an outage that `sending` shows, and must not replace a revocation.
-                    if not (stop.is_set() or is_revoked or self._home.conditions.get("sending")):
-                        text = f"the device's status report fails: {error.problem}"
-                        self._home.conditions.report("reporting", "report_failed", text, error.advice)
-                    return None
-                self._home.conditions.clear("reporting")
-                self._check_receiver(receipt)
-                return receipt
+        problems = [(stream.project, stream.rejected, stream.blocked) for stream in streams]
+        has_backlog = any(stream.pending and not stream.blocked for stream in streams)
+        has_changed = problems != self._problems or (self._had_backlog and not has_backlog)
+        if has_changed or time.monotonic() - self._sent_s >= REPORT_INTERVAL_S:
+            self._problems, self._had_backlog, self._sent_s = problems, has_backlog, time.monotonic()
+            with suppress(DeviceError, OSError):
+                return self._send(streams, stop)
+        return None
+
+    def _send(self, streams: list[Stream], stop: threading.Event) -> ReportReceipt | None:
+        conditions = self._home.conditions
+        try:
+            document = msgspec.to_builtins(self._describe(streams or self._outbox.streams()))
+            response = self._renewer.send_signed(partial(self._http.post, report.REPORT_PATH, document), stop)
+            receipt = response.read(ReportReceipt)
+        except (HomeUnusable, OutboxFull) as error:
+            send_fault(self._home, self._http, error)
+        except NotEnrolled as error:  # An idle device makes no other request that would show this.
+            if not stop.is_set():
+                conditions.report("reporting", error.code, error.problem, error.advice)
+        except Unreachable as error:
+            self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
+            is_revoked = (known := conditions.get("reporting")) and known.code == Reason.KEY_REVOKED
+            # This condition would outlast an outage that `sending` shows, and must not replace a revocation.
+            if not (stop.is_set() or is_revoked or conditions.get("sending")):
+                text = f"the device's status report fails: {error.problem}"
+                conditions.report("reporting", "report_failed", text, error.advice)
+        else:
+            conditions.clear("reporting")
+            self._check_receiver(receipt)
+            return receipt
         return None
 
     def _check_receiver(self, receipt: ReportReceipt) -> None:
@@ -123,18 +128,9 @@ class Reporter:
                 KeyStore(self._home).find(read_identity(self._store).keyid)  # A new KeyStore has no cached key.
             self._store.require_writable()
         except (HomeUnusable, OutboxFull) as error:
-            return self._name_fault(error)
+            return _name_fault(self._home, error)
         has_send_failed = self._home.conditions.get("outbox")  # Until then, events fit into the database's free pages.
         return "disk_full" if has_send_failed and self._store.spare_bytes() <= 0 else None
-
-    def _name_fault(self, error: HomeUnusable | OutboxFull) -> Fault | None:
-        if isinstance(error, Locked | Repaired):  # These errors pass, and the next report may be a day away.
-            return None
-        if isinstance(error, KeyUnusable) and system.find_write_errno(self._home.root) != errno.EIO:
-            return "key_unusable"
-        if self._home.is_read_only():
-            return "disk_read_only"
-        return "disk_full" if isinstance(error, OutboxFull) else "home_unusable"
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
         """Describe the outboxes that need attention most, if not all fit."""
@@ -179,6 +175,34 @@ class Reporter:
             if not _read_instance(file, place):  # Under the write lock, only the first process stores its value.
                 replace_private(file, _encode_instance(new, place).encode())
         return _read_instance(file, place) or new
+
+
+def send_fault(home: Home, http: HttpClient, error: HomeUnusable | OutboxFull) -> None:
+    """Tell the service why the device cannot report. This needs neither the key nor a readable database."""
+    with suppress(DeviceError, OSError):
+        saved, _ = read_saved_state(home)
+        url, credential = (saved.url, saved.credential) if saved else http.session.endpoint()
+        if credential and (fault := _name_fault(home, error)):
+            http.probe(url, report.FAULT_PATH, credential, msgspec.json.encode(FaultReport(fault)))
+
+
+def read_saved_state(home: Home) -> tuple[Identity | None, list[Stream]]:
+    """Return the identity and the streams from the database's snapshot."""
+    if snapshot := read_snapshot(home.database):
+        with suppress(KeyError):  # Another release wrote the snapshot.
+            streams = [Stream(*(row[column.name] for column in fields(Stream))) for row in snapshot["streams"]]
+            return next(map(Identity.from_row, snapshot["device"]), None), streams
+    return None, []
+
+
+def _name_fault(home: Home, error: HomeUnusable | OutboxFull) -> Fault | None:
+    if isinstance(error, Locked | Repaired):  # These errors pass, and the next report may be a day away.
+        return None
+    if isinstance(error, KeyUnusable) and system.find_write_errno(home.root) != errno.EIO:
+        return "key_unusable"
+    if home.is_read_only():
+        return "disk_read_only"
+    return "disk_full" if isinstance(error, OutboxFull) else "home_unusable"
 
 
 def _read_instance(file: Path, place: str) -> str | None:
