@@ -281,6 +281,17 @@ def test_init_says_that_heartbeats_have_replaced_lost_events(device: Machine):
     assert "events missing from both the service and this device: 2" in ran.stderr
 
 
+@pytest.mark.parametrize(("damaged_bytes", "has_lost"), [(100, False), (1 << 20, True)], ids=["header", "all"])
+def test_sync_fails_once_if_its_repair_has_lost_events(device: Machine, damaged_bytes: int, *, has_lost: bool):
+    assert device("send", "heartbeat", HEARTBEAT).code == 0
+    with (device.home / "device.db").open("r+b") as file:
+        file.write(bytes(damaged_bytes))
+    ran = device("sync")
+    assert ran.out == "sent 1; pending 0\n"
+    assert (ran.code, "may have lost events" in ran.err) == (int(has_lost), has_lost)
+    assert device("sync").code == 0
+
+
 def test_events_from_stdin_are_queued_atomically(device: Machine):
     assert "Nothing is stored until stdin ends" in " ".join(device("send", "--help").text.split())
     lines = device("send", "heartbeat", "-", "--json", stdin=f"{HEARTBEAT}\n\n{HEARTBEAT}\n").lines

@@ -113,6 +113,7 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     watched.is_disk_low = True
     broken = f"""
         {SILENCE}, cloned_at = now(), disk_free_bytes = 1e6, last_event_at = NULL, rejected = 1 WHERE device = 'sensor';
+        UPDATE presence SET lost_events = 3 WHERE device = 'sensor';
         UPDATE destination_health SET failing_since = now() WHERE stream = {orders.stream};
         UPDATE webhooks SET failing_since = now();
         UPDATE feed_ranges SET appended_at = now() - interval '1 hour';
@@ -132,6 +133,7 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
         "device_blocked device/locked",
         "device_failing device/sensor",
         "device_failing device/stuck",
+        "events_lost device/sensor",
         "destination_failing destination/orders",
         "destination_failing subscription/billing",
         "dead_letters destination/orders",
@@ -149,7 +151,7 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
 
     watched.is_disk_low = False
     repaired = f"""
-        {RETURN}, cloned_at = NULL, disk_free_bytes = 1e9, waiting = 0, rejected = 0;
+        {RETURN}, cloned_at = NULL, disk_free_bytes = 1e9, waiting = 0, rejected = 0, lost_events = NULL;
         UPDATE queue SET attempt = 0;
         UPDATE destination_health SET failing_since = NULL, last_success_at = now();
         DELETE FROM settlements;

@@ -37,7 +37,7 @@ from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.home import Condition, Home, condition_log, file_error
 from postseal.device.http import HttpClient, Session
 from postseal.device.identity import Identity, read_identity
-from postseal.device.repair import can_repair
+from postseal.device.repair import can_repair, list_losses
 from postseal.device.report import send_fault
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
@@ -318,6 +318,7 @@ def _open_or_report(home: Home, open_device: Callable[[], D]) -> D:
 @tracing.enabled("postseal-device")
 def _sync(args: Namespace) -> None:
     home = Home(args.home)
+    earlier_losses = len(list_losses(home.database))
     with _open_or_report(home, partial(Device, args.home)) as device:
         if args.follow:
             _stay_connected(device, None)
@@ -343,6 +344,8 @@ def _sync(args: Namespace) -> None:
     # A stuck receiver cannot log its own problem, so the sync prints it without failing.
     for problem in (*problems, *(each for each in conditions if (each.subject, each.code) == ("receiving", "stuck"))):
         say(str(problem))
+    if len(list_losses(home.database)) > earlier_losses:  # Only this run fails, because the device works again.
+        fail("a repair of the outbox may have lost events. See `postseal device status`.")
     if report.blocked or problems:
         sys.exit(1)
 

@@ -117,13 +117,13 @@ def past_repairs(file: Path) -> Iterator[Condition]:
                 yield _describe(folder)
 
 
-def count_lost(file: Path) -> int:
-    """Return the sum of the known losses in `past_repairs`."""
-    lost = 0
+def list_losses(file: Path) -> list[int | None]:
+    """Return the most events that each of `past_repairs` has lost, or None if that is unknown. Omit each 0."""
+    losses = list[int | None]()
     for report in file.parent.glob("damaged-*/report.json"):
         with suppress(OSError, msgspec.DecodeError):
-            lost += msgspec.json.decode(report.read_bytes(), type=_Report).lost or 0
-    return lost
+            losses.append(msgspec.json.decode(report.read_bytes(), type=_Report).lost)
+    return [lost for lost in losses if lost != 0]
 
 
 def _describe(folder: Path) -> Condition:

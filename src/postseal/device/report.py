@@ -20,7 +20,7 @@ from postseal.device.home import ABANDONED_S, KEY_CODES, Home
 from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import Identity, KeyStore, Renewer, read_identity
 from postseal.device.outbox import Outbox, Stream
-from postseal.device.repair import count_lost, read_snapshot
+from postseal.device.repair import list_losses, read_snapshot
 from postseal.device.responses import MAX_RETRY_AFTER_S
 from postseal.device.store import Locked, Store
 from postseal.errors import (
@@ -151,7 +151,7 @@ class Reporter:
         ]
         spare_bytes = self._outbox.measure_spare_bytes()
         free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
-        lost = _clamp(count_lost(self._home.database), report.MAX_COUNT) or None
+        lost = _clamp(sum(filter(None, list_losses(self._home.database))), report.MAX_COUNT) or None
         fault = self._find_fault()
         outboxes = [msgspec.structs.replace(each, blocked=each.blocked or fault) for each in outboxes]
         document = DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes, lost)

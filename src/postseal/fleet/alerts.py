@@ -74,6 +74,7 @@ class AlertKind(StrEnum):
     DEVICE_CLONED = "device_cloned"
     DEVICE_BLOCKED = "device_blocked"
     DEVICE_FAILING = "device_failing"
+    EVENTS_LOST = "events_lost"
     DESTINATION_FAILING = "destination_failing"
     DEAD_LETTERS = "dead_letters"
     CREDENTIAL_EXPIRING = "credential_expiring"
@@ -98,6 +99,7 @@ WHERE tenant = %(tenant)s AND accept_until BETWEEN now() AND now() + interval '3
 """
 DEVICE_DISK_LOW: LiteralString = f"{health.SEEN} AND disk_free_bytes < 100 * 1024 * 1024"
 HOLDS_REJECTED: LiteralString = f"{health.SEEN} AND rejected > 0"
+LOST_EVENTS: LiteralString = f"{health.SEEN} AND lost_events > 0"
 OUTBOX_STALLED: LiteralString = f"""{health.SEEN}
 AND waiting > 0 AND greatest(oldest_waiting_at, last_event_at) < reported_at - interval '15 minutes'
 """
@@ -239,6 +241,7 @@ RULES: Final = (
         [_about_devices("fails a command", COMMAND_FAILS), _about_devices("holds rejected events", HOLDS_REJECTED)],
         delay_s=900,
     ),
+    Rule(AlertKind.EVENTS_LOST, [_about_devices("may have lost events in a repair of its outbox", LOST_EVENTS)]),
     Rule(AlertKind.DESTINATION_FAILING, [DESTINATION_FAILS, WEBHOOK_FAILS], delay_s=300),
     Rule(AlertKind.DEAD_LETTERS, [HAS_DEAD_LETTERS]),
     Rule(
