@@ -402,6 +402,20 @@ def test_a_nearly_full_disk_blocks_the_device_only_once_a_send_fails(
     assert shown(plane).statuses == ["online"]
 
 
+def test_only_rejected_events_that_fill_the_outbox_block_the_device(plane: Plane, home: Path, opened: Opened):
+    device = opened(home, max_pending=2)
+    device.send("acme.unknown", {})
+    device.sync()
+    device.send("acme.unknown", {})
+    device._workers._reporter.send_if_due(threading.Event())
+    assert shown(plane).statuses == ["refusing", "online"]  # The outbox is full, but a sync may make room.
+    device.sync()
+    assert (shown(plane).statuses, shown(plane).blocked_reason) == (["blocked", "refusing", "online"], "outbox_full")
+    device.outbox.drop(1)
+    device.sync()
+    assert shown(plane).statuses == ["refusing", "online"]
+
+
 def test_a_finished_repair_is_no_fault(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: the device stayed blocked until its next run."""
     monkeypatch.setattr(device.outbox, "measure_spare_bytes", Mock(side_effect=Repaired("repaired")))

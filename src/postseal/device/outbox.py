@@ -127,7 +127,7 @@ class Outbox:
     """The events of one device. Applications use `streams`, `entries`, `retry` and the methods that drop events."""
 
     def __init__(self, store: Store, keys: KeyStore, *, max_pending: int = MAX_PENDING) -> None:
-        self._store, self._keys, self._max_pending = store, keys, max_pending
+        self._store, self._keys, self.max_pending = store, keys, max_pending
 
     @retry_repaired
     def streams(self, *, with_retained: bool = False) -> list[Stream]:
@@ -224,7 +224,7 @@ class Outbox:
                     refusals |= self._claim_share(stream, sum(_estimate_bytes(event) + ROW_BYTES for event in own))
             with self._store.growing(keeps_room_for_copy=not has_room, ignores_shutdown=True) as database:
                 writer = EventWriter(database, self._keys)
-                sent = [writer.add(event, self._max_pending, refusals) for event in events]
+                sent = [writer.add(event, self.max_pending, refusals) for event in events]
         except OutboxFull as error:
             if sent or error.code == "disk_full":  # `sent` is set if `growing` raised, and not a project's limit.
                 raise self._name_rejected(error) from None
@@ -640,7 +640,7 @@ class Outbox:
     @retry_repaired
     def is_full(self) -> bool:
         """Whether any project has reached `max_pending`, or its unsent events leave it no room for a large event."""
-        if any(stream.pending + stream.rejected >= self._max_pending for stream in self.streams()):
+        if any(stream.pending + stream.rejected >= self.max_pending for stream in self.streams()):
             return True
         streams = (stream for stream in self._list_competing(MAX_PAYLOAD_BYTES) if stream.pending + stream.rejected)
         missing = max((self._count_missing_pages(stream, MAX_PAYLOAD_BYTES) for stream in streams), default=0)

@@ -134,13 +134,14 @@ class Reporter:
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
         """Describe the outboxes that need attention most, if not all fit."""
-        outboxes: list[OutboxReport] = []
+        outboxes, fault = list[OutboxReport](), self._find_fault()
         idle_s = 0.0 if self._home.is_locked("syncing") else min(self._home.idle_s("syncing"), SYNC_PAUSE_S)
         for each in streams:
             age_s = self._outbox.pending_age_s(each.project) if each.pending else 0
             figures = each.pending, _clamp(age_s, report.MAX_COUNT), each.rejected
-            outboxes.append(OutboxReport(each.project, *figures, each.blocked, awaits_sync=0 < age_s < idle_s))
-        outboxes.sort(key=lambda each: (not each.blocked, not each.rejected, -each.oldest_age_s, not each.waiting))
+            full = OutboxFull.code if each.rejected >= self._outbox.max_pending else None  # No sync makes room.
+            outboxes.append(OutboxReport(each.project, *figures, each.blocked or fault or full, 0 < age_s < idle_s))
+        outboxes.sort(key=lambda each: (each.blocked == fault, not each.rejected, -each.oldest_age_s, not each.waiting))
         del outboxes[report.MAX_STREAMS :]
         rejected = [
             RejectedEvent(
@@ -152,8 +153,6 @@ class Reporter:
         spare_bytes = self._outbox.measure_spare_bytes()
         free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
         lost = _clamp(sum(filter(None, list_losses(self._home.database))), report.MAX_COUNT) or None
-        fault = self._find_fault()
-        outboxes = [msgspec.structs.replace(each, blocked=each.blocked or fault) for each in outboxes]
         document = DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes, lost)
         for idle in [each for each in outboxes[:0:-1] if each.blocked == fault and not (each.rejected or each.waiting)]:
             if len(msgspec.json.encode(document)) <= SMALL_REPORT_BYTES:
