@@ -574,6 +574,7 @@ def test_a_slow_report_after_receive_affects_neither_commands_nor_upkeep_nor_sta
         raise Unreachable("the request was aborted")
 
     monkeypatch.setattr(report, "REPORT_INTERVAL_S", 1e6)
+    monkeypatch.setattr(device._workers._reporting, "_wait_s", 0.02)
     monkeypatch.setattr(device._workers._reporter, "_describe", hang)
     monkeypatch.setattr(device._workers.syncer, "retry_known_kinds", retry := Mock(return_value=False))
     device.receive(print)
@@ -587,6 +588,15 @@ def test_a_slow_report_after_receive_affects_neither_commands_nor_upkeep_nor_sta
     ended.set()
     threads[0].join()
     assert not device._home.conditions.get("reporting")
+
+
+def test_a_short_process_waits_for_its_slow_report(plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each run of `receive` abandoned the report, so a device on a slow link never reported."""
+    monkeypatch.setattr("postseal.device.workers.SLOW_UPKEEP_S", 0.0)  # Every report takes longer.
+    monkeypatch.setattr("postseal.device.workers.time", Mock(monotonic=lambda: 0.0))  # No earlier wait was slow.
+    with Device(home) as device:
+        device.receive(print)
+    assert shown(plane).reported_at_ms
 
 
 def test_the_report_after_receive_follows_the_signing_keys(device: Device, monkeypatch: pytest.MonkeyPatch):

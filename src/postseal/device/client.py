@@ -228,7 +228,7 @@ class Device:
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
         A result leaves after its project's earlier events, so a backlog delays the return. Commands that arrive during
         the upload are handled meanwhile. A result that cannot be sent stays in the outbox, and `status` shows why.
-        About once a minute, the call also sends a status report, and waits up to 5 s for the response.
+        About once a minute, the call also sends a status report. It waits up to 45 s, but for only one slow report.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
         _require_handlers(handler)
@@ -243,7 +243,7 @@ class Device:
         self._workers.upkeep.start([partial(self._workers.renewer.renew_if_due, stop)], stop, waits=True)
         if failure:
             if not isinstance(failure, Unreachable):  # Under a rate limit, a report would delay the next claim.
-                self._workers.report_briefly()
+                self._workers.report_after_receive()
             raise failure
         projects = (self._find_unsent() - earlier).union(report.projects if report.claimed > report.deferred else ())
         with suppress(DeviceError):  # The results stay in the outbox, and the next call tries again.
@@ -253,7 +253,7 @@ class Device:
                 if not report.projects:  # No command has arrived during the upload.
                     break
                 projects = report.projects & self.outbox.projects_with_results()
-        self._workers.report_briefly()
+        self._workers.report_after_receive()
         return report
 
     def _find_unsent(self) -> set[str]:

@@ -59,9 +59,9 @@ class Workers:
         self.down, http = HttpClient(session), HttpClient(session)
         self.receiver = Receiver(home, store, outbox, self.down, Renewer(home, store, keys, self.down), results)
         self.down.on_activity = self.receiver.show_progress
-        self.upkeep, self.renewer = _Upkeep(http, UPKEEP_WAIT_S), Renewer(home, store, keys, http)
+        self.upkeep, self.renewer = _Upkeep(http), Renewer(home, store, keys, http)
         # A slow report after `receive` must not make a sync skip its upkeep, or stop waiting for it.
-        self._brief_upkeep, self._closed = _Upkeep(http, SLOW_UPKEEP_S), threading.Event()
+        self._reporting, self._closed = _Upkeep(http), threading.Event()
         self._reporter = Reporter(home, store, outbox, http, self.renewer)
         self._conditions, self._trusted = home.conditions, TrustedKeys(store, http, home.conditions)
         # The upkeep fetches built-in commands itself, because many applications never receive.
@@ -108,9 +108,9 @@ class Workers:
         start_upkeep(waits=waits)
         return result
 
-    def report_briefly(self) -> None:
-        """Send a report if one is due. The wait is short, because the next claim may follow."""
-        self._brief_upkeep.start([partial(self._send_report, self._closed)], self._closed, waits=True)
+    def report_after_receive(self) -> None:
+        """Send a report if one is due. The process may exit next, so this waits, but only once for a slow report."""
+        self._reporting.start([partial(self._send_report, self._closed)], self._closed, waits=True)
 
     def _send_report(self, stop: threading.Event) -> ReportReceipt | None:
         """Send a report if one is due, and follow the rotations and revocations that its response announces."""
@@ -138,10 +138,10 @@ class Workers:
 class _Upkeep:
     """Runs optional requests in a thread and on a connection of their own. A step returns whether a sync is needed."""
 
-    def __init__(self, http: HttpClient, wait_s: float) -> None:
+    def __init__(self, http: HttpClient) -> None:
         self.http, self.has_found_work = http, False
         self.thread: threading.Thread | None = None
-        self._wait_s = wait_s
+        self._wait_s = UPKEEP_WAIT_S
 
     def start(self, steps: Sequence[Callable[[], object]], stop: threading.Event, *, waits: bool = False) -> None:
         """Run the steps unless earlier steps still run. Set `waits` if the process may exit after the call."""
