@@ -168,10 +168,13 @@ def test_damage_on_a_read_only_disk_is_named(plane: Plane, tmp_path: Path):
         content[start : start + 4096] = bytes(4096)
         file.write_bytes(content)
         with read_only(disk), Device(disk / "home") as device:
-            with pytest.raises(HomeUnusable, match="is damaged"):
+            with pytest.raises(HomeUnusable, match=r"is damaged.*events may wait.*another disk"):
                 device.sync(retry_for_s=0)
             [condition] = device.status().conditions
-            assert "is damaged" in condition.text
+            assert ("is damaged" in condition.text, "events may wait" in condition.advice) == (True, True)
+        with Device(disk / "home") as device:
+            assert device.sync().pending == 0
+        assert {39, 99} <= set(plane.numbers("sensor"))
 
 
 def test_a_fleet_code_does_nothing_on_a_read_only_disk(plane: Plane, tmp_path: Path):

@@ -754,7 +754,8 @@ class Store:
             except Damaged as damaged:
                 if system.is_read_only(self._folder):
                     problem = f"{self._file} is damaged, and cannot be repaired on a read-only disk"
-                    raise Unrepairable(problem, DISK_ADVICE[errno.EROFS]) from None
+                    advice = "Pending events may wait until the home is writable, on this or another disk."
+                    raise Unrepairable(problem, f"{DISK_ADVICE[errno.EROFS]} {advice}") from None
                 with self._write_lock(), self._lock, translate_disk_errors(self._file), translate_errors(self._file):
                     try:
                         if _inode(self._file) == damaged.inode:  # Otherwise another thread or process has repaired it.
