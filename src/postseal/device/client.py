@@ -447,7 +447,7 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
 def _correct_advice(condition: Condition, home: Home, *, has_room: bool) -> Condition:
     """Replace outdated advice. The disk may have room again, and a process that has exited does not retry."""
     if has_room and condition.advice in (SPACE_ADVICE, INODE_ADVICE):
-        text = WAITING if condition.subject == "results" else condition.text.replace(" is full", " was full")
+        text = WAITING if condition.subject == "results" else condition.text
         return msgspec.structs.replace(condition, text=text, advice=ROOM_ADVICE)
     if condition.pid and not system.is_running(condition.pid):
         retries = NEXT_RUN_RETRIES

@@ -568,7 +568,7 @@ class Conditions:
             return Condition(subject, "unknown", f"{self._file(subject)} cannot be read", "Delete this file.")
         text = f"The disk under {self._folder} is full, so further problems appear only in the log"
         if (code := SPARSE_CODES[len(raw) - 1]) == "gap_open":
-            text = f"The disk under {self._folder} is full, so a gap stays open, and readers get no later events"
+            text = f"A gap stayed open because the disk under {self._folder} was full. Readers get no later events"
         elif code != "disk_full":
             text = f"{subject}: {code}. The disk under {self._folder} was full, so the details appear only in the log"
         return Condition(subject, code, text, DISK_ADVICE[errno.ENOSPC])
