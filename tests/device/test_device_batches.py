@@ -3,6 +3,7 @@
 import base64
 import itertools
 import json
+import re
 import threading
 import time
 from collections.abc import Callable, Generator
@@ -377,7 +378,7 @@ def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, de
 
 @pytest.mark.parametrize(
     ("response", "cause"),
-    [(answer("500 X", PAGE), "status 500"), (answer("408 X", problem("request_timeout")), "request_timeout")],
+    [(answer("500 X", PAGE), "status 500"), (answer("408 X", problem("request_timeout")), "timeout.*lower MTU")],
     ids=["gateway", "slow link"],
 )
 def test_a_short_fault_rejects_nothing_although_the_window_is_full(
@@ -388,7 +389,7 @@ def test_a_short_fault_rejects_nothing_although_the_window_is_full(
     with through(device, plane, lambda body: response if b"eHh4eHh4eHh4" in body else None):
         with pytest.raises(Unreachable, match=f"event 1 of apollo is not acknowledged: .*{cause}"):
             device.sync(retry_for_s=0)
-        assert cause in str(device.status().conditions)
+        assert re.search(cause, str(device.status().conditions))
     device.sync()
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["kind_unknown"]
 
