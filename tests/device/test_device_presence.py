@@ -550,6 +550,15 @@ def test_receive_reports_waiting_events_that_stall_only_after_a_sync_or_a_day(
     assert is_stalled(plane) == expected
 
 
+def test_events_do_not_await_a_sync_while_one_hangs(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    send(device, 1)
+    monkeypatch.setattr(device.outbox, "pending_age_s", lambda _: 3_600)
+    with device._home.lock("syncing"):
+        os.utime(device._home.root / "syncing", (0, 0))
+        assert device._workers._reporter.send_if_due(threading.Event())
+    assert is_stalled(plane)
+
+
 def test_receive_reports_a_fault_and_its_end(plane: Plane, home: Path, opened: Opened):
     [file] = (home / "keys").iterdir()
     intact = file.read_bytes()
