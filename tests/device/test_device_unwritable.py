@@ -172,9 +172,10 @@ def test_damage_on_a_read_only_disk_is_named(plane: Plane, tmp_path: Path):
                 device.sync(retry_for_s=0)
             [condition] = device.status().conditions
             assert ("is damaged" in condition.text, "events may wait" in condition.advice) == (True, True)
+            assert set(range(40)) <= set(plane.numbers("sensor"))
         with Device(disk / "home") as device:
             assert device.sync().pending == 0
-        assert {39, 99} <= set(plane.numbers("sensor"))
+        assert set(range(60, 100)) <= set(plane.numbers("sensor"))
 
 
 def test_a_fleet_code_does_nothing_on_a_read_only_disk(plane: Plane, tmp_path: Path):

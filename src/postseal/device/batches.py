@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from postseal.device.connection import MIN_BYTES_PER_S
+from postseal.device.database import Unrepairable
 from postseal.device.events import PendingEvent
 from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
@@ -233,7 +234,12 @@ class Batcher:
     def next(self, after: int = 0) -> list[PendingEvent]:
         """Return the next batch of events above sequence `after`."""
         limit = (PROBE_WINDOW if self._is_probing else BATCH_EVENTS) + len(self.paused)
-        sizes = self._outbox.pending_sizes(self.project, limit, after)
+        try:
+            sizes = self._outbox.pending_sizes(self.project, limit, after)
+        except Unrepairable:  # The events before the damage can still leave.
+            if self._is_probing:
+                raise
+            sizes = self._outbox.pending_sizes(self.project, 1, after)
         self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Drop settled events.
         newest = self._find_newest() if self.reach and (self._is_probing or self.paused) else {}
         if self._is_probing and len(sizes) == limit and not newest:
