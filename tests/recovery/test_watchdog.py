@@ -3,10 +3,7 @@
 import asyncio
 import gc
 import select
-import signal
 import socket
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -64,7 +61,6 @@ def test_the_server_ends_a_command_that_froze_in_a_copy(
     """No timeout applies on a Unix socket, and the service may not end the owner's sessions."""
     monkeypatch.setattr(watchdog, "FROZEN_AFTER_S", 0.1)
     monkeypatch.setattr(watchdog, "GUARD_EVERY_S", 0.02)
-    monkeypatch.setattr(watchdog, "MAX_MISSED_HEARTBEATS", 1_000_000)
     sessions = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'frozen'"
     conninfo = f"{access.owner} application_name=frozen"
     with as_owner(access) as owner, closing(psycopg.connect(conninfo)) as client, watchdog.watching(client, conninfo):
@@ -77,31 +73,6 @@ def test_the_server_ends_a_command_that_froze_in_a_copy(
         client.pgconn.send_query(statement)
         client.pgconn.flush()
         until(lambda: (client.info.backend_pid,) not in owner.execute(sessions).fetchall())
-
-
-LONG_STATEMENT = """
-import sys, psycopg
-from postseal.recovery import watchdog
-watchdog.GUARD_EVERY_S, watchdog.MAX_MISSED_HEARTBEATS = 0.02, 100
-with psycopg.connect(sys.argv[1]) as client, watchdog.watching(client, sys.argv[1]):
-    client.execute("SELECT pg_sleep(3600)")
-"""
-
-
-def test_the_server_ends_a_command_that_froze_in_a_long_statement(access: Access):
-    """`tenant delete` kept its locks until the statement had ended."""
-    running = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
-    with (
-        as_owner(access) as owner,
-        subprocess.Popen([sys.executable, "-c", LONG_STATEMENT, access.owner]) as command,
-    ):
-        try:
-            owner.execute("RESET ROLE")
-            until(lambda: owner.execute(running).rowcount == 2)  # The statement and the guard.
-            command.send_signal(signal.SIGSTOP)
-            until(lambda: not owner.execute(f"{running} AND query = 'SELECT pg_sleep(3600)'").rowcount)
-        finally:
-            command.kill()
 
 
 def test_short_commands_leave_no_connection(access: Access):

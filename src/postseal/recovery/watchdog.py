@@ -10,7 +10,6 @@ import socket
 import threading
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
-from functools import partial
 from typing import Any, LiteralString
 
 import psycopg
@@ -31,40 +30,33 @@ PROBE_EVERY_S = 10.0
 SILENT_S = 60.0
 CHECK_EVERY_S = 0.1
 GUARD_EVERY_S = 1.0
-MAX_MISSED_HEARTBEATS = 10
 SLOW_COMMIT_S = 10.0
 SLOW_COMMIT_ADVICE = (
     "The commit is still waiting, probably for a synchronous standby. Start the standby, and the command continues. "
     "If you interrupt the command, the commit may still take effect."
 )
 
-# Terminates the command's session if a statement waits too long for its client, or if the client's heartbeats stop. No
-# timeout of PostgreSQL covers COPY or a long statement, and the service may not terminate the owner's sessions. The
-# loop runs in the server, so it continues while the command is frozen. It counts missed heartbeats instead of seconds,
-# so a pause of the server terminates nothing. Each COMMIT releases the snapshot and refreshes pg_stat_activity.
-# A commit that waits for a standby is spared, because terminating it would make it visible.
+# Terminates the command's session if a statement waits too long for its client. No timeout of PostgreSQL covers COPY,
+# and the service may not terminate the owner's sessions. The loop runs in the server, so it continues while the command
+# is frozen, and it ends with the command's session. Each COMMIT releases the snapshot and refreshes pg_stat_activity.
 GUARD: LiteralString = """
 DO $$
 DECLARE
     progress text; before text; is_waiting boolean; since timestamptz := clock_timestamp();
-    beat timestamptz; last_beat timestamptz; missed integer := 0;
 BEGIN
     LOOP
         SELECT concat_ws(' ', a.state_change, c.bytes_processed),
-               a.state = 'active' AND a.wait_event IN ('ClientRead', 'ClientWrite'),
-               CASE WHEN a.wait_event IS DISTINCT FROM 'SyncRep' THEN h.state_change END
-        INTO progress, is_waiting, beat
-        FROM pg_stat_activity a LEFT JOIN pg_stat_progress_copy c USING (pid), pg_stat_activity h
-        WHERE a.pid = {pid} AND a.usename = session_user AND a.pid <> pg_backend_pid() AND h.pid = {heartbeat_pid};
+               a.state = 'active' AND a.wait_event IN ('ClientRead', 'ClientWrite')
+        INTO progress, is_waiting
+        FROM pg_stat_activity a LEFT JOIN pg_stat_progress_copy c USING (pid)
+        WHERE a.pid = {pid} AND a.usename = session_user AND a.pid <> pg_backend_pid();
         EXIT WHEN NOT FOUND;
-        missed := CASE WHEN beat = last_beat THEN missed + 1 ELSE 0 END;
         IF is_waiting IS NOT TRUE OR progress IS DISTINCT FROM before THEN
             since := clock_timestamp();
-        END IF;
-        IF missed >= {max_missed} OR since < clock_timestamp() - make_interval(secs => {after_s}) THEN
+        ELSIF since < clock_timestamp() - make_interval(secs => {after_s}) THEN
             PERFORM pg_terminate_backend({pid});
         END IF;
-        before := progress; last_beat := beat;
+        before := progress;
         BEGIN
             PERFORM pg_sleep({every_s});
         EXCEPTION WHEN query_canceled THEN  -- The command has ended, which is no error for the server's log.
@@ -128,19 +120,15 @@ async def watched(connection: Connection, conninfo: str) -> AsyncGenerator[Conne
 
 
 def _guard(conninfo: str, pid: int, stop: threading.Event) -> None:
-    """Run GUARD and send heartbeats until `stop` is set. The command also works without their two connections."""
-    limits = {"after_s": FROZEN_AFTER_S, "every_s": GUARD_EVERY_S, "max_missed": MAX_MISSED_HEARTBEATS}
-    connect = partial(psycopg.connect, conninfo, autocommit=True)
+    """Keep GUARD running on a second connection until `stop` is set. The command also works without that connection."""
+    statement = sql.SQL(GUARD).format(pid=pid, after_s=FROZEN_AFTER_S, every_s=GUARD_EVERY_S)
     while not stop.is_set():
-        with suppress(psycopg.Error, OSError), closing(connect()) as connection, closing(connect()) as heartbeat:
-            for each in (connection, heartbeat):
-                each.execute("SET statement_timeout = 0; SET idle_session_timeout = 0")
+        with suppress(psycopg.Error, OSError), closing(psycopg.connect(conninfo, autocommit=True)) as connection:
+            connection.execute("SET statement_timeout = 0")
             if stop.is_set():
                 return
-            statement = sql.SQL(GUARD).format(pid=pid, heartbeat_pid=heartbeat.info.backend_pid, **limits)
             connection.pgconn.send_query(statement.as_bytes(connection))
             while connection.pgconn.is_busy() and not stop.wait(GUARD_EVERY_S):
-                heartbeat.execute("SELECT", prepare=False)
                 connection.pgconn.consume_input()
             connection.cancel_safe()
         stop.wait(GUARD_EVERY_S)
