@@ -361,31 +361,9 @@ async def test_proxy_that_fails_on_a_reused_connection_costs_no_attempt():
         assert (await sender.send(to("http://a.example/"))).ours
 
 
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
-@pytest.mark.parametrize("resolves", [False, True])
-async def test_a_stall_of_the_proxy_that_ends_before_the_check_costs_no_attempt(
-    monkeypatch: pytest.MonkeyPatch, resolves: bool
-):
-    async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        clock.advance(60)
-        await hang(reader, writer)
-
-    clock = LoopClock(monkeypatch)
-    monkeypatch.setattr(connections, "PROXY_CHECK_TIMEOUT_S", 30)
-    async with receiving(stall, NO_CONTENT) as proxy:
-        result = await push("https://a.example/", proxy=proxy.origin, proxy_resolves=resolves)
-    assert (result.code, result.ours) == (Code.CONNECT_TIMEOUT, True)
-    # A receiver that drops packets looks the same, so the refund must end.
-    decision = decide(result, attempt=1, attempt_limit=1, backoff=Backoff(), random=0, failing_long=True)
-    assert decision.verdict is Verdict.DEAD
-
-
-@pytest.mark.parametrize(
-    ("url", "expected"),
-    [("http://127.0.0.1:9/", (Code.SEND_TIMEOUT, False)), ("https://127.0.0.1:9/", (Code.CONNECT_TIMEOUT, True))],
-)
+@pytest.mark.parametrize("url", ["http://127.0.0.1:9/", "https://127.0.0.1:9/"])
 async def test_hanging_or_absent_proxy_is_our_fault_but_a_hanging_receiver_is_not(
-    url: str, expected: tuple[Code, bool], monkeypatch: pytest.MonkeyPatch
+    url: str, monkeypatch: pytest.MonkeyPatch
 ):
     async def working(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if proxy.requests[-1].line.startswith("OPTIONS"):
@@ -393,8 +371,7 @@ async def test_hanging_or_absent_proxy_is_our_fault_but_a_hanging_receiver_is_no
 
     monkeypatch.setattr(connections, "PROXY_CHECK_TIMEOUT_S", 30)
     async with receiving(working) as proxy:
-        result = await push(url, proxy=proxy.origin, timeout_s=0.3)
-        assert (result.code, result.ours) == expected
+        assert not (await push(url, proxy=proxy.origin, timeout_s=0.3)).ours
     async with receiving(hang) as proxy:
         assert (await push(url, proxy=proxy.origin, timeout_s=0.3, connect_timeout_s=0.2)).ours
     assert (await push(url, proxy="http://127.0.0.1:9")).ours

@@ -215,8 +215,6 @@ class HttpSender:
             classify = partial(classify_error, connected=attempt.is_connected, sent=attempt.is_sent)
             result = classify((isinstance(error, NoResponse) and error.alert) or error, request.tenant)
             error.__traceback__ = None  # A reference cycle through this frame would keep the request's body.
-            if self._pool.proxy and result.code is Code.CONNECT_TIMEOUT:  # The proxy may have recovered since.
-                return replace(result, ours=True, advice="The proxy opens no tunnel. Check the receiver and the proxy.")
             return result
 
     async def _list_origins(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[Origin]:
