@@ -128,7 +128,7 @@ def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -
         ("ALTER TABLE queue SET UNLOGGED", "ALTER TABLE queue SET LOGGED", "`ALTER TABLE postseal.queue SET LOGGED`"),
         (
             "ALTER TABLE identities DROP CONSTRAINT identities_tenant_stream_event_id_key",
-            "CREATE UNIQUE INDEX CONCURRENTLY equivalent ON identities (tenant, stream, event_id) INCLUDE (sequence)",
+            "CREATE UNIQUE INDEX CONCURRENTLY equivalent ON identities (tenant, event_id, stream) INCLUDE (sequence)",
             "`ALTER TABLE postseal.identities ADD UNIQUE (tenant, stream, event_id)`",
         ),
         (

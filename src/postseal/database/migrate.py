@@ -425,12 +425,12 @@ def _describe_unlogged(kind: str, name: str) -> str:
     return f"the {kind} {name} is unlogged, so a crash resets it: run `ALTER {kind.upper()} postseal.{name} SET LOGGED`"
 
 
-# Lists each unique index under its name and, unless it is partial, under its columns. An index that replaces a
-# constraint therefore counts, as after CREATE UNIQUE INDEX CONCURRENTLY.
+# Lists each unique index under its name and, unless it is partial, under its sorted columns. Any index that enforces
+# the same key therefore counts, such as a replacement from CREATE UNIQUE INDEX CONCURRENTLY.
 UNIQUE_KEYS: LiteralString = """
 SELECT t.relname, key, indisvalid
 FROM pg_index JOIN pg_class t ON t.oid = indrelid JOIN pg_class i ON i.oid = indexrelid, unnest(ARRAY[i.relname::text, (
-    SELECT string_agg(attname, ', ' ORDER BY array_position(indkey, attnum)) FROM pg_attribute
+    SELECT string_agg(attname, ', ' ORDER BY attname) FROM pg_attribute
     WHERE attrelid = indrelid AND attnum = ANY (indkey[:indnkeyatts - 1]) AND indpred IS NULL AND indexprs IS NULL
 )]) AS key
 WHERE t.relnamespace = 'postseal'::regnamespace AND indisunique
@@ -445,7 +445,8 @@ def _parse_keys(text: str) -> dict[tuple[str, str], str]:
         of_table = re.findall(r"(PRIMARY KEY|UNIQUE) \((.+?)\)", body)  # UNIQUE (tenant, stream)
         of_column = re.findall(r"[(,]\s*(\w+) [^,]*(PRIMARY KEY|UNIQUE)(?! \()", body)  # code_hash bytea UNIQUE
         for kind, columns in of_table + [(kind, column) for column, kind in of_column]:
-            keys[table, columns] = f"ALTER TABLE postseal.{table} ADD {kind} ({columns})"
+            key = ", ".join(sorted(columns.split(", ")))
+            keys[table, key] = f"ALTER TABLE postseal.{table} ADD {kind} ({columns})"
     for index in re.finditer(r"CREATE UNIQUE INDEX .*?(?P<name>\w+) ON (?P<table>\w+)[^;]+", text):
         keys[index["table"], index["name"]] = index[0].replace(" ON ", " ON postseal.")
     return keys
