@@ -160,6 +160,10 @@ class TenantFenced(Unavailable):
         super().__init__("the tenant is moving, has moved to another cell, or was deleted")
 
 
+class WritesRefused(Unavailable):
+    """The database's disk is almost full, or the database could lose or duplicate a write. Nothing was changed."""
+
+
 class AdminError(Refused):
     """An administrative operation was refused. Commands print the message, so it omits the reason."""
 

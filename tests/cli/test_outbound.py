@@ -182,6 +182,7 @@ def test_enqueue_refuses_an_unlogged_queue(outbound: Cli, access: Access, destin
     ran = outbound("delivery", "enqueue", "acme", "apollo", "orders", "--data", data())
     assert (ran.code, destination.highest()) == (1, 0)
     assert "`ALTER TABLE postseal.queue SET LOGGED`" in ran.err
+    assert "unknown" not in ran.err
     assert outbound("delivery", "list", "acme", "apollo").code == 0
 
 

@@ -22,6 +22,7 @@ from disks import in_own_namespace, mounted, read_only
 from postseal.database.pool import Database, Part
 from postseal.delivery.commands import OneCommand, show_command
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
+from postseal.delivery.enqueue import outbox_of
 from postseal.device import Device, Event, Reject, background, report, system
 from postseal.device.database import database_error
 from postseal.errors import AdminError, DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Repaired, Unreachable
@@ -139,7 +140,8 @@ def test_a_sync_reports_the_outbox(plane: Plane, device: Device):
 def retry(plane: Plane, number: int | None = None) -> None:
     async def run(operator: Operator, request: EventsToRetry) -> None:
         operator.settings = Settings(signing_keys_dir=str(plane.signing))
-        async with Database(plane.access.of(Part.DELIVERY), prepare=False) as operator.delivery_database:
+        async with Database(plane.access.of(Part.DELIVERY), prepare=False) as delivery:
+            operator.outbox = outbox_of(operator.settings, delivery)
             await retry_rejected_events(operator, request)
 
     plane.operate(run, EventsToRetry("sensor", PROJECT, number))

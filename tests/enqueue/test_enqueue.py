@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -25,7 +26,7 @@ from outgoing import (
     require_whole,
     signing_key,
 )
-from postseal.database.access import Access
+from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery.dead_letters import DeadFilter, redrive_some
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox
@@ -196,7 +197,7 @@ async def test_disabled_destination_still_accepts_deliveries(outbox: Outbox, acc
 
 
 async def test_a_full_disk_refuses_both_kinds_of_request(outbox: Outbox):
-    full = replace(outbox, find_blocker=lambda: "the disk is full")
+    full = replace(outbox, gate=WriteGate(Mock(has_room=False)))
     for call in (enqueue_one(full, delivery_request()), full.enqueue_signed(TENANT, PROJECT, b"", "owner-1")):
         with pytest.raises(Unavailable, match="disk"):
             await call

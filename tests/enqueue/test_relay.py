@@ -480,7 +480,7 @@ async def test_tenants_share_the_relay_by_time(relay: Relay, monkeypatch: pytest
     monkeypatch.setattr("postseal.delivery.relay.SLACK_S", 0)
     monkeypatch.setattr("postseal.delivery.relay.MAX_SKIP_S", 10_000)
     monkeypatch.setattr(relay, "_serve", serve_intents)
-    monkeypatch.setattr(relay, "_outbox", Mock(relay_broadcasts=serve))
+    monkeypatch.setattr(relay, "_outbox", Mock(relay_broadcasts=serve, gate=relay._outbox.gate))
     for _ in range(100):
         assert await (relay.once() if work == "intents" else relay.serve_broadcasts())
     del used_s["stuck"]

@@ -268,7 +268,7 @@ async def test_events_and_deliveries_are_refused_while_commits_are_not_durable(
         service.sampler.sample()  # A balancer sends no requests to this process, so only the gauge can raise an alert.
         assert service.metrics.accepting.collect()[0].samples[0].value == 0
         await asyncio.to_thread(set_durable, is_durable=True)
-        await until_async(lambda: not service.outbox.find_blocker())
+        await until_async(lambda: not service.outbox.gate.find_blocker())
         assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
 
 

@@ -323,7 +323,7 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
                 gate = WriteGate(access.disk)
                 await gate.refresh(delivery)
                 operator.delivery_database = delivery
-                operator.outbox = replace(outbox_of(session.settings, delivery), find_blocker=gate.find_blocker)
+                operator.outbox = replace(outbox_of(session.settings, delivery), gate=gate)
             pager = Pager(operation, request)
             while pager.request is not None:
                 pager.add(await operation(operator, pager.request))

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Any, NoReturn, cast
 from uuid import UUID
 
-from postseal.errors import PostsealError, TenantFenced, Unavailable
+from postseal.errors import PostsealError, TenantFenced, Unavailable, WritesRefused
 
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
@@ -119,6 +119,8 @@ def one_line_errors() -> Generator[None]:
         yield
     except TenantFenced as error:
         fail(f"{error}: see `postseal tenant list`")
+    except WritesRefused as error:
+        fail(str(error))
     except Unavailable as error:
         # A command prints no log, so it names the cause itself.
         cause = error.__cause__ or error.__context__

@@ -30,7 +30,7 @@ from postseal.database.migrate import (
 from postseal.database.pool import Database, Part, connect, conninfo_for
 from postseal.database.session import SET_UP, Session, explain_connect_error, require_target
 from postseal.database.transaction import Connection, within_deadline
-from postseal.errors import StartupError, Unavailable
+from postseal.errors import StartupError, Unavailable, WritesRefused
 from postseal.logs import logging_errors
 from postseal.settings import Settings
 
@@ -92,7 +92,7 @@ class WriteGate:
     The service calls `check` regularly. The outbox relay and commands call `refresh` before they write.
     """
 
-    def __init__(self, disk: Disk | None) -> None:
+    def __init__(self, disk: Disk | None = None) -> None:
         self._disk = disk
         self._problem: str | None = None
         self._checked_s = -math.inf
@@ -101,7 +101,12 @@ class WriteGate:
         """Why writes are refused, as of the last check; None if they are accepted."""
         if self._disk is not None and not self._disk.has_room:
             return DISK_FULL
-        return self._problem and UNSAFE_WRITE
+        return UNSAFE_WRITE if self._problem else None
+
+    def require_open(self) -> None:
+        """Raise WritesRefused if writes are refused."""
+        if blocker := self.find_blocker():
+            raise WritesRefused(blocker)
 
     def is_disk_low(self) -> bool:
         """Whether the embedded database's disk has less than twice the space at which writes stop."""

@@ -122,7 +122,7 @@ async def accept(
     `charge_copies` gets the cost of a signed copy for each device. See `Authenticator.charge_copies`.
     Raises Refused and Unavailable. Repeating a call returns the original broadcast.
     """
-    outbox.require_writable()
+    outbox.gate.require_open()
     names, key, broadcast = sorted(set(devices or ())), request.idempotency_key, str(new_id())
     try:
         data, data_hash = check_and_encode(request)

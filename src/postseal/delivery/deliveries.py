@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from postseal.database.transaction import Connection
 from postseal.delivery import pending
-from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox, outbox_of
+from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox
 from postseal.delivery.intents import SHOW_INTENT, UnsignedIntent
 from postseal.delivery.pending import execute_indexed
 from postseal.delivery.queue import HEAD, NEXT_ATTEMPT
@@ -147,10 +147,10 @@ class NextSequence(Result):
 
 
 def operator_outbox(operator: Operator) -> Outbox:
-    """Return the service's outbox, or build one for a command."""
-    if operator.delivery_database is None:
-        raise RuntimeError("enqueueing needs the delivery role")
-    return operator.outbox or outbox_of(operator.settings, operator.delivery_database)
+    """Return the outbox of an operation that declares `sends`."""
+    if operator.outbox is None:
+        raise RuntimeError("enqueueing needs an outbox")
+    return operator.outbox
 
 
 def _stored(enqueued: Enqueued) -> StoredDelivery:

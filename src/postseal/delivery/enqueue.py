@@ -23,6 +23,7 @@ from msgspec import Struct, field
 from psycopg.errors import LockNotAvailable
 
 from postseal import tracing
+from postseal.database.access import WriteGate
 from postseal.database.pool import Database
 from postseal.database.transaction import LOCK_TIMEOUT, Connection
 from postseal.delivery import broadcast_queue
@@ -188,7 +189,7 @@ class Outbox:
     kinds: Kinds
     attempt_limit: int
     on_commit: Callable[[str, Sequence[Enqueued]], None] = lambda _tenant, _new: None
-    find_blocker: Callable[[], str | None] = lambda: None
+    gate: WriteGate = dataclasses.field(default_factory=WriteGate)
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     tenant_kinds: TenantKinds = dataclasses.field(default_factory=TenantKinds)
     logged_failures: Cache[tuple[str, str], bool] = dataclasses.field(
@@ -213,7 +214,7 @@ class Outbox:
         """Sign and commit 1 to 100 requests. Returns one result each, in order; a rejection affects no other."""
         if not 1 <= len(requests) <= MAX_ENQUEUED:
             raise ValueError(f"a batch must have 1 to {MAX_ENQUEUED} requests")
-        self.require_writable()
+        self.gate.require_open()
         items = [(project, account, request) for request in requests]
         groups = self._groups.get(tenant) or self._groups.setdefault(
             tenant, Groups(partial(self._commit_group, tenant))
@@ -277,7 +278,7 @@ class Outbox:
         locked = await lock_destinations(connection, tenant, names, lock_timeout)
         batch = _Batch(self, tenant, self.kinds, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])
         if locked.has_broadcasts:
-            self.require_writable()
+            self.gate.require_open()
             await batch.enqueue_broadcasts(connection)
         batch.max_payload_bytes = self.max_payload_bytes
         yield batch
@@ -347,7 +348,7 @@ class Outbox:
         """
         if problem := _check_options(attempt_limit, expires_at_ms):
             raise Refused(Reason.REQUEST_INVALID, problem)
-        self.require_writable()
+        self.gate.require_open()
         with charging():
             envelope = unwrap(body, self.max_payload_bytes)
             name, ids, kind = _read_address(read_claims(envelope.payload), tenant, project)
@@ -408,11 +409,6 @@ class Outbox:
         if result.new:
             self.on_commit(tenant, [result])
         return result
-
-    def require_writable(self) -> None:
-        """Raise Unavailable while the write gate refuses new deliveries."""
-        if blocker := self.find_blocker():
-            raise Unavailable(blocker)
 
 
 @dataclass(slots=True)

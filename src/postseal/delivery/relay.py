@@ -27,7 +27,6 @@ from psycopg.errors import QueryCanceled
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
-from postseal.database.access import WriteGate
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
@@ -135,8 +134,8 @@ class _Rounds:
 class Relay:
     """Enqueues due intents and calls `on_commit` afterwards. Any number of relays can run concurrently.
 
-    Intents and broadcasts wait while `gate` refuses writes. Broadcasts stop as soon as the disk is low, because one
-    broadcast can take gigabytes, and a full disk would stop ingest for all tenants.
+    Intents and broadcasts wait while the outbox's gate refuses writes. Broadcasts stop as soon as the disk is low,
+    because one broadcast can take gigabytes, and a full disk would stop ingest for all tenants.
     """
 
     def __init__(
@@ -146,9 +145,7 @@ class Relay:
         *,
         poll_s: float,
         on_commit: Callable[[], None] = lambda: None,
-        gate: WriteGate | None = None,
     ) -> None:
-        self._gate = gate or WriteGate(None)
         self._outbox = outbox
         self._database = database
         self._poll_s = poll_s
@@ -202,9 +199,9 @@ class Relay:
 
         async def serve(tenant: str) -> int:
             try:
-                if self._gate.is_disk_low():
+                if self._outbox.gate.is_disk_low():
                     raise Unavailable("the database's disk is low: free some space, or cancel the broadcast")
-                await self._gate.refresh(self._database)
+                await self._outbox.gate.refresh(self._database)
                 projects = due[tenant]
                 first = (self._first_projects.peek(tenant) or 0) % len(projects)
                 self._first_projects.put(tenant, first + 1)
@@ -264,8 +261,8 @@ class Relay:
 
     async def _serve(self, tenant: str) -> int:
         with logging_errors("intents_not_enqueued", tenant=tenant):
-            await self._gate.refresh(self._database)
-            if not self._gate.find_blocker():
+            await self._outbox.gate.refresh(self._database)
+            if not self._outbox.gate.find_blocker():
                 return await self._relay(tenant)
         return 0
 

@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
 from postseal.correlation import new_correlation_id
+from postseal.database.access import WriteGate
 from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, UNKNOWN_TENANT, Database, Shares
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
 from postseal.ingest.commit import Committer
@@ -91,7 +92,7 @@ class Inbox:
         admin: Database,
         committer: Committer,
         presence: Presence,
-        find_blocker: Callable[[], str | None],
+        gate: WriteGate,
         clock: Callable[[], float],
         max_envelope_bytes: int,
         max_payload_bytes: int,
@@ -104,7 +105,7 @@ class Inbox:
         self._database = database
         self._committer = committer
         self._presence = presence
-        self._find_blocker = find_blocker
+        self._gate = gate
         self._max_envelope_bytes = max_envelope_bytes
         self._max_payload_bytes = max_payload_bytes
         self._kinds = kinds
@@ -196,10 +197,9 @@ class Inbox:
         return await self._committer.audit(entry)
 
     def require_writable(self) -> None:
-        """Raise Unavailable while the database's disk is almost full or commits are not durable."""
+        """Raise Unavailable while the write gate refuses new events."""
         # This precedes all other checks, because even a refusal writes an audit event.
-        if blocker := self._find_blocker():
-            raise Unavailable(blocker)
+        self._gate.require_open()
 
     async def _check(self, caller: VerifiedIdentity, body: bytes, unknown_kinds: set[str]) -> Entry:
         """Run the role check and checks 2 to 4, and return the entry to commit."""

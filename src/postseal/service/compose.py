@@ -111,7 +111,7 @@ async def running_service(
         for project, destination in {(each.project, each.destination) for each in new}:
             pulling.wake(tenant, project, destination)
 
-    outbox = replace(outbox_of(settings, delivery, signing_keys), on_commit=on_commit, find_blocker=gate.find_blocker)
+    outbox = replace(outbox_of(settings, delivery, signing_keys), on_commit=on_commit, gate=gate)
 
     waiting = LongPolls(reads, notify, limit=settings.max_waiting_reads)
 
@@ -140,7 +140,7 @@ async def running_service(
         admin=admin,
         committer=committer,
         presence=presence,
-        find_blocker=gate.find_blocker,
+        gate=gate,
         clock=clock,
         max_envelope_bytes=settings.max_envelope_bytes,
         max_payload_bytes=settings.max_payload_bytes,

@@ -75,8 +75,7 @@ async def composed_worker(
     async with AsyncExitStack() as stack:
         size, prepare = worker_connections(settings), settings.prepared_statements
         database = await stack.enter_async_context(Database(access.of(Part.DELIVERY), prepare=prepare, size=size))
-        gate = WriteGate(access.disk)
-        outbox = replace(outbox_of(settings, database, signing_keys), find_blocker=gate.find_blocker)
+        outbox = replace(outbox_of(settings, database, signing_keys), gate=WriteGate(access.disk))
         key = await load_key_at_start(settings, database)
         sender = sender or await stack.enter_async_context(configured_sender(settings, connections))
         targets = Targets(database, key, clock, deployment_key_file(settings))
@@ -88,7 +87,7 @@ async def composed_worker(
             replace(worker_config(settings), max_pushes=connections - webhooks),
             clock=clock,
         )
-        relay = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake, gate=gate)
+        relay = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake)
         yield Delivery(database, outbox, relay, worker, Pusher(database, sender, targets, settings, webhooks))
 
 
