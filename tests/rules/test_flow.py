@@ -265,7 +265,16 @@ def test_a_limit_that_answers_503_is_remembered_beyond_the_longest_backoff(later
     flow, refusal = Flow(16, 0.0), AttemptResult(Code.STATUS_5XX, status=503)
     for now_s, result in ((0.0, refusal), (1.0, refusal), (3.0, AttemptResult()), (later_s, refusal)):
         flow.record(result, began_s=now_s, now_s=now_s)
-    assert flow.is_rate_limit(refusal, later_s) == is_rate_limit
+    assert flow.is_rate_limit(refusal, later_s, is_ordered=False) == is_rate_limit
+
+
+@pytest.mark.parametrize(("later_s", "is_rate_limit"), [(300.0, True), (1_800.0, False)])
+def test_an_ordered_destination_soon_forgets_a_limit_that_answers_503(later_s: float, is_rate_limit: bool):
+    """After a receiver's brief restart, a bad delivery with three attempts blocked the others for four hours."""
+    flow, refusal = Flow(16, 0.0), AttemptResult(Code.STATUS_5XX, status=503)
+    for now_s, result in ((0.0, refusal), (1.0, refusal), (3.0, AttemptResult()), (later_s, refusal)):
+        flow.record(result, began_s=now_s, now_s=now_s)
+    assert flow.is_rate_limit(refusal, later_s, is_ordered=True) == is_rate_limit
 
 
 def test_one_delivery_that_always_gets_503_slows_nothing():

@@ -559,7 +559,7 @@ class Worker:
             schedule_attempt=lease.schedule_attempt,
             failing_long=lease.failing_long,
             is_ordered=lease.is_ordered,
-            is_rate_limit=push.flow.is_rate_limit(push.attempted, self._clock()),
+            is_rate_limit=push.flow.is_rate_limit(push.attempted, self._clock(), is_ordered=lease.is_ordered),
             backoff=self._config.backoff,
             random=self._chance(),
         )

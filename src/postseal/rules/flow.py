@@ -73,12 +73,14 @@ class Flow:
         """Whether the circuit breaker is open."""
         return self._failures in BREAKER_OPEN
 
-    def is_rate_limit(self, attempted: AttemptResult, now_s: float) -> bool:
+    def is_rate_limit(self, attempted: AttemptResult, now_s: float, *, is_ordered: bool) -> bool:
         """Return whether a recorded result is a 503 from a receiver that recently accepted a request after a pause.
 
-        Without that success, the 503 may be an outage, in which the attempt limit must apply.
+        Without that success, the 503 may be an outage, in which the attempt limit must apply. An ordered
+        destination forgets the limit sooner: its retries come early, and a bad delivery blocks all later deliveries.
         """
-        return attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and now_s - self._limited_s <= FORGET_LIMIT_S
+        memory_s = FORGET_PAUSE_S if is_ordered else FORGET_LIMIT_S
+        return attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and now_s - self._limited_s <= memory_s
 
     def is_paused(self, now_s: float) -> bool:
         """Return whether a pause is active."""
