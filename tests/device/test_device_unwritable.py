@@ -7,6 +7,7 @@ import subprocess
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, listening, problem
@@ -16,6 +17,7 @@ from disks import in_own_namespace, mounted, read_only
 from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull, system
 from postseal.device.enrolment import enrol
 from postseal.device.home import DISK_ADVICE, FileLock, Home
+from postseal.errors import RequestLost
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
 from until import WAIT_LIMIT_S, until
@@ -156,7 +158,8 @@ def test_an_unwritable_disk_hides_no_other_problem(
             assert not is_full or code in [each.code for each in device.status().conditions]
 
 
-def test_damage_on_a_read_only_disk_is_named(plane: Plane, tmp_path: Path):
+def test_damage_on_a_read_only_disk_is_named(plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """The events before the damage still leave, even after a lost request."""
     if in_own_namespace(f"{__file__}::test_damage_on_a_read_only_disk_is_named"):
         return
     with mounted(tmp_path / "disk", 2) as disk:
@@ -168,6 +171,9 @@ def test_damage_on_a_read_only_disk_is_named(plane: Plane, tmp_path: Path):
         content[start : start + 4096] = bytes(4096)
         file.write_bytes(content)
         with read_only(disk), Device(disk / "home") as device:
+            with monkeypatch.context() as patched, suppress(HomeUnusable):
+                patched.setattr("postseal.device.sender.post_batch", Mock(side_effect=RequestLost("reset")))
+                device.sync(retry_for_s=0)
             with pytest.raises(HomeUnusable, match=r"is damaged.*events may wait.*another disk"):
                 device.sync(retry_for_s=0)
             [condition] = device.status().conditions

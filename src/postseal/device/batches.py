@@ -237,8 +237,6 @@ class Batcher:
         try:
             sizes = self._outbox.pending_sizes(self.project, limit, after)
         except Unrepairable:  # The events before the damage can still leave.
-            if self._is_probing:
-                raise
             sizes = self._outbox.pending_sizes(self.project, 1, after)
         self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Drop settled events.
         newest = self._find_newest() if self.reach and (self._is_probing or self.paused) else {}
