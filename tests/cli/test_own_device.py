@@ -1,5 +1,6 @@
 """`postseal device` on a device: enrolment, events, deliveries and error messages."""
 
+import errno
 import json
 import logging
 import os
@@ -290,6 +291,18 @@ def test_sync_fails_once_if_its_repair_has_lost_events(device: Machine, damaged_
     assert ran.out == "sent 1; pending 0\n"
     assert (ran.code, "may have lost events" in ran.err) == (int(has_lost), has_lost)
     assert device("sync").code == 0
+
+
+def test_sync_gives_advice_if_the_user_cannot_reach_the_home(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    stat = Path.stat
+
+    def refuse_home(path: Path, **options: Any) -> object:
+        if path.is_relative_to(device.home):
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        return stat(path, **options)
+
+    monkeypatch.setattr(Path, "stat", refuse_home)
+    assert "Run this as the owner" in device("sync").err
 
 
 def test_events_from_stdin_are_queued_atomically(device: Machine):

@@ -118,11 +118,12 @@ def past_repairs(file: Path) -> Iterator[Condition]:
 
 
 def list_losses(file: Path) -> list[int | None]:
-    """Return the most events that each of `past_repairs` has lost, or None if that is unknown. Omit each 0."""
+    """Return an upper bound for each of `past_repairs` that may have lost events. None means an unknown number."""
     losses = list[int | None]()
-    for report in file.parent.glob("damaged-*/report.json"):
-        with suppress(OSError, msgspec.DecodeError):
-            losses.append(msgspec.json.decode(report.read_bytes(), type=_Report).lost)
+    with suppress(OSError):
+        for report in file.parent.glob("damaged-*/report.json"):
+            with suppress(OSError, msgspec.DecodeError):
+                losses.append(msgspec.json.decode(report.read_bytes(), type=_Report).lost)
     return [lost for lost in losses if lost != 0]
 
 
@@ -134,6 +135,8 @@ def _describe(folder: Path) -> Condition:
     advice = f"The damaged files are in {folder}: delete this folder when you no longer need it."
     if not any(folder.glob("*.db")):
         advice = f"The damaged files were deleted, because the disk was full. Delete {folder} to end this message."
+    if report.lost:
+        advice += " The service's alert `events_lost` lasts while the folder exists."
     return Condition("database", "database_repaired", text, advice)
 
 
