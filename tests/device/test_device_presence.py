@@ -16,14 +16,14 @@ from unittest.mock import Mock
 
 import pytest
 from hostile import between, forward, listening
-from plane import PROJECT, Opened, Plane, beat, program, running_plane, send, set_url
+from plane import PROJECT, Opened, Plane, beat, program, run_program, running_plane, send, set_url
 
 from disks import in_own_namespace, mounted, read_only
 from postseal.database.pool import Database, Part
 from postseal.delivery.commands import OneCommand, show_command
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.enqueue import outbox_of
-from postseal.device import Device, Event, Reject, background, report, system
+from postseal.device import Device, Event, Reject, background, repair, report, system
 from postseal.device.database import database_error
 from postseal.errors import AdminError, DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Repaired, Unreachable
 from postseal.fleet import alerts, health
@@ -371,13 +371,25 @@ def test_a_damaged_outbox_on_a_full_disk_blocks_the_device(
             assert (device.sync().acknowledged, shown(plane).statuses) == (300, ["online"])
 
 
+def test_a_damaged_outbox_on_a_read_only_disk_blocks_the_device(
+    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest
+):
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(home := disk / "home", "sensor")
+        (home / "device.db").write_bytes(bytes(4_096))
+        with read_only(disk):
+            run_program(home, "from postseal.cli import own_device; own_device.run(['sync', '--home', home])", 1)
+    assert shown(plane).blocked_reason == "disk_read_only"
+
+
 def test_an_unreadable_outbox_is_reported_once_and_its_end_at_once(
-    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(report, "REPORT_INTERVAL_S", 1e6)
-    monkeypatch.setattr(report, "send_fault", send_fault := Mock(wraps=report.send_fault))
-    (home / "device.db-copy").unlink()  # The credential then comes from the database.
     reporter, stop = device._workers._reporter, threading.Event()
+    monkeypatch.setattr(reporter, "_send_fault", send_fault := Mock(wraps=reporter._send_fault))
     with monkeypatch.context() as patched:
         patched.setattr(device.outbox, "streams", Mock(side_effect=HomeUnusable("a read failed")))
         for _ in range(2):
@@ -385,6 +397,44 @@ def test_an_unreadable_outbox_is_reported_once_and_its_end_at_once(
     assert (send_fault.call_count, shown(plane).blocked_reason) == (1, "home_unusable")
     reporter.send_if_due(stop)
     assert shown(plane).statuses == ["online"]
+
+
+@pytest.mark.parametrize("command", ["sync", "receive"])
+@pytest.mark.parametrize(
+    ("setup", "problem"),
+    [
+        ("store.VERSION += 1; store.has_our_schema = lambda _: False", "another release"),
+        ("sys.modules['keyring'] = None; open(home + '/keyring', 'x')", "needs a library"),
+    ],
+    ids=["release", "library"],
+)
+def test_a_command_from_the_wrong_installation_does_not_block_the_device(
+    plane: Plane, home: Path, command: str, setup: str, problem: str
+):
+    """Regression: a healthy device stayed blocked until its next report, which may be a day away."""
+    imports = "from postseal.cli import own_device; from postseal.device import store"
+    code = f"{imports}; {setup}; own_device.run([{command!r}, '--home', home])"
+    ran = subprocess.run(program(home, code), capture_output=True, text=True, check=False)
+    assert (problem in ran.stderr, shown(plane).blocked_reason) == (True, None)
+
+
+def test_a_fault_report_ignores_an_outdated_snapshot_while_the_database_is_readable(
+    plane: Plane, home: Path, opened: Opened
+):
+    device, [key] = opened(home), (home / "keys").iterdir()
+    snapshot = repair.read_snapshot(home / "device.db")
+    assert snapshot
+    snapshot["device"][0]["credential"] = "replaced"
+    repair.write_snapshot(home / "device.db-copy", snapshot, durable=False)
+    key.write_bytes(b"damaged")
+    device._workers._reporter.send_if_due(threading.Event())
+    assert shown(plane).blocked_reason == "key_unusable"
+
+
+def test_a_report_that_outlasts_its_device_does_not_block_it(plane: Plane, device: Device):
+    device.close()
+    device._workers._reporter.send_if_due(threading.Event())
+    assert shown(plane).blocked_reason is None
 
 
 def test_a_nearly_full_disk_blocks_the_device_only_once_a_send_fails(
@@ -460,6 +510,7 @@ def test_a_report_counts_the_events_that_repairs_have_lost(plane: Plane, home: P
     (home / "device.db").write_bytes(b"damaged" * 1_000)
     opened(home).sync()
     assert (shown(plane).lost_events, shown(plane).statuses) == (3, ["online"])
+    assert "`events_lost`" in opened(home).status().conditions[0].advice
     shutil.rmtree(home / "damaged-1")
     opened(home).sync()
     assert shown(plane).lost_events is None

@@ -29,16 +29,17 @@ from typing import IO, Any, NoReturn, TypeVar, cast
 from postseal import tracing
 from postseal.cli import ON_DEVICE
 from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
-from postseal.device import Command, Device, Event, HomeUnusable, OutboxFull, Reject, Sent, Status, system
+from postseal.device import Command, Device, Event, OutboxFull, Reject, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler
+from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.home import Condition, Home, condition_log, file_error
 from postseal.device.http import HttpClient, Session
 from postseal.device.identity import Identity, read_identity
 from postseal.device.repair import can_repair, list_losses
-from postseal.device.report import send_fault
+from postseal.device.report import send_fault_from_snapshot
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
 from postseal.device.sync import name_projects
@@ -306,12 +307,15 @@ def _send(args: Namespace) -> None:
 
 
 def _open_or_report(home: Home, open_device: Callable[[], D]) -> D:
-    """Open the device. If that fails, tell the service why, because the device would otherwise only fall silent."""
+    """Open the device. If a full or read-only disk prevents that, tell the service.
+
+    Other errors may concern only this process, such as a wrong user or release, while the application works.
+    """
     try:
         return open_device()
-    except (HomeUnusable, OutboxFull) as error:
+    except (OutboxFull, Unrepairable) as error:
         with closing(HttpClient(Session())) as http:
-            send_fault(home, http, error)
+            send_fault_from_snapshot(home, http, error)
         raise
 
 

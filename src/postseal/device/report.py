@@ -79,7 +79,7 @@ class Reporter:
             response = self._renewer.send_signed(partial(self._http.post, report.REPORT_PATH, document), stop)
             receipt = response.read(ReportReceipt)
         except (HomeUnusable, OutboxFull) as error:
-            send_fault(self._home, self._http, error)
+            self._send_fault(error)
         except NotEnrolled as error:  # An idle device makes no other request that would show this.
             if not stop.is_set():
                 conditions.report("reporting", error.code, error.problem, error.advice)
@@ -95,6 +95,14 @@ class Reporter:
             self._check_receiver(receipt)
             return receipt
         return None
+
+    def _send_fault(self, error: HomeUnusable | OutboxFull) -> None:
+        """Tell the service why the device cannot report. The key may be the problem, so this is not signed."""
+        if fault := _name_fault(self._home, error):
+            try:
+                self._http.send(report.FAULT_PATH, msgspec.json.encode(FaultReport(fault)), "application/json")
+            except (HomeUnusable, OutboxFull):  # The credential is in the database.
+                send_fault_from_snapshot(self._home, self._http, error)
 
     def _check_receiver(self, receipt: ReportReceipt) -> None:
         """Many devices only send, so a missing receiver is a problem only while commands wait."""
@@ -140,7 +148,8 @@ class Reporter:
             age_s = self._outbox.pending_age_s(each.project) if each.pending else 0
             figures = each.pending, _clamp(age_s, report.MAX_COUNT), each.rejected
             full = OutboxFull.code if each.rejected >= self._outbox.max_pending else None  # No sync makes room.
-            outboxes.append(OutboxReport(each.project, *figures, each.blocked or fault or full, 0 < age_s < idle_s))
+            blocked = each.blocked or fault or full
+            outboxes.append(OutboxReport(each.project, *figures, blocked, awaits_sync=0 < age_s < idle_s))
         outboxes.sort(key=lambda each: (each.blocked == fault, not each.rejected, -each.oldest_age_s, not each.waiting))
         del outboxes[report.MAX_STREAMS :]
         rejected = [
@@ -176,13 +185,12 @@ class Reporter:
         return _read_instance(file, place) or new
 
 
-def send_fault(home: Home, http: HttpClient, error: HomeUnusable | OutboxFull) -> None:
-    """Tell the service why the device cannot report. This needs neither the key nor a readable database."""
+def send_fault_from_snapshot(home: Home, http: HttpClient, error: HomeUnusable | OutboxFull) -> None:
+    """Tell the service why the database is unreadable. This is a last resort, because a snapshot can be outdated."""
     with suppress(DeviceError, OSError):
         saved, _ = read_saved_state(home)
-        url, credential = (saved.url, saved.credential) if saved else http.session.endpoint()
-        if credential and (fault := _name_fault(home, error)):
-            http.probe(url, report.FAULT_PATH, credential, msgspec.json.encode(FaultReport(fault)))
+        if saved and (fault := _name_fault(home, error)):
+            http.probe(saved.url, report.FAULT_PATH, saved.credential, msgspec.json.encode(FaultReport(fault)))
 
 
 def read_saved_state(home: Home) -> tuple[Identity | None, list[Stream]]:
