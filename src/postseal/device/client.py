@@ -228,7 +228,7 @@ class Device:
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
         A result leaves after its project's earlier events, so a backlog delays the return. Commands that arrive during
         the upload are handled meanwhile. A result that cannot be sent stays in the outbox, and `status` shows why.
-        About once a minute, the call also sends a status report. It waits up to 45 s, but for only one slow report.
+        About once a minute, the call also sends a status report. It waits up to 45 s, until one report takes over 5 s.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
         _require_handlers(handler)
