@@ -5,6 +5,7 @@ import os
 import signal
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -19,6 +20,7 @@ from postseal.database import access as module
 from postseal.database.access import Access, Reaper, open_access
 from postseal.database.embedded import Disk, Home
 from postseal.database.pool import Part, connect
+from postseal.private_files import replace_private
 from postseal.recovery.cells import allow_long_work
 from postseal.settings import Settings
 from until import until
@@ -148,6 +150,19 @@ def test_a_role_that_cannot_be_checked_is_reported_once(access: Access, monkeypa
         for minute in range(3):
             check(reaper, access, 60 * minute)
     assert [(event["event"], event["role"]) for event in logs] == [("database_sessions_unchecked", "postseal_delivery")]
+
+
+def test_a_stale_roles_file_is_named_as_the_reason_for_unchecked_sessions(access: Access, tmp_path: Path):
+    """Regression: the advice was to free a connection. An earlier failure with another cause must not hide this one."""
+    stale = replace(access, passfile=tmp_path / "roles.pgpass")
+    reaper = Reaper(stale, LOG)
+    with psycopg.connect(access.of(Part.DELIVERY)) as client, capture_logs() as logs:
+        client.execute("SELECT 1")
+        check(reaper, access, 0)
+        replace_private(stale.passfile, b"*:*:*:postseal_delivery:earlier\n")
+        check(reaper, access, 60)
+    assert "no password supplied" in logs[0]["why"]
+    assert "copy the current roles file here" in logs[1]["why"]
 
 
 def test_the_server_ends_idle_snapshots_by_itself(access: Access):

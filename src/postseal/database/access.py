@@ -259,7 +259,7 @@ class Reaper:
         self._roles = {f"{access.prefix}_{part}": part for part in Part}
         self._log = log
         self._transactions: set[tuple[str, str]] | None = None
-        self._unchecked_roles: set[str] = set()
+        self._why_unchecked: dict[str, str] = {}
         self._waiting_since_s: dict[str, float] = {}
         self._terminated_s: dict[str, float] = {}  # Infinite once the session is reported as stuck.
 
@@ -310,17 +310,18 @@ class Reaper:
         self._terminated_s = {position: at_s for position, at_s in self._terminated_s.items() if position in waiting}
 
     async def _check_as(self, role: str, now_s: float) -> list[str]:
-        """Run `_terminate_frozen` on a new connection. A failure is logged once, until the next success."""
+        """Run `_terminate_frozen` on a new connection. A repeated failure is logged once."""
+        conninfo = self._access.of(self._roles[role])
         try:
-            async with await connect(self._access.of(self._roles[role]), prepare=False) as connection:
+            async with await connect(conninfo, prepare=False) as connection:
                 waiting = await self._terminate_frozen(connection, now_s)
-        except psycopg.OperationalError:
-            if role not in self._unchecked_roles:
-                self._unchecked_roles.add(role)
-                advice = "A frozen process may keep its locks. Check that the database has a free connection."
-                self._log.warning("database_sessions_unchecked", role=role, advice=advice)
+        except psycopg.OperationalError as error:
+            if (why := explain_connect_error(conninfo, error)) != self._why_unchecked.get(role):
+                self._why_unchecked[role] = why
+                advice = "A frozen process may keep its locks until this process can connect as the role."
+                self._log.warning("database_sessions_unchecked", role=role, why=why, advice=advice)
             return []
-        self._unchecked_roles.discard(role)
+        self._why_unchecked.pop(role, None)
         return waiting
 
     async def _terminate_frozen(self, connection: Connection, now_s: float) -> list[str]:
