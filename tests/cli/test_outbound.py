@@ -99,6 +99,15 @@ def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, access
         assert f"{file} does not match" in outbound(*words).why
 
 
+def test_the_deployment_key_is_not_replaced_without_its_audit_event(outbound: Cli, access: Access) -> None:
+    with as_owner(access) as owner:
+        before = owner.execute("SELECT fingerprint FROM deployment_key").fetchall()
+        owner.execute("ALTER TABLE platform_audit_events ADD CONSTRAINT refuse CHECK (false) NOT VALID")
+        failed = outbound("migrate", "--new-deployment-key")
+        owner.execute("ALTER TABLE platform_audit_events DROP CONSTRAINT refuse")
+        assert (failed.code, owner.execute("SELECT fingerprint FROM deployment_key").fetchall()) == (1, before)
+
+
 def test_signing_key_file_is_kept_when_the_outcome_is_unknown(outbound: Cli, access: Access, tmp_path: Path) -> None:
     """A crash between writing the file and the row must not leave an unusable key."""
     with as_owner(access) as owner, owner.transaction():

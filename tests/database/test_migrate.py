@@ -181,6 +181,31 @@ def test_a_second_machine_without_the_roles_file_needs_new_passwords(empty: Acce
         empty.check()
 
 
+def test_migrate_warns_about_a_roles_file_whose_passwords_were_never_committed(empty: Access):
+    """A killed `--new-passwords` leaves such a file. `migrate` must not apply it: a stale file looks the same."""
+    assert run_migrate(empty).stderr == ""
+    uncommitted = replace(empty, passfile=empty.passfile.with_name("uncommitted.pgpass"))
+    shutil.copy(empty.passfile, uncommitted.passfile)
+    uncommitted.passfile.write_text(empty.passfile.read_text().replace("\n", "x\n"))
+    warned = run_migrate(uncommitted)
+    assert warned.returncode == 0
+    assert re.search(r"warning: .*uncommitted.pgpass.*authentication failed.*--new-passwords`\n", warned.stderr)
+    empty.check()
+    assert run_migrate(uncommitted, "--new-passwords").stderr == ""
+    uncommitted.check()
+
+
+def test_migrate_needs_no_login_of_the_service(empty: Access):
+    """The server may refuse the service's roles from the owner's machine."""
+    empty.migrate()
+    with as_owner(empty) as owner:
+        for part in Part:
+            owner.execute(f"ALTER ROLE {empty.prefix}_{part} CONNECTION LIMIT 0".encode())
+    for options in ([], ["--new-deployment-key"]):
+        ran = run_migrate(empty, *options)
+        assert (ran.returncode, ran.stderr) == (0, "")
+
+
 def test_an_owner_without_the_admin_option_migrates_and_gets_the_remedy(empty: Access, monkeypatch: pytest.MonkeyPatch):
     """pg_upgrade from version 15 leaves the owner's login in this state."""
     login = empty.prefix

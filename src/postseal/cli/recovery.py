@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
+import psycopg
 from typer import BadParameter, Exit, Option, Typer
 
 from postseal.cli.command import Session, command
@@ -30,8 +31,9 @@ from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, restore_grants
 from postseal.database.pool import Part
+from postseal.database.session import RENEW_PASSWORDS
+from postseal.errors import StartupError
 from postseal.process import explaining_interruption, run_until_signal
-from postseal.registry.operation import record_event
 
 if TYPE_CHECKING:
     from postseal.recovery.verify import Progress, Report
@@ -332,11 +334,10 @@ def migrate(
         advanced = run_until_signal(advance_sequences(access, cell)) if advance_ids else []
         if cell is not None:
             run_until_signal(number_cell(access, cell))
-        # This is last, so that no other failure can leave a replaced key without its audit event.
-        _prepare_key(key_file, access, is_new=new_deployment_key)
-    if new_deployment_key:
-        audit = partial(record_event, tenant=None, account=session.account, action="deployment-key.replace", detail={})
-        session.run(Part.ADMIN, lambda database: database.transact(audit, tenant=None))
+        if not new_passwords:  # A pooler may not have the new passwords yet.
+            _check_passwords(access)
+        # This is last, so that no other failure can hide the advice for a replaced key.
+        _prepare_key(key_file, access, session.account, is_new=new_deployment_key)
     if session.as_json:
         repairs = {"grants": grants, "advanced": advanced}
         print_json({"applied": applied} | {name: value for name, value in repairs.items() if value})
@@ -372,12 +373,26 @@ def _print_plan(session: Session) -> None:
         echo(f"would restore {grants} missing grants" if grants else UP_TO_DATE)
 
 
-def _prepare_key(file: Path, access: Access, *, is_new: bool) -> None:
+def _check_passwords(access: Access) -> None:
+    """Warn if the server refuses a password of the roles file, as after an interrupted `--new-passwords`.
+
+    No failed login is an error, because the server may admit the service's roles only from other machines.
+    """
+    try:
+        for part in Part:
+            with connect_at_startup(access.of(part)):
+                pass
+    except (StartupError, psycopg.Error) as error:
+        if RENEW_PASSWORDS in str(error):
+            say(f"warning: with the passwords in {access.passfile}, the service {error}")
+
+
+def _prepare_key(file: Path, access: Access, account: str, *, is_new: bool) -> None:
     """Create or check the deployment key. An existing file is never overwritten."""
     from postseal.delivery.destination_secrets import migrate_fingerprint
     from postseal.delivery.push.secrets import load_deployment_key
 
     replacement = load_deployment_key(file, make=True).fingerprint if is_new else None
     with connect_at_startup(access.owner) as owner:
-        fingerprint = migrate_fingerprint(owner, access.prefix, replacement=replacement)
+        fingerprint = migrate_fingerprint(owner, access.prefix, account, replacement=replacement)
     load_deployment_key(file, make=True, fingerprint=fingerprint)

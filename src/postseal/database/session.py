@@ -79,6 +79,7 @@ CONNECT_ADVICE: Final = {
 """By a pattern in the message, because libpq reports a failed login without an SQLSTATE."""
 WRONG_PASSWORD = "password retrieved from file|password authentication failed"  # noqa: S105 - a pattern
 """libpq adds the first text to PostgreSQL's refusal in any language. The second text is PgBouncer's."""
+RENEW_PASSWORDS = "copy the current roles file here, or run `postseal migrate --new-passwords`"
 OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 """How long a client waits for a silent server, unless its connection string says otherwise.
 
@@ -122,7 +123,7 @@ def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str
     return (
         f"{problem}. If PostgreSQL's log says that the password has expired, run "
         f"`ALTER ROLE {parameters.get('user')} VALID UNTIL 'infinity'`. "
-        "Otherwise copy the current roles file here, or run `postseal migrate --new-passwords`"
+        f"Otherwise {RENEW_PASSWORDS}"
     )
 
 

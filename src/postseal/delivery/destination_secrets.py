@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Final, Literal, LiteralString, NamedTuple
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import psycopg
 import structlog
@@ -18,6 +18,7 @@ from msgspec import Meta
 from psycopg import sql
 from psycopg.errors import InsufficientPrivilege
 
+from postseal.correlation import new_correlation_id
 from postseal.database.embedded import home_of
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT
@@ -33,7 +34,7 @@ from postseal.delivery.push.secrets import (
 )
 from postseal.errors import AdminError, Reason, StartupError, Unavailable
 from postseal.limits import Cache
-from postseal.registry.operation import Document, Operator, Result, SecretResult, View, doc
+from postseal.registry.operation import INSERT_PLATFORM_EVENT, Document, Operator, Result, SecretResult, View, doc
 from postseal.rules.delivery import Code
 from postseal.settings import Settings
 
@@ -59,14 +60,19 @@ async def read_fingerprint(connection: Connection) -> bytes | None:
     return row[0] if row else None
 
 
-def migrate_fingerprint(owner: psycopg.Connection, prefix: str, *, replacement: bytes | None) -> bytes | None:
-    """Read the fingerprint as the schema's owner, after replacing it if a replacement is given."""
+def migrate_fingerprint(
+    owner: psycopg.Connection, prefix: str, account: str, *, replacement: bytes | None
+) -> bytes | None:
+    """Read the fingerprint as the schema's owner. A replacement is first stored and audited."""
     with owner.transaction():
         owner.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
         owner.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{prefix}_owner")))
         if replacement is not None:
             owner.execute("DELETE FROM postseal.deployment_key")
             owner.execute(INSERT_FINGERPRINT, [replacement])
+            owner.execute("SET LOCAL search_path = postseal")
+            values = (account, "deployment-key.replace", "{}", UUID(bytes=new_correlation_id()))
+            owner.execute(INSERT_PLATFORM_EVENT, values)
         row = owner.execute(READ_FINGERPRINT).fetchone()
     return row[0] if row else None
 
