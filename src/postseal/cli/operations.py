@@ -18,7 +18,6 @@ from postseal.cli.command import Session, command
 from postseal.cli.output import OUTCOME_UNKNOWN, confirm, echo, fail, print_json, print_record, print_table, say, text
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
-from postseal.delivery.enqueue import outbox_of
 from postseal.errors import REPEATED_PAGE, AdminError, PostsealError, Refused, Unavailable
 from postseal.process import run_until_signal
 from postseal.registry.operation import (
@@ -319,6 +318,8 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
             admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
             operator = Operator(admin, session.settings, session.account, tenant)
             if operation.sends:
+                from postseal.delivery.enqueue import outbox_of  # noqa: PLC0415 - other commands start faster
+
                 delivery = await stack.enter_async_context(session.pool(access, Part.DELIVERY))
                 gate = WriteGate(access.disk)
                 await gate.refresh(delivery)
