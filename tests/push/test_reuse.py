@@ -173,6 +173,14 @@ async def test_new_connections_evict_the_oldest_idle_ones():
     assert receiver.connections == 5
 
 
+@pytest.mark.parametrize(("script", "kept"), [(NO_CONTENT, 0), (HEAD_ONLY, 1)])
+async def test_a_pool_of_size_zero_keeps_only_the_latest_unfinished_response(script: Script, kept: int):
+    async with receiving(script) as receiver, local_sender(connections=0) as sender:
+        for name in "abc":
+            assert await sender.send(to(f"http://{name}.example:{receiver.port}/")) == DELIVERED
+            assert len(sender._pool.open) <= kept
+
+
 async def test_slowest_body_is_abandoned_first(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(connections, "MAX_DRAINING", 2)
     healthy = delayed(HEAD_ONLY, finish := asyncio.Event(), b"ok")

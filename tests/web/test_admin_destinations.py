@@ -404,15 +404,18 @@ def test_destination_test_moves_on_to_other_addresses_like_a_delivery(
         assert len(receiver.requests) == 1
 
 
-def test_destination_tests_share_one_sender(publisher: Publisher, operator: str) -> None:
-    """Reusing the connection bounds the number of threads and sockets."""
+def test_destination_tests_share_one_sender_that_keeps_no_connection(
+    publisher: Publisher, operator: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One sender bounds the threads. Its idle connections to many hosts used up the file descriptors."""
+    monkeypatch.delattr("postseal.delivery.destinations.configured_sender")
     with receiving("HTTP/1.1") as receiver:
         create(publisher, operator, url=receiver.url)
         for _ in range(2):
             answer = publisher.order(f"{DESTINATIONS}/bills/test", credential=operator)
             assert answer.document["delivered"] is True
         assert len(receiver.requests) == 2
-        assert len(receiver.peers) == 1
+        assert len(receiver.peers) == 2
 
 
 def test_concurrent_tests_are_limited_per_tenant_and_process(

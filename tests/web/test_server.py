@@ -160,7 +160,7 @@ def test_a_low_file_limit_is_logged(monkeypatch: pytest.MonkeyPatch, hard: int, 
     assert [(line["event"], line["limit"]) for line in logged] == [("file_limit_low", hard)] * is_logged
 
 
-@pytest.mark.parametrize(("files", "alone", "beside_a_worker"), [(64, 1, 1), (1024, 796, 465), (8192, 4000, 4000)])
+@pytest.mark.parametrize(("files", "alone", "beside_a_worker"), [(64, 1, 1), (1024, 785, 461), (8192, 4000, 4000)])
 def test_connection_limit_leaves_descriptors_for_the_worker(files: int, alone: int, beside_a_worker: int) -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:

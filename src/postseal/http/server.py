@@ -28,6 +28,7 @@ from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import UNKNOWN_TENANT
+from postseal.delivery.destinations import MAX_TESTS
 from postseal.errors import Reason, Refusal, Refused, StartupError
 from postseal.http import responses
 from postseal.http.app import App
@@ -217,7 +218,7 @@ async def serve(
 def files_needed(settings: Settings) -> int:
     """Return the number of file descriptors that one process needs, including its worker."""
     worker = worker_files(settings) if settings.worker else 0
-    return MAX_CONNECTIONS + MAX_CONSOLE_CONNECTIONS + SPARE_DESCRIPTORS + worker
+    return MAX_CONNECTIONS + MAX_CONSOLE_CONNECTIONS + MAX_TESTS + SPARE_DESCRIPTORS + worker
 
 
 def _max_connections(settings: Settings) -> int:

@@ -32,7 +32,7 @@ from postseal.registry.operation import Operator
 from postseal.registry.presence import Presence
 from postseal.registry.signing_keys import SigningKeys
 from postseal.service.status import Readiness, Sampler, check_key_files, sampling
-from postseal.service.worker import push_connections, worker_connections
+from postseal.service.worker import worker_connections
 from postseal.settings import Settings
 from postseal.wire.nats import ServiceKey
 from postseal.wire.payload import Kinds
@@ -147,7 +147,7 @@ async def running_service(
         kinds=outbox.kinds,
     )
     sampler = Sampler(metrics, access, gate, pools, authenticator, inbox, committer)
-    default_sender = configured_sender(settings, push_connections(settings))
+    default_sender = configured_sender(settings, 0)  # It sends only destination tests, so it keeps no connection.
     check_keys = partial(check_key_files, settings, delivery, outbox.keys)
     service = Service(
         settings=settings,

@@ -399,6 +399,7 @@ class Pool:
 
     Callers limit their own concurrency. With `size` connections open, a new one replaces an idle one, so that a tenant
     with thousands of hosts cannot use up the file descriptors. `timeout_s` limits connecting, including TLS.
+    A pool of size 0 keeps no idle connection, and drains one response at a time.
     """
 
     def __init__(self, tls: ssl.SSLContext, proxy_url: str | None, size: int, timeout_s: float) -> None:
@@ -479,7 +480,7 @@ class Pool:
         """Give a response body DRAIN_TIMEOUT_S to end. Beyond MAX_DRAINING, close the slowest connection."""
         if connection not in self._draining:
             self._draining[connection] = asyncio.get_running_loop().call_later(DRAIN_TIMEOUT_S, connection.close)
-        if len(self._draining) > MAX_DRAINING:
+        if len(self._draining) > (MAX_DRAINING if self._size else 1):
             next(iter(self._draining)).close()
 
     def use(self, connection: Pooled) -> None:
@@ -493,7 +494,7 @@ class Pool:
     def release(self, connection: Pooled) -> None:
         """Keep a connection for reuse, unless it is too old."""
         self._unlist(connection)
-        if time.monotonic() - connection.opened_s >= MAX_AGE_S:
+        if not self._size or time.monotonic() - connection.opened_s >= MAX_AGE_S:
             connection.close()
         else:
             timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, connection.close)
