@@ -466,6 +466,14 @@ def test_every_migration_is_numbered_without_a_gap():
     assert all(re.fullmatch(r"\d{4}_[a-z0-9_]+\.sql", m.name) for m in migrations())
 
 
+def test_a_running_process_does_not_read_the_migration_files_again(monkeypatch: pytest.MonkeyPatch):
+    """The readiness probe failed without a free descriptor, and saw the next release's files after an upgrade."""
+    before = migrations()
+    with monkeypatch.context() as patch:
+        patch.delattr(Path, "read_text")
+        assert migrations() == before
+
+
 def test_migrations_run_on_every_installed_postgresql(monkeypatch: pytest.MonkeyPatch):
     for program in SYSTEM_ROOT.glob("*/bin/postgres"):
         monkeypatch.setenv(FOLDER_VARIABLE, str(program.parent))

@@ -47,10 +47,14 @@ class Migration:
         return {statement[1]: statement[0] for statement in found}
 
 
+# Read at import: later, the process may have no free descriptor, or an upgrade may have replaced the files.
+_FILES = sorted(Path(__file__).with_name("migrations").glob("[0-9]*.sql"))
+_MIGRATIONS = [Migration(int(file.name[:4]), file.name, file.read_text("utf-8")) for file in _FILES]
+
+
 def migrations() -> list[Migration]:
     """Return all migrations of this release, in order."""
-    files = sorted(Path(__file__).with_name("migrations").glob("[0-9]*.sql"))
-    return [Migration(int(file.name[:4]), file.name, file.read_text("utf-8")) for file in files]
+    return list(_MIGRATIONS)
 
 
 def _read_statements() -> str:
