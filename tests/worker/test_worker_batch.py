@@ -314,9 +314,24 @@ def paused_for_s(access: Access) -> float:
     return sql(access, query)[0][0]
 
 
-@pytest.mark.parametrize("ending", ["lease", "batch"])
-async def test_retry_after_outlasts_an_outage_that_ends_the_lease_or_the_batch(
-    access: Access, faulty: Faulty, clock: StillClock, monkeypatch: pytest.MonkeyPatch, ending: str
+async def test_a_result_with_a_pause_is_still_settled_after_its_lease_expires(
+    access: Access, faulty: Faulty, clock: StillClock
+):
+    """The pause waited for the slower deferred writes, so another worker called the receiver first."""
+    make_destination(access, queued=1)
+    faulty.fails = set(range(SETTLE, 100_000))
+    one = batch_worker(faulty, answering(AttemptResult(Code.RATE_LIMITED, 3600.0)), clock=clock)
+    batch = asyncio.create_task(run_batch(one))
+    await until_async(lambda: faulty.exchanges > SETTLE)
+    clock.now_s, exchanges = clock.now_s + LONG_S, faulty.exchanges
+    await until_async(lambda: batch.done() or faulty.exchanges > exchanges)
+    faulty.fails.clear()
+    assert await batch == Counts(claimed=1, released=1)
+    assert 3600 - 2 * LONG_S < paused_for_s(access) <= 3600 - LONG_S
+
+
+async def test_retry_after_outlasts_an_outage_that_ends_the_batch(
+    access: Access, faulty: Faulty, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
     """The pause was dropped with the result, and other workers called the receiver too early."""
     monkeypatch.setattr(worker, "DATABASE_RETRY_S", 0.01)
@@ -327,12 +342,10 @@ async def test_retry_after_outlasts_an_outage_that_ends_the_lease_or_the_batch(
     one._deferred.append(worker._DeferredWrite("acme", Mock(side_effect=Unavailable("waits")), float("inf")))
     batch = asyncio.create_task(run_batch(one))
     await until_async(lambda: faulty.exchanges > SETTLE)
-    if ending == "batch":
-        time_out_batches(one)
-        await asyncio.wait({batch})
-        assert isinstance(batch.exception(), TimeoutError)
-    clock.now_s += LONG_S
+    time_out_batches(one)
     await asyncio.wait({batch})
+    assert isinstance(batch.exception(), TimeoutError)
+    clock.now_s += LONG_S
     sql(access, "UPDATE queue SET token = gen_random_uuid(), attempt = 2")
     faulty.fails.clear()
     async with one:

@@ -514,7 +514,7 @@ class Worker:
             return AttemptResult(Code.SENDER_FAILED)
 
     async def _settle(self, batch: _Batch) -> None:
-        """Settle the finished pushes. If the database is unavailable, keep each result until its lease expires."""
+        """Settle the finished pushes. In a database outage, keep each result until its lease and its pause end."""
         results = {push: self._decide(push) for push in batch.unsettled if push not in batch.sending}
         if not results:
             return
@@ -522,9 +522,8 @@ class Worker:
         try:
             settled = await self._database.exchange(settle, tenant=batch.tenant)
         except Unavailable as error:
-            is_fenced = isinstance(error, TenantFenced)
-            expired = {push for push in results if is_fenced or self._clock() >= push.leased_until_s}
-            self._abandon(batch, expired)
+            now_s = inf if isinstance(error, TenantFenced) else self._clock()
+            self._abandon(batch, {push for push in results if now_s >= max(push.leased_until_s, push.paused_until_s)})
         else:
             batch.unsettled.difference_update(results)
             self._record(batch, results, settled)
