@@ -6,6 +6,7 @@ import pytest
 from queueing import KEY, SHARED, StillClock, at_once, batch_worker, delivering, fill, make_destination, run_batch, sql
 from structlog.testing import capture_logs
 
+from fleet import as_owner
 from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
@@ -26,6 +27,13 @@ async def test_a_missing_grant_does_not_prevent_the_start(access: Access, databa
     await load_key_at_start(settings, database)
     sql(access, "REVOKE ALL ON deployment_key FROM postseal_delivery")
     assert isinstance(await load_key_at_start(settings, database), DeploymentKey)
+
+
+async def test_a_lock_on_the_webhooks_does_not_delay_a_destination(access: Access, database: Database):
+    stream = make_destination(access).stream
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("LOCK webhooks")
+        assert await Targets(database, KEY, StillClock()).get("acme", {stream: 0}) == {stream: Target([SHARED])}
 
 
 async def test_a_secret_encrypted_with_a_lost_key_is_skipped(access: Access):

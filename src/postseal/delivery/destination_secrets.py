@@ -163,9 +163,7 @@ class TargetRow:
 READ_TARGETS: LiteralString = """
 SELECT d.stream, d.url, d.disabled_at IS NOT NULL, s.scheme, s.encrypted
 FROM unnest(%(streams)s::bigint[]) AS w (stream)
-JOIN (
-    SELECT tenant, stream, url, disabled_at FROM destinations UNION ALL SELECT tenant, stream, url, NULL FROM webhooks
-) AS d ON d.tenant = %(tenant)s AND d.stream = w.stream
+JOIN {table} AS d ON d.tenant = %(tenant)s AND d.stream = w.stream
 LEFT JOIN destination_secrets s ON s.tenant = d.tenant AND s.stream = d.stream
                                 AND (s.sign_until IS NULL OR clock_timestamp() < s.sign_until)
 ORDER BY d.stream, s.created_at DESC, s.secret
@@ -174,12 +172,15 @@ ORDER BY d.stream, s.created_at DESC, s.secret
 
 async def read_targets(connection: Connection, tenant: str, streams: Sequence[int]) -> dict[int, TargetRow]:
     """Read a tenant's destinations and webhooks by stream. Needs the delivery role."""
-    cursor = await connection.execute(READ_TARGETS, {"tenant": tenant, "streams": list(streams)})
     targets: dict[int, TargetRow] = {}
-    for stream, url, disabled, scheme, encrypted in await cursor.fetchall():
-        target = targets.setdefault(stream, TargetRow(url, disabled, []))
-        if scheme is not None:
-            target.secrets.append(EncryptedSecret(scheme, encrypted))
+    # The statements are separate, so that a lock on `webhooks` does not delay pushes to destinations.
+    for table in ("destinations", "(SELECT tenant, stream, url, NULL AS disabled_at FROM webhooks)"):
+        if missing := [stream for stream in streams if stream not in targets]:
+            cursor = await connection.execute(READ_TARGETS.format(table=table), {"tenant": tenant, "streams": missing})
+            for stream, url, disabled, scheme, encrypted in await cursor.fetchall():
+                target = targets.setdefault(stream, TargetRow(url, disabled, []))
+                if scheme is not None:
+                    target.secrets.append(EncryptedSecret(scheme, encrypted))
     return targets
 
 
