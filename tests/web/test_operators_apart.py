@@ -218,6 +218,27 @@ def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: 
     assert done > len(BODIES)
 
 
+def test_an_operator_of_some_projects_gets_filtered_lists_or_a_remedy(site: Site, folder: Path) -> None:
+    tenant = f"tenant-{uuid4()}"
+    with as_owner(site.access) as owner:
+        owner.execute("INSERT INTO tenants VALUES (%s)", [tenant])
+    signing_key(site.access, folder / "signing", tenant)
+    fill(site, tenant, "apollo", "own", "device-01")
+    fill(site, tenant, "zeus", MARK, "elsewhere")
+    credential = issue(site.access, tenant, None, ["apollo"], "operator").reveal()
+    for path in ("subscriptions", "webhooks", "feed/lag"):
+        items = site.ask(get(f"{ADMIN}/{path}", credential)).document["items"]
+        assert [item["project"] for item in items] == ["apollo"]
+    for method, path, can_narrow in (
+        ("get", "/kinds", False),
+        ("post", "/alerts/webhook", False),
+        ("post", "/retention", True),
+    ):
+        detail = site.ask(requests(method, path, ADMIN + path, credential)[0]).document["detail"]
+        assert "`postseal credential create TENANT --role operator` with `--project` for each project" in detail
+        assert ("name one of its projects" in detail) == can_narrow
+
+
 def calls(site: Site) -> list[tuple[str, str]]:
     """Return the method and path of all operator calls, with reads first and destructive calls last."""
     paths = site.ask(get("/openapi.json")).document["paths"]

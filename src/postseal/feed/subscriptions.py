@@ -262,7 +262,7 @@ async def create_subscription(operator: Operator, request: NewSubscription) -> S
 
 
 class SubscriptionQuery(Request):
-    """A page of the subscriptions of a project, or of the whole tenant."""
+    """A page of the subscriptions of a project, or of all the operator's projects."""
 
     project: ProjectFilter = None
     after: PairCursor | None = None
@@ -271,6 +271,7 @@ class SubscriptionQuery(Request):
 
 MATCHING: LiteralString = f"""{DESCRIBE}
 WHERE s.tenant = %(tenant)s AND (%(project)s::text IS NULL OR s.project = %(project)s)
+  AND (%(allowed_projects)s::text[] IS NULL OR s.project = ANY (%(allowed_projects)s))
   AND (%(after)s::text IS NULL
        OR (s.project, s.subscription) > (split_part(%(after)s, ':', 1), split_part(%(after)s, ':', 2)))
 """
@@ -281,6 +282,7 @@ LIST: LiteralString = MATCHING + "ORDER BY s.project, s.subscription LIMIT %(lim
     "GET",
     ADMIN_PATH,
     "/v1/admin/subscriptions",
+    checks_projects=True,
     command="subscription list TENANT [PROJECT]",
     columns=("project", "subscription", "partitions", "device", "kind", "lag", "createdAtMs"),
 )
@@ -296,6 +298,7 @@ async def list_subscriptions(operator: Operator, request: SubscriptionQuery) -> 
     "GET",
     "/v1/admin/projects/{project}/feed/lag",
     "/v1/admin/feed/lag",
+    checks_projects=True,
     command="feed lag TENANT [PROJECT]",
     columns=("project", "subscription", "head", "positions", "lag", "behindSinceMs", "acknowledgedAtMs"),
 )

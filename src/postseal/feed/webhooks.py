@@ -142,6 +142,7 @@ ORDER BY project, subscription LIMIT %(limit)s
     "GET",
     PATH,
     "/v1/admin/webhooks",
+    checks_projects=True,
     command="webhook list TENANT [PROJECT]",
     columns=("project", "subscription", "position", "lag", "failingSinceMs", "lastCode", "lastStatus", "retryAtMs"),
 )

@@ -608,7 +608,8 @@ class Operation(Generic[In, Out]):
                 raise out_of_scope()
             is_limited = (named or self.checks_projects) and not self.affects_tenant
             if not (is_limited or await operator.covers_tenant()):
-                raise _forbidden()
+                can_narrow = "project" in self.fields and not self.affects_tenant
+                raise _forbidden("name one of its projects, or " if can_narrow else "")
         elif operator.tenant_filter is not None and not await operator.execute(
             "SELECT 1 FROM tenants WHERE tenant = %(tenant)s"
         ):
@@ -674,8 +675,10 @@ def out_of_scope() -> AdminError:
     return AdminError(Reason.NOT_FOUND, "not found in the projects of this credential")
 
 
-def _forbidden() -> Refused:
+def _forbidden(alternative: str = "") -> Refused:
     return Refused(
         Reason.ROLE_FORBIDDEN,
-        "the credential lacks some of the projects that this request covers: use one that has all of them",
+        f"the credential lacks some of the projects that this request covers, perhaps a new one: {alternative}"
+        "get a credential for all of them. With direct access to the database, run "
+        "`postseal credential create TENANT --role operator` with `--project` for each project",
     )
