@@ -168,6 +168,18 @@ async def test_nothing_crosses_tenants_or_projects(
     assert destination.highest() == 0
 
 
+async def test_advice_depends_on_whether_the_tenant_has_a_key(
+    outbox: Outbox, access: Access, destination: Destination, folder: Path
+):
+    without_key = await enqueue_one(outbox, delivery_request())
+    signing_key(access, folder / "another-machine")
+    without_file = await enqueue_one(outbox, delivery_request())
+    for result, is_first_key in ((without_key, True), (without_file, False)):
+        assert isinstance(result, NotEnqueued)
+        assert ("key create" in result.detail, "copy" in result.detail) == (is_first_key, not is_first_key)
+    assert destination.highest() == 0
+
+
 async def test_full_destination_refuses_only_new_requests(outbox: Outbox, access: Access, public_key: bytes):
     small = new_destination(access, "small", max_pending=2)
     requests = [delivery_request("small") for _ in range(3)]

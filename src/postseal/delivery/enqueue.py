@@ -90,9 +90,10 @@ _NOT_A_DEVICE = (
     "has the same name, run `postseal destination delete`, then `postseal destination create` with `--mode pull`"
 )
 _RETIRED = "the destination's device is retired"
-_NO_KEY = (
+_NO_KEY = "the tenant has no active signing key: run `postseal key create`"
+_UNUSABLE_KEY = (
     "the tenant's signing key is missing or cannot be used: copy the active key's file to `signing_keys_dir` on every "
-    "machine. Only if every copy is lost, run `postseal key rotate`. Without an active key, run `postseal key create`"
+    "machine. Only if every copy is lost, run `postseal key rotate`"
 )
 _BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"
 _EXPIRED = "the expiry has passed"
@@ -587,7 +588,7 @@ class _Batch:
             self.has_tried = True
             return None
         if self.signing_failure:
-            return NotEnqueued(delivery, self.signing_failure, _NO_KEY)
+            return NotEnqueued(delivery, self.signing_failure, _UNUSABLE_KEY if self.locked.signing_key else _NO_KEY)
         slow = "the batch took too long to check and sign; send the delivery again"
         return NotEnqueued(delivery, EnqueueCode.SIGNING_FAILED, _BEHIND if self.is_behind else slow, tried=False)
 
@@ -609,7 +610,7 @@ class _Batch:
             self.signing_failure = code
             if self.outbox.should_log(self.tenant, why):
                 _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
-        return NotEnqueued(delivery, self.signing_failure, _NO_KEY)
+        return NotEnqueued(delivery, self.signing_failure, _UNUSABLE_KEY if self.locked.signing_key else _NO_KEY)
 
 
 def _result(row: DeliveryRow | Existing, destination: str, key: str) -> Enqueued:
