@@ -163,7 +163,10 @@ class Commands:
     def call(
         self, device: str, kind: str, data: Data = None, *, wait_s: float = 30.0, **options: Unpack[CommandOptions]
     ) -> dict[str, Any] | None:
-        """Send a command and return the value of the device's handler. See `result` for the errors."""
+        """Send a command and return the value of the device's handler. See `result` for the errors.
+
+        `wait_s` begins once the command is stored. Before that, `retry_for_s` limits the retries.
+        """
         require_seconds(wait_s=wait_s)  # Fail before the command is stored.
         if (key := options.get("idempotency_key")) is None:
             key = options["idempotency_key"] = str(uuid4())
