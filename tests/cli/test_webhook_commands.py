@@ -21,6 +21,7 @@ def test_documented_commands_succeed(on_database: Cli, access: Access, tmp_path:
     page = (Path(__file__).parents[2] / "docs/webhooks.md").read_text()
     output = "".join(on_database(*line.split()).text for line in re.findall("^postseal (.*)", page, re.MULTILINE))
     assert output.count("whsec_") == 2
+    assert "remove it with `postseal subscription delete`" in output
     for name in "ab":
         on_database("webhook", "create", "acme", "apollo", name, "--url", "https://example.com/")
     assert on_database("webhook", "send-now", "acme", "apollo", "a", "b").text.count("is due now") == 2

@@ -170,6 +170,21 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     assert {each["alert"] for each in pushed} == set(alerts.AlertKind)
 
 
+async def test_alerts_name_the_remedy_for_a_rejection_and_an_unread_subscription(watched: Watched, access: Access):
+    commands = new_destination(access, "sensor", mode="pull")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor")], "test")
+    commands.end(1, "dead", "rejected")
+    unread = """
+        INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
+        INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
+        INSERT INTO feeds (tenant, project, head) VALUES ('acme', 'apollo', 1);
+        INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now() - interval '1 hour', false)"""
+    await watched.evaluate(unread, WAIT)
+    details = {each.subject: each.detail for each in (await alerts.list_alerts(watched.operator, AlertQuery())).items}
+    assert details["destination/sensor"].endswith("a rejection is final, so dismiss them")
+    assert details["subscription/billing"].endswith("or delete the subscription")
+
+
 async def test_an_incident_is_announced_once_and_once_more_at_its_end(
     watched: Watched, monkeypatch: pytest.MonkeyPatch
 ):

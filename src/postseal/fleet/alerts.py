@@ -194,7 +194,7 @@ SUBSCRIPTION_STALLED: LiteralString = """
 SELECT project, 'subscription/' || subscription, coalesce((
     SELECT 'has events that are not delivered to its webhook' FROM webhooks w
     WHERE (w.tenant, w.project, w.subscription) = (c.tenant, c.project, c.subscription)
-), 'has events that no reader acknowledges')
+), 'has events that no reader acknowledges: start a reader, or delete the subscription')
 FROM subscription_cursors c
 WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
   AND (SELECT appended_at FROM feed_ranges r
@@ -203,6 +203,7 @@ WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minut
 """
 HAS_DEAD_LETTERS: LiteralString = """
 SELECT d.project, 'destination/' || d.destination, 'has dead letters with the code ' || s.code
+       || CASE s.code WHEN 'rejected' THEN ': a rejection is final, so dismiss them' ELSE '' END
 FROM destinations d
 CROSS JOIN LATERAL (
     SELECT code FROM settlements WHERE tenant = d.tenant AND stream = d.stream AND state = 'dead'
