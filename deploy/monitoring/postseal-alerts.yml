@@ -116,7 +116,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Deliveries have failed permanently. Run `postseal dead-letter list`, then redrive or dismiss them.
+          summary: Deliveries have failed permanently. Run `postseal dead-letter list`, then dismiss rejected commands and redrive the rest.
 
       - alert: PostsealSubscriptionBehind
         expr: max without (instance) (postseal_subscription_lag_seconds) > 3600

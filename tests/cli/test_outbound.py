@@ -280,12 +280,33 @@ def test_text_output_has_attempts_and_the_next_page(outbound: Cli, destination: 
     dead, pending = (enqueued(outbound, "--data", data())["delivery"] for _ in range(2))
     destination.end(1, "dead", "status_5xx", attempts=2)
     _, line, hint = outbound("delivery", "list", "acme", "apollo", "--limit", 1).text.splitlines()
-    assert line.split() == [dead, "orders", "1", "dead", "2", "of", "100", "status_5xx", "-"]
+    assert line.split() == [dead, "orders", "1", "dead", "2", "status_5xx", "-"]
     assert hint == "continue with --after orders:1"
     assert outbound("delivery", "show", "acme", dead).text.count("status_5xx") == 3
     assert "Waiting for a worker." in outbound("delivery", "show", "acme", pending).text
     assert "Redrive 1 dead letters?" in outbound("dead-letter", "redrive", "--all", "--since", "2020-01-01").err
     assert outbound("dead-letter", "redrive", "acme", "apollo", dead).text == "1 redriven\n"
+
+
+def test_a_refund_does_not_show_a_limit_above_the_maximum(
+    outbound: Cli, access: Access, destination: Destination
+) -> None:
+    delivery = enqueued(outbound, "--data", data())["delivery"]
+    with as_owner(access) as owner:
+        owner.execute("UPDATE queue SET attempt = 1, attempt_limit = 101 WHERE stream = %s", [destination.stream])
+    assert "101" not in outbound("delivery", "list", "acme", "apollo").text.split()
+    shown = " ".join(outbound("delivery", "show", "acme", delivery).text.lower().split())
+    assert "left 100" in shown
+    assert "limit" not in shown
+
+
+def test_a_redrive_says_that_a_rejection_is_final(outbound: Cli, destination: Destination) -> None:
+    first, *_ = (enqueued(outbound, "--data", data())["delivery"] for _ in range(3))
+    for sequence, code in enumerate(("rejected", "rejected", "deferred"), 1):
+        destination.end(sequence, "dead", code)
+    advice = "1 will be dead again, because a rejection is final: dismiss those, and send new commands\n"
+    assert outbound("dead-letter", "redrive", "acme", "apollo", first).text == f"1 redriven. {advice}"
+    assert outbound("dead-letter", "redrive", "--all", "--yes").text == f"2 redriven. {advice}"
 
 
 def test_list_continues_past_the_scan_limit_to_fill_a_page(

@@ -51,7 +51,6 @@ class DeliveryRow(Struct):
     state: str
     code: str | None
     attempt: int
-    attempt_limit: int
     created_at_ms: int
     next_attempt_at_ms: int | None
     cursor: str
@@ -71,7 +70,7 @@ SELECT *, (
 ) AS status
 FROM (
     SELECT v.delivery, d.destination, w.sequence, v.idempotency_key, {state} AS state, coalesce(s.code, q.code) AS code,
-           coalesce(s.attempt, q.attempt) AS attempt, coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit,
+           coalesce(s.attempt, q.attempt) AS attempt,
            v.signed_at AS created_at,
            CASE WHEN d.disabled_at IS NULL AND q.stage = 'retry' AND isfinite(q.due_at) THEN greatest(q.due_at, (
                SELECT paused_until FROM destination_health h WHERE h.tenant = d.tenant AND h.stream = d.stream

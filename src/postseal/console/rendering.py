@@ -190,7 +190,7 @@ ADVICE_BY_CODE: Final[dict[str, str]] = ADVICE | {
     Code.STATUS_3XX: "the receiver sent a redirect, which is not followed: change the URL",
     Code.STATUS_4XX: "the receiver refused the request: see its own log",
     Code.STATUS_5XX: "the receiver answered with a server error: see its own log",
-    Code.REJECTED: "the device refused the command: see its own log",
+    Code.REJECTED: "the device refused the command, which is final: dismiss it, and send a new command",
     Code.DEFERRED: "the device postponed the command: see its own log",
     Code.INVALID: "the device found the signature, payload or route invalid: see its own log",
     Code.UNTRUSTED: "the device does not trust the signing key: if the key was revoked, send a new command",

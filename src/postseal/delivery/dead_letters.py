@@ -318,7 +318,7 @@ WITH found AS MATERIALIZED (
           AND n.sequence > v.sequence
         ORDER BY n.replace_key, n.sequence LIMIT 1
     ) AS n ON true
-    RETURNING expires_at
+    RETURNING expires_at, code
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, r.number
     FROM (SELECT tenant, stream, count(*) AS number FROM removed GROUP BY tenant, stream) AS r
@@ -328,7 +328,9 @@ WITH found AS MATERIALIZED (
     UPDATE destination_health h SET settled = h.settled - f.number
     FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
-SELECT count(*), (SELECT count(*) FROM ordered), count(*) FILTER (WHERE expires_at <= clock_timestamp()) FROM queued
+SELECT count(*), (SELECT count(*) FROM ordered), count(*) FILTER (WHERE expires_at <= clock_timestamp()),
+       count(*) FILTER (WHERE code = 'rejected')
+FROM queued
 """
 _NAMED: LiteralString = """
     SELECT s.tenant, s.stream, s.sequence
@@ -385,6 +387,7 @@ class Scan:
     """The number of matches so far, with or without a payload. Rows that another call changed first do not count."""
     expired: int = 0
     """The number of redriven deliveries that are past their expiry or replaced."""
+    rejected: int = 0
     is_done: bool = False
 
     async def advance(
@@ -412,12 +415,13 @@ class Redriven(Result, omit_defaults=True):
     """The number of dead letters queued again. The other members are omitted if 0.
 
     `skipped` counts matches that stay dead. `expired` counts redriven deliveries that are not sent, because they are
-    past their expiry or replaced.
+    past their expiry or replaced. `rejected` counts redriven commands whose device will repeat its final rejection.
     """
 
     redriven: int
     skipped: int = 0
     expired: int = 0
+    rejected: int = 0
 
 
 async def _redrive(
@@ -427,8 +431,8 @@ async def _redrive(
     await block_sweep(connection, tenant)
     locked = [stream async for (stream,) in await execute_indexed(connection, lock, values)]
     cursor = await execute_indexed(connection, change, values | {"locked": arrays.int8s(locked)})
-    [[redriven, eligible, expired]] = await cursor.fetchall()
-    return Redriven(redriven, expired=expired), eligible - redriven
+    [[redriven, eligible, expired, rejected]] = await cursor.fetchall()
+    return Redriven(redriven, expired=expired, rejected=rejected), eligible - redriven
 
 
 async def redrive_one(
@@ -462,6 +466,7 @@ async def redrive_some(
     result, taken = await _redrive(connection, tenant, LOCK_LISTED, REDRIVE_LISTED, values)
     scan.wanted -= taken
     scan.expired += result.expired
+    scan.rejected += result.rejected
     return result.redriven
 
 
@@ -481,6 +486,8 @@ def _format_redriven(result: Document) -> str:
     skipped, expired = result.get("skipped"), result.get("expired")
     hint = f", of which {expired} will not be sent (expired or replaced)" if expired else ""
     hint += f", {skipped} skipped (no payload, or retired device)" if skipped else ""
+    if rejected := result.get("rejected"):
+        hint += f". {rejected} will be dead again, because a rejection is final: dismiss those, and send new commands"
     return f"{result['redriven']} redriven{hint}"
 
 
@@ -601,8 +608,8 @@ async def _change_all(
     action: str,
     count_name: str,
     **detail: Any,
-) -> tuple[int, int, int]:
-    """Apply `change` in audited batches, and return the numbers of changed, skipped and expired matches.
+) -> tuple[int, int, int, int]:
+    """Apply `change` in audited batches, and return the numbers of changed, skipped, expired and rejected matches.
 
     After a failure, earlier batches stay committed.
     """
@@ -617,7 +624,7 @@ async def _change_all(
             await operator.audit(action, project, **detail, **{count_name: changed})
         return changed
 
-    total = wanted = expired = 0
+    total = wanted = expired = rejected = 0
     for tenant, project in await operator.transact(_find_projects, filters):
         scan, left = Scan(), MAX_COUNTED
         with operator.skip_if_fenced(tenant):
@@ -627,7 +634,8 @@ async def _change_all(
                 left -= changed
         wanted += scan.wanted
         expired += scan.expired
-    return total, wanted - total, expired
+        rejected += scan.rejected
+    return total, wanted - total, expired, rejected
 
 
 async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminError:

@@ -443,10 +443,12 @@ class TenantDelivery(Request):
 
 
 def _view(delivery: Document) -> View:
-    hidden = ("tenant", "stream", "attempts")
+    hidden = ("tenant", "stream", "attempts", "attemptLimit")
     record = {name: value for name, value in delivery.items() if value is not None and name not in hidden}
     if "why" in record:
         record["why"] = record["why"]["sentence"]
+    if delivery["state"] in ("pending", "delivering"):  # Refunds and redrives raise the limit above its maximum.
+        record["attemptsLeft"] = delivery["attemptLimit"] - delivery["attempt"]
     attempts = delivery["attempts"]
     return [record, "", Table(attempts, ("attempt", "endedAtMs", "code", "status"))] if attempts else record
 

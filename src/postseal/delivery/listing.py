@@ -10,12 +10,10 @@ from postseal.delivery.deliveries import PATH, STATEMENT_STATE, IdempotencyKey, 
 from postseal.delivery.pending import LAST_ID, DestinationFilter, Scope, execute_indexed
 from postseal.delivery.queue import NEXT_ATTEMPT
 from postseal.registry.operation import (
-    Document,
     Operator,
     ProjectId,
     Request,
     Result,
-    Table,
     decode_rows,
     doc,
     operation,
@@ -183,12 +181,14 @@ async def find_page(
     return DeliveryList(items, None if is_last else f"{rows[-1].destination}:{rows[-1].sequence}")
 
 
-def _table(page: Document) -> Table:
-    rows = [row | {"attempt": f"{row['attempt']} of {row['attemptLimit']}"} for row in page["items"]]
-    return Table(rows, ("delivery", "destination", "sequence", "state", "attempt", "code", "nextAttemptAtMs"))
-
-
-@operation("GET", PATH, for_senders=True, command="delivery list TENANT PROJECT", paged=True, show=_table)
+@operation(
+    "GET",
+    PATH,
+    for_senders=True,
+    command="delivery list TENANT PROJECT",
+    paged=True,
+    columns=("delivery", "destination", "sequence", "state", "attempt", "code", "nextAttemptAtMs"),
+)
 async def list_deliveries(operator: Operator, request: ProjectDeliveriesQuery) -> DeliveryList:
     """List deliveries by destination, oldest first."""
     return await find_page(operator.connection, operator.tenant, request.project, request)
