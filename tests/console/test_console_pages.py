@@ -13,11 +13,13 @@ from pathlib import Path
 import pytest
 from console_site import NOTE, ConsoleSite, Tenant
 
+from fleet import as_owner
 from outgoing import decision, insert_intent, new_destination
 from postseal.console import audit, deliveries, events, forms, rendering, visit
 from postseal.console.app import RUNNING_PAGES
 from postseal.console.now import axis_top
-from postseal.errors import AdminError
+from postseal.consumer import Commands, Feed
+from postseal.errors import AdminError, Refused
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
 from postseal.registry.signing_keys import folder_of
@@ -40,6 +42,29 @@ def test_buttons_name_existing_operations_and_fields():
     for template in (files("postseal.console") / "templates").iterdir():
         for name, arguments in re.findall(r'ui\.(?:action|report)\("([\w.]+)"([^)]*)', template.read_text()):
             assert set(re.findall(r"(?:initial_)?(\w+)=", arguments)) <= visit.operations()[name].fields.keys(), name
+
+
+def test_a_client_is_told_that_it_has_the_url_of_the_console(site: ConsoleSite):
+    """Regression: a feed took the console's error page for a proxy's, and retried forever."""
+    for subscription in (None, "billing"):
+        feed = Feed(site.url, "secret", project="apollo", subscription=subscription, retry_for_s=0)
+        with pytest.raises(Refused, match="use the API's URL"), feed:
+            next(iter(feed))
+    with Commands(site.url, "secret", "apollo", retry_for_s=0) as commands, pytest.raises(Refused, match="API's URL"):
+        commands.send("pump", "test.note")
+
+
+def test_a_rejected_command_is_offered_for_dismissal(site: ConsoleSite, tenant: Tenant):
+    with as_owner(site.access) as owner:
+        owner.execute("UPDATE settlements SET code = 'rejected' WHERE tenant = %s AND state = 'dead'", [tenant.name])
+    visitor = site.sign_in()
+    listed = visitor.get(tenant.base + "deliveries?state=dead")
+    page = visitor.get(listed.find(r'href="([^"]+/deliveries/[0-9a-f-]{36})"')[0])
+    assert "dead_letters.dismiss?" in listed.text
+    assert "dead_letters.redrive?" not in listed.text
+    for each in (page, visitor.get(tenant.base + "now")):
+        assert "dead_letters.dismiss" in each.text
+        assert "redrive" not in each.text
 
 
 def test_a_form_never_reads_a_file(site: ConsoleSite, tenant: Tenant, tmp_path: Path):

@@ -113,6 +113,8 @@ class App:
             request.on_authenticated.append(self._on_seen)
         delay_s = 0.0
         try:
+            if self._is_console and request.nonce:  # API clients send a nonce, and browsers do not.
+                raise Refused(Reason.METHOD_NOT_ALLOWED, "this is the console's URL: use the API's URL")
             handlers = self._exact.get(request.scope["raw_path"]) or self._match(request)
             if handle := handlers.get(request.scope["method"]):
                 response = await metered(handle(request), get_tenant)
