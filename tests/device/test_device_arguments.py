@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from datetime import UTC, datetime
 from fractions import Fraction
 from typing import Any
 
@@ -19,6 +20,17 @@ def test_an_event_with_a_wrong_type_is_invalid(device: Device, argument: str):
         with pytest.raises(EventInvalid, match=argument):
             device.send(**arguments)
     assert device.status().streams[0].pending == 0
+
+
+def test_an_invalid_event_names_the_member_and_not_its_value(device: Device):
+    for value in (datetime(1977, 1, 1, tzinfo=UTC), math.nan, 1977**9, (1977,), b"1977", {1977: 1}, {"1977\n": b""}):
+        with pytest.raises(EventInvalid, match=r"sent: \$\.data\.rows\[1\]\.at: ") as raised:
+            device.send("acme.reading", {"count": 1, "rows": [{"at": 1}, {"at": value}]})
+        assert "1977" not in str(raised.value)
+    cycle: dict[str, Any] = {}
+    cycle["a"] = cycle
+    with pytest.raises(EventInvalid, match="no canonical JSON form"):
+        device.send("acme.reading", cycle)
 
 
 def test_other_arguments_with_a_wrong_type_are_named(device: Any):

@@ -10,6 +10,7 @@ The event then counts as acknowledged, and its sequence is negated, so that a fi
 """
 
 import hashlib
+import re
 import sqlite3
 import time
 from array import array
@@ -47,6 +48,7 @@ from postseal.wire.payload import (
     encode_payload,
 )
 
+MAX_PATH_CHARACTERS: Final = 200  # In the description of an invalid member.
 PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory.
 
 decode_payload: Final = msgspec.json.Decoder(dict[str, Any]).decode
@@ -346,7 +348,23 @@ def _encode(payload: dict[str, Any]) -> bytes:
     try:
         return encode_payload(payload, ANY_KIND)
     except ValueError as error:
-        raise EventInvalid(f"the event cannot be sent: {error}") from None
+        raise EventInvalid(f"the event cannot be sent: {_locate(payload.get('data'), '$.data') or error}") from None
+
+
+def _locate(value: Any, path: str) -> str | None:
+    """Describe the innermost member that has no canonical form. Return None if `value` has one."""
+    try:
+        canonical_json(value)
+    except ValueError as error:
+        members: Any = value
+        pairs = members.items() if isinstance(value, dict) else enumerate(members) if isinstance(value, list) else ()
+        for name, item in pairs:
+            step = f"[{name}]" if isinstance(value, list) else f".{name}"
+            is_printable = len(path + step) <= MAX_PATH_CHARACTERS and re.fullmatch("[ -~]+", step)
+            if is_printable and (found := _locate(item, path + step)):  # The length also ends a circular reference.
+                return found
+        return f"{path}: {error}"
+    return None
 
 
 def make_heartbeat(project: str) -> Event:
