@@ -381,6 +381,30 @@ def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     assert waiting.event_id in {event["eventId"] for event in plane.retained("sensor").values()}
 
 
+@pytest.mark.parametrize("receives", [True, False])
+def test_a_receiver_that_trusts_no_signing_key_is_blocked_until_it_enrols_again(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, receives: bool
+):
+    """A device that only sends needs no signing key, and must not raise an alert."""
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0)
+    monkeypatch.setattr(trust, "KEYSET_RETRY_S", 0.0)
+    if receives:
+        device.receive(print)
+    seed, [old] = ed25519.generate(), device.status().identity.trusted
+    write_key(plane.signing, plane.tenant, seed)
+    plane.operate(keys.revoke_key, KeyName(old))
+    plane.operate(lambda operator, _: operator.transact(signing_keys.add, ed25519.public_key(seed)), Request())
+    for _ in range(2):
+        device.sync()
+    [condition] = device.status().conditions
+    assert "put them back" in condition.advice
+    select = "SELECT blocked FROM presence WHERE tenant = %s"
+    assert plane.query(select) == [("signing_keys_replaced" if receives else None,)]
+    plane.enrol(home, "sensor", adds_key=True)
+    device.sync()
+    assert plane.query(select) == [(None,)]
+
+
 PAYLOADS = """
 UPDATE payloads p SET {} FROM destinations t
 WHERE (p.tenant, p.stream) = (t.tenant, t.stream) AND p.tenant = %(tenant)s AND t.destination = 'sensor'

@@ -236,7 +236,7 @@ RULES: Final = (
     # The delay lets devices return after an outage of the service.
     Rule(AlertKind.DEVICE_SILENT, [_about_devices("is silent", health.SILENT)], delay_s=180),
     Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", health.CLONED)]),
-    Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("cannot send", *health.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
+    Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("is blocked", *health.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
     Rule(
         AlertKind.DEVICE_FAILING,
         [_about_devices("fails a command", COMMAND_FAILS), _about_devices("holds rejected events", HOLDS_REJECTED)],
