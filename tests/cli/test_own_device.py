@@ -667,6 +667,27 @@ def test_the_advice_for_a_locked_out_device_works_as_written(
     assert (status["conditions"], status["streams"][0]["highest"]) == ([], 1)
 
 
+def test_receive_says_why_a_device_with_a_conflict_takes_no_commands(device: Machine):
+    with own_device.Device(device.home) as opened:
+        opened.outbox.block("apollo", "sequence_conflict")
+    ran = device("receive")
+    assert (ran.code, ran.err.count("takes no commands")) == (1, 1)
+
+
+def test_an_invitation_that_adds_a_key_warns_about_the_old_one(device: Machine, operator: Cli, tenant: str):
+    assert "revoke" not in operator("device", "invite", tenant, "d2", "--project", "apollo").text
+    invited = operator("device", "invite", tenant, "d1", "--project", "apollo", "--add-key").text
+    assert "`postseal key revoke` and `postseal credential revoke`" in invited
+    status, successor = device("status", "--json").document, Machine(device.home.with_name("successor"))
+    listed = operator("credential", "list", tenant, "--device", "d1").text
+    [credential_id] = re.findall("[0-9a-f-]{36}", listed)
+    assert operator("key", "revoke", tenant, status["keyid"]).code == 0
+    assert operator("credential", "revoke", tenant, credential_id).code == 0
+    [code] = re.findall(r"--code (\S+)", invited)
+    assert successor("init", tenant, "d1", "--url", status["url"], "--code", code).code == 0
+    assert (successor("receive").code, device("receive").code) == (0, 1)
+
+
 ALONE = """
 import sys
 for missing in ("typer", "psycopg", "structlog", "starlette"):

@@ -189,6 +189,40 @@ def test_cloned_device_stops_until_told_to_continue(plane: Plane, home: Path, tm
     assert kept > sent.keys() | cloned.keys()
 
 
+def test_a_replaced_unit_leaves_the_commands_to_its_successor(plane: Plane, opened: Opened, tmp_path: Path):
+    """Regression: the old unit ran the commands, and could not send their results."""
+    plane = plane.with_tenant(PROJECT, "zeus")
+    plane.enrol(tmp_path / "old", "sensor", PROJECT, "zeus")
+    plane.enrol(tmp_path / "new", "sensor", PROJECT, "zeus", adds_key=True)
+    old, new = opened(tmp_path / "old"), opened(tmp_path / "new")
+    send(new, 1, project=PROJECT)
+    new.sync()
+    assert old.sync().blocked == {PROJECT: "sequence_conflict"}
+    plane.deliver("sensor")
+    plane.deliver("sensor", project="zeus")
+    handled = list[Command]()
+    assert old.receive(handled.append).claimed == 1
+    assert [command.project for command in handled] == ["zeus"]
+    [condition] = old.status().conditions
+    assert "takes no commands" in condition.text
+    assert condition.advice.index("replaced") < condition.advice.index("--recover")
+    assert new.receive(handled.append).handled == 1
+
+
+def test_a_conflict_that_is_found_during_a_claim_releases_its_command(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """A connected device starts its long poll before its first sync has ended."""
+    plane.deliver("sensor")
+    receiver, handled = device._workers.receiver, list[Command]()
+    with monkeypatch.context() as patched:
+        patched.setattr(receiver, "_clear_failure", lambda _: device.outbox.block(PROJECT, "sequence_conflict"))
+        assert (device.receive(handled.append).deferred, handled) == (1, [])
+    device.recover()
+    plane.make_due()
+    assert device.receive(handled.append).handled == 1
+
+
 def test_restored_device_stops_before_sending(plane: Plane, home: Path, tmp_path: Path, opened: Opened):
     """It then resumes after the sequences used before the restore, leaving no gap."""
     with Device(home) as device:

@@ -44,7 +44,7 @@ from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
 from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
-from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Unreachable
+from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Reason, Unreachable
 from postseal.private_files import open_private
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from postseal.wire.identity import FLEET_CODE_PREFIX
@@ -424,12 +424,15 @@ def _receive(args: Namespace) -> None:
             _report_pending_results(device, home)
             raise
         has_stuck_results = _report_pending_results(device, home)
+        conflicts = [each.project for each in device.outbox.streams() if each.blocked == Reason.SEQUENCE_CONFLICT]
+    if conflicts and not has_stuck_results:
+        say(". ".join(explain_blocked(name_projects(conflicts), Reason.SEQUENCE_CONFLICT)))
     problems = device.list_problems()
     for problem in problems:
         say(str(problem).replace(RETRIES, NEXT_RUN_RETRIES))
     if deferred:
         fail(f"commands to be retried later: {deferred}")
-    if has_stuck_results or any(problem.pid == os.getpid() for problem in problems):
+    if has_stuck_results or conflicts or any(problem.pid == os.getpid() for problem in problems):
         sys.exit(1)
 
 

@@ -402,7 +402,10 @@ class Receiver:
             wait_s = min(wait_s, math.ceil(max(BUSY_POLL_S, retry_s - time.monotonic())))
         skipped.update(orphaned, call.threads, call.postponed, self._left_to_application, self._find_waiting_projects())
         skipped.update(self._claims.downloads.copy(), self._settlements.find_late_projects())
-        projects, streams = {"skip": sorted(skipped)}, self._outbox.streams()
+        streams = self._outbox.streams()
+        # Another copy of the device may use these streams. This copy would take its commands, and send no results.
+        skipped.update(stream.project for stream in streams if stream.blocked == Reason.SEQUENCE_CONFLICT)
+        projects = {"skip": sorted(skipped)}
         if len(skipped) > MAX_NAMED_PROJECTS:
             others = [stream.project for stream in streams if stream.project not in skipped]
             projects = {"only": random.sample(others, min(len(others), MAX_NAMED_PROJECTS))}
@@ -672,6 +675,8 @@ class Receiver:
     def _handle(self, lease: _Lease) -> str:
         """Process one delivery and return its verdict."""
         delivery, handler, report = lease.delivery, self._call.handler, self._call.report
+        if (stream := self._outbox.find_stream(delivery.project)) and stream.blocked == Reason.SEQUENCE_CONFLICT:
+            return "release"  # A sync has found the conflict since the claim began.
         try:
             command = self._verify(delivery)
         except Refused as refused:

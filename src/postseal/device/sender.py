@@ -62,8 +62,15 @@ EVENTS_LOST: Final = (
 )
 BLOCKED: Final = {
     "sequence_conflict": (
-        "the service has different events from this device: it was cloned, or restored from an older backup",
-        "Run `postseal device init --recover` here. If there is a clone, ask an operator to revoke the shared key.",
+        (
+            "the service has different events from this device: it was cloned, replaced, or restored from an older"
+            " backup. It sends no events and takes no commands in this project"
+        ),
+        (
+            "If another unit has replaced this one, switch this one off. Otherwise run `postseal device init --recover`"
+            " on the one copy that you keep, because that blocks the others. Ask an operator to revoke the key and"
+            " credential of any other copy."
+        ),
     ),
     "stream_retired": (
         "this device was retired",

@@ -179,7 +179,14 @@ RETURNING device, account, projects, adds_key, expires_at
 
 def _with_next_step(invitation: Document) -> Document:
     record = {name: invitation[name] for name in ("tenant", *DeviceInvitation.__struct_encode_fields__)}
-    return record | {"onTheDevice": "postseal device init {tenant} {device} --url URL --code {code}".format_map(record)}
+    record["onTheDevice"] = "postseal device init {tenant} {device} --url URL --code {code}".format_map(record)
+    if invitation.get("addsKey"):
+        record["warning"] = (
+            "The old keys and credentials stay valid, unless the projects change. To replace the hardware, first run"
+            " `postseal key revoke` and `postseal credential revoke`, or the old unit can take commands and block"
+            " the new one."
+        )
+    return record
 
 
 @operation(
