@@ -688,6 +688,19 @@ def test_an_invitation_that_adds_a_key_warns_about_the_old_one(device: Machine, 
     assert (successor("receive").code, device("receive").code) == (0, 1)
 
 
+def test_status_shows_a_refusal_without_an_earlier_outage_and_its_advice_once(device: Machine):
+    conditions = own_device.Home(device.home).conditions
+    conditions.report("checking streams", "unreachable", "checking streams: connection refused", "Check the network.")
+    assert "Check the network." in device("status").out
+    for subject in ("sending", "receiving"):
+        conditions.report(subject, "credential_refused", f"{subject}: refused", "Get a code.")
+    assert [line.partition(" (for ")[0] for line in device("status").out.splitlines() if line.startswith("!")] == [
+        "! receiving: refused",
+        "! sending: refused",
+    ]
+    assert device("status").out.count("Get a code.") == 1
+
+
 ALONE = """
 import sys
 for missing in ("typer", "psycopg", "structlog", "starlette"):

@@ -612,13 +612,14 @@ def _print_status(status: Status) -> None:
     columns = ("project", "pending", "last here", "last there")
     rows = [(stream.project, stream.pending, stream.next - 1, stream.highest) for stream in status.streams]
     print_table([dict(zip(columns, row, strict=True)) for row in rows], columns)
-    now_ms, lines = time.time_ns() // 1_000_000, list[str]()
+    now_ms, by_advice = time.time_ns() // 1_000_000, dict[str, list[str]]()
     for condition in status.conditions:
         since_ms = condition.since_ms or 0
         duration = f" (for {age((now_ms - since_ms) // 1_000)})" if CLOCK_SET_MS <= since_ms <= now_ms else ""
-        lines.append(f"! {condition.text}{duration}" + (f". {condition.advice}" if condition.advice else ""))
-    for line in dict.fromkeys(lines):  # Several subjects report a full disk.
-        echo(line)
+        by_advice.setdefault(condition.advice, []).append(f"! {condition.text}{duration}")
+    for advice, lines in by_advice.items():
+        for count, line in enumerate(dict.fromkeys(lines)):  # Several subjects report a full disk.
+            echo(f"{line}. {'The same advice applies.' if count else advice}" if advice else line)
 
 
 def _rotate_key(args: Namespace) -> None:

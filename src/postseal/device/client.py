@@ -474,6 +474,8 @@ def _status(
     refused = {each.subject for each in conditions if each.code in REFUSALS}
     if refused - {"reporting"} or (sending and not refused):  # An outage or a refusal needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
+    stopped = UPKEEP_SUBJECTS if refused else ()  # A refusal stops the upkeep, which then cannot clear an outage.
+    conditions = [each for each in conditions if each.subject not in stopped or each.code in REFUSALS]
     if refusal := next((each for each in conditions if each.subject == "recovery" or each.code in REFUSALS), None):
         advise = partial(msgspec.structs.replace, advice=refusal.advice)  # The service would refuse `init --recover`.
         conditions = [advise(each) if each.code == Reason.SEQUENCE_CONFLICT else each for each in conditions]
