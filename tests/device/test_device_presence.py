@@ -603,6 +603,17 @@ def test_receive_reports_waiting_events_that_stall_only_after_a_sync_or_a_day(
     assert is_stalled(plane) == expected
 
 
+def test_an_event_from_a_clock_that_was_ahead_hides_no_stall(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    with monkeypatch.context() as patched:
+        patched.setattr(time, "time_ns", lambda now=time.time_ns: now() + 86_400 * 10**9)
+        send(device, 1)
+    with device._home.lock("syncing"):
+        assert device._workers._reporter.send_if_due(threading.Event())
+    assert is_stalled(plane)
+
+
 def test_events_do_not_await_a_sync_while_one_hangs(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     send(device, 1)
     monkeypatch.setattr(device.outbox, "pending_age_s", lambda _: 3_600)

@@ -662,10 +662,13 @@ class Outbox:
 
     @retry_repaired
     def pending_age_s(self, project: str) -> float:
-        """The age of the first pending event by the local clock, or 0 if there is none or it is damaged."""
+        """The age of the first pending event by the local clock, or 0 if there is none or it is damaged.
+
+        After the clock was set back, the distance to a future time counts as the age. It would otherwise hide a stall.
+        """
         select = "SELECT payload FROM events WHERE state = 'pending' AND project = ? ORDER BY sequence LIMIT 1"
         issued_at_ms = read_member(rows[0][0], "issuedAtMs") if (rows := self._store.query(select, project)) else None
-        return 0.0 if issued_at_ms is None else time.time() - issued_at_ms / 1_000
+        return 0.0 if issued_at_ms is None else abs(time.time() - issued_at_ms / 1_000)
 
 
 def _estimate_pages(event: Event) -> int:
