@@ -65,7 +65,9 @@ from postseal.delivery.relay import (
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.store import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
+from postseal.fleet.alerts import COMMAND_STALLED, OBSERVE_UNCLAIMED
 from postseal.fleet.health import FIND_PAGE, REJECTS_COMMANDS, find_among
+from postseal.fleet.rejected_events import FIND_DUE_COMMANDS
 from postseal.ingest.store import FIND_ADDRESSEE
 
 pytestmark = pytest.mark.new_database
@@ -352,6 +354,15 @@ def test_rejected_commands_are_found_by_their_code(database: Access):
     for statement in (FIND_PAGE.replace("{query}", REJECTS_COMMANDS), find_among(REJECTS_COMMANDS)):
         [node] = [each for each in planned(database, statement).nodes if each.get("Relation Name") == "settlements"]
         assert (node["Index Name"], columns_of(node["Index Cond"])) == (DEAD_BY_BOTH, {"tenant", "stream", "code"})
+
+
+def test_unclaimed_commands_are_found_by_their_stream(database: Access):
+    for statement in (OBSERVE_UNCLAIMED, COMMAND_STALLED, FIND_DUE_COMMANDS):
+        nodes = [each for each in planned(database, statement).nodes if "Index Name" in each]
+        probes = [(node["Index Name"], columns_of(node["Index Cond"])) for node in nodes]
+        assert HEAD in probes
+        assert ("settlements_pkey", {"tenant", "stream"}) in probes
+        assert NAME in probes or statement == OBSERVE_UNCLAIMED
 
 
 def test_locks_are_taken_in_order(database: Access):

@@ -761,6 +761,33 @@ def make_overdue(plane: Plane) -> None:
     plane.query("UPDATE queue SET due_at = now() - interval '1 minute' WHERE tenant = %s")
 
 
+@pytest.mark.parametrize(
+    ("change", "is_missing"),
+    [
+        ("attempt = 0", True),
+        ("attempt = 1", False),
+        ("state = 'cancelled'", False),
+        ("settled_at = now() - interval '1 hour'", False),
+    ],
+)
+def test_a_command_that_expired_unclaimed_shows_a_missing_receiver(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, change: str, *, is_missing: bool
+):
+    """Regression: if commands expired or were replaced, the first command in the queue was never overdue."""
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0)
+    plane.deliver("sensor")
+    plane.query("""
+        WITH ended AS (DELETE FROM queue WHERE tenant = %s RETURNING *)
+        INSERT INTO settlements SELECT tenant, stream, sequence, 'expired', NULL, NULL, 0, 1 FROM ended""")
+    plane.query(f"UPDATE settlements SET {change} WHERE tenant = %s")  # noqa: S608 - the test's own values
+    for _ in ("empty queue", "new command"):
+        device.sync()
+        assert problems(device) == ({"receiver": "not_receiving"} if is_missing else {})
+        plane.deliver("sensor")
+    device.receive(print)
+    assert problems(device) == {}
+
+
 def test_a_receiver_that_freezes_outside_a_handler_is_a_condition(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):

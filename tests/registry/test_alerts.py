@@ -5,6 +5,7 @@ import json
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from itertools import count, zip_longest
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -237,11 +238,10 @@ SEEN_EARLIER = "UPDATE presence SET last_seen_at = now() - interval '3 minutes'"
 OVERDUE_COMMANDS = {
     "never claimed": (f"{RETURN}, reported_at = now()", True),
     "handler hangs": (f"{LEASED}, attempt = 1 WHERE sequence = 1", True),
-    "earlier success": ("UPDATE destination_health SET last_success_at = now() - interval '16 minutes'", True),
+    "earlier success": ("UPDATE destination_health SET last_success_at = now() - interval '20 minutes'", True),
     "clock set back": ("UPDATE destination_health SET last_success_at = now() + interval '1 day'", True),
-    "not due for long": ("UPDATE queue SET due_at = now() - interval '5 minutes'", False),
+    "not due for long": ("UPDATE queue SET due_at = now()", False),
     "silent": (SILENCE, False),
-    "between two runs": (f"{SEEN_EARLIER}, reported_at = now() - interval '4 minutes'", False),
     "never reports": (SEEN_EARLIER, True),
     "no longer reports": (f"{SEEN_EARLIER}, reported_at = now() - interval '1 hour'", True),
     "just claimed": (f"{LEASED}, due_at = now() + interval '1 minute' WHERE sequence = 1", False),
@@ -262,8 +262,65 @@ async def test_an_overdue_command_is_reported_only_if_its_device_could_handle_it
     new_destination(access, "sensor", mode="pull")
     await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor"), delivery_request("sensor")], "test")
     watched.execute("UPDATE destinations SET unordered = false; UPDATE queue SET due_at = now() - interval '30 min'")
-    await watched.evaluate(change, WAIT)
+    await watched.evaluate(change, WAIT, WAIT)
     assert ("no_progress device/sensor" in await watched.firing()) == is_reported
+
+
+TWO_MINUTES_PASS = """
+    UPDATE incidents SET changed_at = changed_at - interval '2 minutes';
+    UPDATE queue SET due_at = due_at - interval '2 minutes';
+    UPDATE settlements SET settled_at = settled_at - interval '2 minutes';
+    UPDATE destination_health SET last_success_at = last_success_at - interval '2 minutes';
+    UPDATE presence
+    SET last_seen_at = last_seen_at - interval '2 minutes', reported_at = reported_at - interval '2 minutes'"""
+# Each character is two minutes. The device makes a request (r), also handles its commands (h), or is in a handler (l).
+# A command arrives, and waits (w), expires (x), replaces its predecessor (p), or is cancelled (c).
+TIMELINES = {
+    "commands expire": ("rrrrrrrrrrrrr", "xxxxxxxxxxxxx", True),
+    "rare commands expire": ("rrrrrrrrrrrrrr", "x....x....x...", True),
+    "commands are replaced": ("rrrrrrrrrrrrr", "p.p.p.p.p.p.p", True),
+    "receiver dies": ("hhrrrrrrrrrrrr", "wwxxxxxxxxxxxx", True),
+    "short timer": ("r..r..r..r..r..", "w", True),
+    "long timer": ("r......r......r......r..", "w", True),
+    "timer and expiry": ("r..r..r..r..", "xxxxxxxxxxxx", True),
+    "brief connections": ("rr............rr...........", "w", False),
+    "returns after commands expired": ("r...........rrrrrrrrrrrr", "xxxxxxxxxxxx", False),
+    "returns soon": ("r......rrrrrrrrrrrr", "xxxxxxx", False),
+    "returns and claims late": ("r...........rrrh", "w", False),
+    "slow timer": ("h............h...........", "xxxxxxxxxxxxwxxxxxxxxxxxx", False),
+    "receiver on a timer": ("rrrrrrhrrrrrrhrr", "pppppppppppppppp", False),
+    "one command expired": ("rrrrrrrrrrrrrr", "x", False),
+    "long handler": ("rlllllllllllllhrrr", "wxxxxxxxxxxxxx", False),
+    "cancelled": ("rrrrrrrrrrrrrr", "cccccccccccccc", False),
+}
+
+
+@pytest.mark.parametrize("case", TIMELINES)
+async def test_commands_stall_only_while_an_online_device_keeps_missing_them(
+    watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch, case: str
+):
+    """Regression: commands that expired or were replaced raised no alert, and neither did a device on a timer."""
+    requests, arrivals, is_reported = TIMELINES[case]
+    monkeypatch.setattr(alerts, "RULES", [each for each in alerts.RULES if each.kind == "no_progress"])
+    commands, waiting, sequences = new_destination(access, "sensor", mode="pull"), list[int](), count(1)
+    for request, arrival in zip_longest(requests, arrivals, fillvalue="."):
+        if arrival == "p" and waiting:
+            commands.end(waiting.pop(), "expired", attempts=0)
+        if arrival != ".":
+            await watched.outbox.enqueue("acme", "apollo", [delivery_request("sensor")], "test")
+            waiting.append(next(sequences))
+        if arrival in "xc":
+            commands.end(waiting.pop(), "expired" if arrival == "x" else "cancelled", attempts=0)
+        while request == "h" and waiting:
+            commands.end(waiting.pop(), "delivered")
+            watched.execute("UPDATE destination_health SET last_success_at = now()")
+        if request == "l":
+            watched.execute(f"{LEASED}, attempt = 1, due_at = now() + interval '3 minutes'")
+        if request != ".":
+            watched.execute(f"{RETURN}, reported_at = now()")
+        await watched.evaluator().once()
+        watched.execute(TWO_MINUTES_PASS)
+    assert await watched.evaluate("SELECT") == ["firing"] * is_reported
 
 
 @pytest.mark.parametrize("code", ["NULL", "'destination_full'"])

@@ -29,6 +29,7 @@ from postseal.delivery.queue import NEXT_ATTEMPT
 from postseal.errors import AdminError, Reason
 from postseal.fleet import health
 from postseal.fleet.health import DeviceStatus
+from postseal.fleet.rejected_events import EXPIRED_UNCLAIMED_AT
 from postseal.limits import metered, pause_if_busy
 from postseal.logs import logging_errors
 from postseal.registry import signing_keys
@@ -108,25 +109,43 @@ SELECT destination, project FROM destinations d
 WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
   AND (SELECT attempt > 1 FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1)
 """
-# Finds online devices whose first command is overdue. A recent result shows that the device only has a backlog.
-# A device counts as online for 3 minutes after a request, which is the rule's delay. A brief connection therefore
-# raises no alert, and a device that returns has time to claim. Without a recent report, the limit is 15 minutes: a
-# device that cannot report may make requests only rarely.
+# Finds online devices that leave commands unclaimed. `missed_at` is the latest time that proves it: the device made a
+# request, and a command was overdue or had expired. A command in flight or in a backoff excuses the commands behind it.
+# 16 minutes cover a timer of 15 minutes. After a longer pause the device is silent.
+_UNCLAIMED: LiteralString = """
+SELECT d.destination, d.project, d.stream, p.missed_at FROM destinations d
+CROSS JOIN LATERAL (
+    SELECT (SELECT {next_attempt} FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream
+            ORDER BY sequence LIMIT 1) AS due_at, {expired_at} AS expired_at
+    LIMIT 1
+) AS c
+CROSS JOIN LATERAL (
+    SELECT CASE WHEN c.due_at < last_seen_at - interval '1 minute' THEN last_seen_at
+                WHEN c.expired_at IS NOT NULL THEN least(last_seen_at, c.expired_at) END AS missed_at
+    FROM presence p
+    WHERE coalesce(c.due_at, c.expired_at) <= now() AND p.tenant = d.tenant AND p.device = d.destination
+      AND p.project = d.project AND last_seen_at > now() - interval '16 minutes' AND {is_member}
+    LIMIT 1
+) AS p
+WHERE d.tenant = %(tenant)s AND d.mode = 'pull' AND d.highest > 0 AND d.disabled_at IS NULL AND p.missed_at IS NOT NULL
+"""
+UNCLAIMED: LiteralString = _UNCLAIMED.format(
+    next_attempt=NEXT_ATTEMPT, expired_at=EXPIRED_UNCLAIMED_AT, is_member=health.IS_MEMBER
+)
+# The age of a command says little, because commands expire and devices go offline. So an incident of the kind
+# `unclaimed`, which never fires, records since when UNCLAIMED has found the device. A result restarts the count.
 COMMAND_STALLED: LiteralString = """
-SELECT destination, project FROM destinations d
-WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
-  AND CASE WHEN (SELECT {next_attempt} < now() - interval '15 minutes' FROM queue q
-                 WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1)
-      THEN (SELECT last_seen_at > now() - CASE WHEN reported_at > last_seen_at - interval '15 minutes'
-                                               THEN interval '3 minutes' ELSE interval '15 minutes' END
-                   AND {is_member}
-            FROM presence p
-            WHERE p.tenant = d.tenant AND p.device = d.destination AND p.project = d.project)
-       AND (SELECT greatest(last_success_at, last_failure_at)
-                   BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
-            FROM destination_health h WHERE h.tenant = d.tenant AND h.stream = d.stream)
-      END
-""".replace("{next_attempt}", NEXT_ATTEMPT).replace("{is_member}", health.IS_MEMBER)
+SELECT u.destination, u.project FROM incidents i
+CROSS JOIN LATERAL (
+    {unclaimed} AND d.project = i.project AND d.destination BETWEEN i.subject AND i.subject
+    ORDER BY d.destination LIMIT 1
+) AS u
+WHERE i.tenant = %(tenant)s AND i.kind = 'unclaimed'
+  AND i.changed_at NOT BETWEEN now() - interval '16 minutes' AND clock_timestamp()
+  AND (SELECT greatest(i.changed_at, last_success_at, last_failure_at)
+              NOT BETWEEN u.missed_at - interval '16 minutes' AND clock_timestamp()
+       FROM destination_health h WHERE h.tenant = i.tenant AND h.stream = u.stream)
+""".replace("{unclaimed}", UNCLAIMED)
 # The whole fleet can fall silent at once, so streams are looked up only if the query does not name the project.
 ABOUT_DEVICES: LiteralString = """
 SELECT coalesce(found.project, s.project), 'device/' || found.device, '{detail}'
@@ -341,6 +360,10 @@ WHERE f.detail IS NULL OR k.detail IS NULL
 LIMIT %(limit)s
 ON CONFLICT (tenant, kind, project, subject) DO UPDATE SET is_present = excluded.is_present, changed_at = now()
 """
+OBSERVE_UNCLAIMED: LiteralString = OBSERVE.replace(
+    "{query}", "SELECT project, destination, '' FROM ({unclaimed}) AS u"
+).replace("{unclaimed}", UNCLAIMED)
+DELETE_ABSENT: LiteralString = "DELETE FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present"
 ANNOUNCE: LiteralString = """
 WITH fired AS (
     UPDATE incidents SET fired_at = now()
@@ -474,6 +497,9 @@ class Evaluator:
     async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
         await operator.execute(LOCK_FEED)
         scope, kind = await health.open_scope(operator), rule.kind.value
+        if rule.kind is AlertKind.NO_PROGRESS:
+            await operator.execute(OBSERVE_UNCLAIMED, kind="unclaimed", limit=MAX_CHANGES)
+            await operator.execute(DELETE_ABSENT, kind="unclaimed")
         observe = OBSERVE.replace("{query}", " UNION ALL ".join(rule.queries))
         await operator.execute(observe, kind=kind, scope=scope, is_disk_low=self._is_disk_low(), limit=MAX_CHANGES)
         values = {"tenant": operator.tenant, "kind": kind, "delay_s": rule.delay_s, "resolve_after_s": RESOLVE_AFTER_S}

@@ -103,24 +103,32 @@ async def retry_rejected_events(operator: Operator, request: EventsToRetry) -> S
     return await enqueue_one(operator, request.project, command)
 
 
+# When the last settled command of destination `d` expired or was replaced, if that is recent and it was never claimed.
+EXPIRED_UNCLAIMED_AT: LiteralString = """(
+    SELECT CASE WHEN state = 'expired' AND attempt = 0
+                 AND settled_at BETWEEN now() - interval '16 minutes' AND clock_timestamp() THEN settled_at END
+    FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream ORDER BY sequence DESC LIMIT 1
+)"""
 FIND_DUE_COMMANDS: LiteralString = """
-SELECT d.project, starts_with(v.idempotency_key, %(prefix)s), q.due_at <= now() - make_interval(secs => %(overdue_s)s)
+SELECT d.project,
+       (SELECT starts_with(v.idempotency_key, %(prefix)s) FROM deliveries v
+        WHERE (v.tenant, v.stream, v.sequence) = (d.tenant, d.stream, q.sequence)),
+       q.due_at <= now() - make_interval(secs => %(overdue_s)s) OR {expired_at} IS NOT NULL
 FROM unnest(%(projects)s::text[]) AS own (project)
 CROSS JOIN LATERAL (
     SELECT * FROM destinations WHERE tenant = %(tenant)s AND project = own.project
       AND destination BETWEEN %(device)s AND %(device)s ORDER BY destination LIMIT 1
 ) AS d
-CROSS JOIN LATERAL (
+LEFT JOIN LATERAL (
     SELECT sequence, due_at FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1
-) AS q
-JOIN deliveries v ON (v.tenant, v.stream, v.sequence) = (d.tenant, d.stream, q.sequence)
-WHERE d.mode = 'pull' AND d.disabled_at IS NULL AND q.due_at <= now()
+) AS q ON true
+WHERE d.mode = 'pull' AND d.disabled_at IS NULL AND q.due_at <= now() IS NOT FALSE
 ORDER BY d.project
-"""
+""".replace("{expired_at}", EXPIRED_UNCLAIMED_AT)
 
 
 async def check_due_commands(device: VerifiedIdentity, connection: Connection) -> ReportReceipt:
-    """Tell a device whether the first command in any of its queues is a retry command, or is overdue."""
+    """Tell a device whether any of its queues starts with a retry command, or has commands that it leaves unclaimed."""
     await connection.execute(f"SELECT {SET_PLANS}")
     values = {"tenant": device.tenant, "projects": list(device.projects), "device": device.device}
     values |= {"prefix": KEY_PREFIX, "overdue_s": OVERDUE_S}

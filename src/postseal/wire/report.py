@@ -74,7 +74,7 @@ class ReportReceipt(Struct, frozen=True, rename="camel"):
     """`shouldClaim` is true if a built-in command is due. The client runs such a command without a handler.
 
     `skip` then lists the projects that have no such command.
-    `hasOverdueCommands` is true if another command has been due for a minute, and the device has not claimed it.
+    `hasOverdueCommands` is true if another command has been due for a minute or has recently expired, without a claim.
     `keysetVersion` is the version of the tenant's signing keys.
     """
 
