@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -423,3 +424,73 @@ def test_a_restored_service_gets_every_event_that_a_full_disk_has(
                 reports.append(device.sync())
         assert (reports[0].lost, sum(report.filled for report in reports)) == (last - 1_500, 1_500)
         assert Plane(older, restored.url, restored.signing, plane.tenant).cursor("sensor") == (last, last)
+
+
+def run_without_upload(device: Device, size: int) -> list[str]:
+    """Handle all due commands with results of `size` bytes, and return their projects."""
+    ran, receive = list[str](), partial(device._workers.receiver.receive, wait_s=0, stop=threading.Event())
+    while receive(lambda command: ran.append(command.project) or {"text": "x" * size}).handled:
+        pass
+    return ran
+
+
+@pytest.mark.parametrize("has_other", [False, True])
+def test_unsent_results_leave_room_for_other_projects_and_a_repair(
+    plane: Plane, small_home: Path | None, *, has_other: bool
+):
+    """Regression: the commands of a project that could not upload ran until their results had filled the disk."""
+    if not small_home:
+        return
+    plane = plane.with_tenant("apollo", "zeus")
+    plane.enrol(small_home, "sensor", *["apollo", "zeus"][: 1 + has_other])
+    plane.deliver("sensor", 100)
+    with Device(small_home) as device:
+        count = len(run_without_upload(device, 15_000))
+        assert 15 < count < 100
+        assert "commands of apollo wait" in str(device.status().conditions)
+        assert device._workers.receiver.receive(print, wait_s=0, stop=threading.Event()).claimed == 0
+        if has_other:
+            device.send_all([replace(SMALL, project="zeus")] * 20)
+            plane.deliver("sensor", project="zeus")
+            assert run_without_upload(device, 15_000) == ["zeus"]
+    repair(plane, small_home)
+    with Device(small_home) as device:
+        device.sync()
+        assert "commands of" not in str(device.status().conditions)
+        plane.make_due()
+        assert run_without_upload(device, 1) == ["apollo"] * (100 - count)
+
+
+def test_a_project_that_is_full_of_events_gets_commands(plane: Plane, small_home: Path | None):
+    if not small_home:
+        return
+    plane = plane.with_tenant("apollo", "zeus")
+    plane.enrol(small_home, "sensor", "apollo", "zeus")
+    fill(small_home, [replace(LARGE, project="apollo")])
+    plane.deliver("sensor", 30)
+    with Device(small_home) as device:
+        assert len(run_without_upload(device, 100)) == 30
+
+
+def test_one_claim_does_not_exceed_the_room_for_results(plane: Plane, small_home: Path | None):
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    fill(small_home, [LARGE])
+    plane.query("UPDATE destinations SET unordered = true WHERE tenant = %s")
+    plane.deliver("sensor", 20)
+    with Device(small_home) as device:
+        device._workers.receiver._claims.size = 20
+        assert len(run_without_upload(device, 15_000)) < 10
+
+
+def test_a_full_disk_does_not_hide_a_damaged_outbox(plane: Plane, small_home: Path | None):
+    """Regression: the status left out the damage, because another condition also had the code `disk_full`."""
+    if not small_home:
+        return
+    enrol(plane, small_home)
+    overfill(small_home, [LARGE] * 2)
+    with pytest.raises(OutboxFull, match="too full to repair"):
+        repair(plane, small_home)
+    Home(small_home).conditions.report("results", "disk_full", "the disk is full")
+    assert sum("too full to repair" in each.text for each in Device.inspect(small_home).conditions) == 1

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Real
 from pathlib import Path
@@ -20,6 +20,7 @@ import msgspec
 from postseal.device import background, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.commands import Handlers
+from postseal.device.database import disk_full
 from postseal.device.events import Event, Sent
 from postseal.device.handling import check_handlers
 from postseal.device.home import (
@@ -42,6 +43,7 @@ from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import WAITING, Results
 from postseal.device.sender import BLOCKED, SyncReport, rejected_condition
 from postseal.device.store import RESERVE_BYTES, Store
+from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
 from postseal.device.workers import Workers
 from postseal.errors import (
@@ -374,6 +376,7 @@ class Device:
         try:
             identity, streams = read_identity(self._store), self.outbox.streams()
             age_s = max((self.outbox.pending_age_s(stream.project) for stream in streams), default=0)
+            full = self.outbox.projects_full_of_results()
             if self._home.is_read_only():  # A sync cannot record that damage has stopped it.
                 self._store.require_intact()
         except (HomeUnusable, OutboxFull) as error:
@@ -384,7 +387,12 @@ class Device:
         except (HomeUnusable, OutboxFull) as error:
             return _status(self._home, identity, streams, error)
         has_room = self._store.spare_bytes() > RESERVE_BYTES and self._home.can_store_file()
-        return _status(self._home, identity, streams, None, age_s, has_room=has_room)
+        status = _status(self._home, identity, streams, None, age_s, has_room=has_room)
+        if not full:
+            return status
+        text = f"commands of {name_projects(full)} wait, because the disk has no room for more pending results"
+        waiting = Condition("commands", OutboxFull.code, text, "Let the device upload them, or free some space.")
+        return replace(status, conditions=[*status.conditions, waiting])
 
     @classmethod
     def inspect(cls, home: Path | str | None = None) -> Status:
@@ -457,6 +465,12 @@ def _correct_advice(condition: Condition, home: Home, *, has_room: bool) -> Cond
     return condition
 
 
+def _is_shown_by(condition: Condition, failure: DeviceError, home: Home) -> bool:
+    """Whether a condition already states a failure. The code is not enough: `disk_full` can also mean damage."""
+    is_only_full = failure.problem == disk_full(home.database).problem
+    return condition.code == failure.code and (is_only_full or failure.problem in condition.text)
+
+
 def _status(
     home: Home,
     identity: Identity | None,
@@ -490,7 +504,7 @@ def _status(
             " This status may be outdated, and further problems appear only in the log"
         )
         conditions.append(Condition("database", failure.code, text, failure.advice))
-    elif failure and failure.code not in {condition.code for condition in conditions}:
+    elif failure and not any(_is_shown_by(each, failure, home) for each in conditions):
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
     if identity:
         conditions += _derived_conditions(identity, rejected)

@@ -39,6 +39,7 @@ STEP_BYTES: Final = RESERVE_BYTES // 4
 """The size of a transaction. Even a deletion needs that room in the WAL, and a full disk has only the reserve."""
 SHARED_BYTES: Final = 4 << 20  # The most disk space that a project's unsent events leave for the other projects.
 SHARE_RATIO: Final = 3  # A project leaves 1 byte free per SHARE_RATIO bytes of unsent events, up to SHARED_BYTES.
+RESULT_BYTES: Final = RESERVE_BYTES // 8  # A project over its share may still have this much in pending results.
 ROW_BYTES: Final = 512  # The approximate size of an event's other columns and its index entries.
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
@@ -643,7 +644,27 @@ class Outbox:
         if any(stream.pending + stream.rejected >= self.max_pending for stream in self.streams()):
             return True
         streams = (stream for stream in self._list_competing(MAX_PAYLOAD_BYTES) if stream.pending + stream.rejected)
-        missing = max((self._count_missing_pages(stream, MAX_PAYLOAD_BYTES) for stream in streams), default=0)
+        return any(map(self._is_over_share, streams))
+
+    @retry_repaired
+    def projects_full_of_results(self) -> set[str]:
+        """Return the projects whose commands must wait, because further results would take the room of other projects.
+
+        Only pending results can cause this, so an upload always ends it. A project that is full of other events still
+        gets commands, because a command may be the remedy.
+        """
+        streams = [stream for stream in self.streams() if stream.pending]
+        if not streams or self._measure_headroom() >= SHARED_BYTES + MAX_PAYLOAD_BYTES:
+            return set()
+        select = """
+            SELECT total(length(payload) + ?) FROM events
+            WHERE project = ? AND state = 'pending' AND idempotency_key GLOB 'result:*'"""
+        large = (each for each in streams if self._store.query(select, ROW_BYTES, each.project)[0][0] > RESULT_BYTES)
+        return {stream.project for stream in large if self._is_over_share(stream)}
+
+    def _is_over_share(self, stream: Stream) -> bool:
+        """Whether a project's unsent events leave it no room for a large event."""
+        missing = self._count_missing_pages(stream, MAX_PAYLOAD_BYTES)
         # A send would delete acknowledged events to get the missing pages.
         select = """
             SELECT total(size + ?1) < ?2 FROM (

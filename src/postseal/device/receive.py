@@ -57,6 +57,7 @@ BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the handlers of one call may delay other work.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
 DOWNLOAD_POLL_S: Final = 5.0  # The time between claims during a download, which may need all of a slow link.
+FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of its results.
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
@@ -389,12 +390,14 @@ class Receiver:
 
     def _claim(self, wait_s: int) -> Claim | None:
         call = self._call
-        if call.upload and self._watcher.crashed_projects - call.postponed:
+        if call.upload and (self._watcher.crashed_projects - call.postponed or self._outbox.projects_full_of_results()):
             call.upload()  # After the claim, the upload would use up the lease.
         if self._watcher.crashed_projects:
             self._claims.size = 1  # A command that kills the process must not use up others' attempts.
         skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
         orphaned = self._find_orphans()
+        skipped |= (full := self._outbox.projects_full_of_results())
+        wait_s = min(wait_s, FULL_WAIT_S) if full else wait_s
         if call.threads:
             wait_s = 0  # A thread's project gets its next command only from a new claim.
         elif unfinished := {*orphaned, *self._claims.downloads, *self._settlements.unconfirmed}:
@@ -688,6 +691,8 @@ class Receiver:
             return self._record(delivery, Result(command.sequence, identity, digest, result_event(command, earlier)))
         if command.kind == OUTBOX_RETRY:
             handler = self._retry_rejected
+        elif command.project in self._outbox.projects_full_of_results():  # One claim can have many commands.
+            return "release"
         if handler is None or lease.is_late:  # The verification may have waited for the key set.
             return "release"
         try:
