@@ -369,6 +369,8 @@ def test_the_device_pages_show_a_reported_fault_and_lost_events(site: ConsoleSit
     page = browser.get(tenant.base + "devices/pump")
     assert page.find("disk_read_only")
     assert page.find("up to 1,234 events")
+    tenant.sql("UPDATE presence SET lost_events = 2147483647 WHERE tenant = %s")
+    assert browser.get(tenant.base + "devices/pump").find("an unknown number of events")
 
 
 def test_a_used_up_fleet_code_can_be_revoked(site: ConsoleSite, tenant: Tenant):

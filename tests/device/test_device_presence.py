@@ -811,3 +811,27 @@ def test_a_device_reports_only_its_backlog_to_a_project_that_it_has_left(plane: 
         assert not opened(home)._workers.down.post(REPORT_PATH, document).reason
         assert plane.query(select)[1:] == [expected]
         assert plane.query("SELECT count(client_version) FROM presence WHERE tenant = %s") == [(0,)]
+
+
+def test_a_loss_of_unknown_size_is_reported(plane: Plane, home: Path, opened: Opened):
+    with Device(home) as device:
+        send(device, 1, 2, 3)
+    (home / "device.db-copy").write_bytes(b"damaged")
+    with (home / "device.db").open("r+b") as file:
+        file.write(bytes(100))
+    opened(home).sync()
+    assert shown(plane).lost_events == 2**31 - 1
+    [condition] = opened(home).status().conditions
+    assert ("an unknown number" in condition.text, "`events_lost`" in condition.advice) == (True, True)
+
+
+def test_a_container_that_cannot_store_its_instance_is_no_clone(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    (device := opened(home)).sync()
+    with monkeypatch.context() as container:
+        container.setattr(system, "read_boot_id", lambda: "another")
+        container.setattr(report, "replace_private", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+        device.sync()
+    device.sync()
+    assert shown(plane).statuses == ["online"]

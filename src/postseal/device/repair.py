@@ -135,7 +135,7 @@ def _describe(folder: Path) -> Condition:
     advice = f"The damaged files are in {folder}: delete this folder when you no longer need it."
     if not any(folder.glob("*.db")):
         advice = f"The damaged files were deleted, because the disk was full. Delete {folder} to end this message."
-    if report.lost:
+    if report.lost != 0:
         advice += " The service's alert `events_lost` lasts while the folder exists."
     return Condition("database", "database_repaired", text, advice)
 

@@ -164,7 +164,8 @@ class Reporter:
         ]
         spare_bytes = self._outbox.measure_spare_bytes()
         free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
-        lost = _clamp(sum(filter(None, list_losses(self._home.database))), report.MAX_COUNT) or None
+        losses = (report.MAX_COUNT if each is None else each for each in list_losses(self._home.database))
+        lost = _clamp(sum(losses), report.MAX_COUNT) or None
         document = DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes, lost)
         for idle in [each for each in outboxes[:0:-1] if each.blocked == fault and not (each.rejected or each.waiting)]:
             if len(msgspec.json.encode(document)) <= SMALL_REPORT_BYTES:
@@ -176,6 +177,7 @@ class Reporter:
         """Return a value that changes whenever the home is in another boot or directory, or the file is damaged.
 
         Each value is random, because the service takes the return of an earlier value for a clone.
+        If a new value cannot be stored, the stored one stays in use, because its own place would report it again.
         """
         file = self._home.root / "instance"
         place = f"{system.read_boot_id()} {self._home.root.stat().st_ino}"
@@ -185,7 +187,7 @@ class Reporter:
         with suppress(DeviceError, OSError), self._store.transaction(durable=False):
             if not _read_instance(file, place):  # Under the write lock, only the first process stores its value.
                 replace_private(file, _encode_instance(new, place).encode())
-        return _read_instance(file, place) or new
+        return _read_instance(file, None) or new
 
 
 def send_fault_from_snapshot(home: Home, http: HttpClient, error: HomeUnusable | OutboxFull) -> None:
@@ -215,8 +217,8 @@ def _name_fault(home: Home, error: HomeUnusable | OutboxFull) -> Fault | None:
     return "disk_full" if isinstance(error, OutboxFull) else "home_unusable"
 
 
-def _read_instance(file: Path, place: str) -> str | None:
-    """Return the stored value, unless the file is damaged or was written in another place."""
+def _read_instance(file: Path, place: str | None) -> str | None:
+    """Return the stored value, unless the file is damaged or was written in another place than a given `place`."""
     try:
         content = file.read_text("ascii", "replace")
     except FileNotFoundError:
@@ -226,6 +228,8 @@ def _read_instance(file: Path, place: str) -> str | None:
             file.unlink()
         return None
     value = content.partition(" ")[0]
+    if place is None:
+        return value if re.fullmatch("[0-9a-f]{16}", value) else None
     return value if content == _encode_instance(value, place) else None
 
 

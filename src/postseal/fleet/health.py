@@ -185,7 +185,7 @@ class Device(Result):
 
     `leftProjects` are those of `projects` that the device has left. `gaps` counts missing sequences, and
     `failedCommands` counts up to 1,000 dead letters per project. The members after `reportedAtMs` are the device's own
-    claims, and are null until its first report. `lostEvents` is an upper bound for the known losses in repairs.
+    claims, and are null until its first report. `lostEvents` bounds the losses in repairs (2147483647: unknown).
     """
 
     device: str

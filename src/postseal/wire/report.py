@@ -53,7 +53,7 @@ class DeviceReport(Struct, frozen=True, rename="camel"):
     """A device's state. Each copy of a device has its own `instance`. A device never reuses an earlier value.
 
     `diskFreeBytes` excludes the space that the device keeps for a repair of its outbox.
-    `lostEvents` is the most events that repairs have lost. It omits a repair that could not count its loss.
+    `lostEvents` is the most events that repairs have lost. It is 2147483647 if a repair could not count its loss.
     """
 
     client_version: Word
