@@ -30,12 +30,13 @@ from fleet import as_owner
 from outgoing import decision, new_tenant
 from postseal.cli import ON_DEVICE, own_device
 from postseal.database.access import Access
-from postseal.device import Status, Unreachable, client
-from postseal.device.home import condition_log
+from postseal.device import Event, Status, Unreachable, client
+from postseal.device.home import Home, condition_log
 from postseal.device.http import HttpClient
 from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
 from postseal.device.repair import NO_CHECKSUM
+from postseal.device.results import Result, Results, write_waiting
 from postseal.device.sender import SyncReport
 from postseal.errors import RETRIES, OutboxFull
 from postseal.wire.identity import generate_credential
@@ -293,6 +294,17 @@ def test_sync_fails_once_if_its_repair_has_lost_events(device: Machine, damaged_
     assert device("sync").code == 0
 
 
+def test_sync_fails_while_a_result_waits_outside_the_outbox(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    event = Event("command-result", {"command": str(uuid4()), "status": "succeeded"}, "result:" + "0" * 64, "apollo")
+    tenant = client.Device.inspect(device.home).identity.tenant
+    assert write_waiting(Home(device.home), [Result(1, bytes(32), bytes(32), event, tenant)])
+    with monkeypatch.context() as full:
+        full.setattr(Results, "_insert", Mock(side_effect=OutboxFull("the disk is full", code="disk_full")))
+        ran = device("sync")
+    assert (ran.code, "wait outside the outbox, and were not sent" in ran.err) == (1, True)
+    assert device("sync").code == 0
+
+
 def test_sync_gives_advice_if_the_user_cannot_reach_the_home(device: Machine, monkeypatch: pytest.MonkeyPatch):
     stat = Path.stat
 
@@ -530,7 +542,7 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
 def test_sync_counts_the_events_that_it_resends_after_a_restore(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, report: SyncReport, output: str
 ):
-    opened = SimpleNamespace(sync=lambda **_: report, status=lambda: Status(None, [], 0, []))
+    opened = SimpleNamespace(outbox=None, sync=lambda **_: report, status=lambda: Status(None, [], 0, []))
     monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(opened))
     ran = machine("sync")
     assert (ran.out + ran.err).startswith(output)

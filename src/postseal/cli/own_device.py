@@ -40,6 +40,7 @@ from postseal.device.http import HttpClient, Session
 from postseal.device.identity import Identity, read_identity
 from postseal.device.repair import can_repair, list_losses
 from postseal.device.report import send_fault_from_snapshot
+from postseal.device.results import WAITING, Results
 from postseal.device.sender import explain_blocked, rejected_condition
 from postseal.device.store import Store
 from postseal.device.sync import name_projects
@@ -337,6 +338,7 @@ def _sync(args: Namespace) -> None:
             fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
         # Pending events are already signed, so a sync works without the private key.
         conditions = device.status().conditions
+        has_waiting_results = Results(home, device.outbox, lambda: None).may_have_waiting()
     problems = [each for each in conditions if each.subject == "key" or (each.subject, each.code) == STUCK_SYNC]
     requeued = f"requeued {report.lost} that the service had lost; " if report.lost else ""
     _print(args, record(report), f"{requeued}sent {report.acknowledged}; pending {report.pending}")
@@ -350,6 +352,8 @@ def _sync(args: Namespace) -> None:
         say(str(problem))
     if len(list_losses(home.database)) > earlier_losses:  # Only this run fails, because the device works again.
         fail("a repair of the outbox may have lost events. See `postseal device status`.")
+    if has_waiting_results:
+        fail(f"{WAITING}, and were not sent. Sync again. If this persists, see `postseal device status`.")
     if report.blocked or problems:
         sys.exit(1)
 
