@@ -323,6 +323,36 @@ async def test_commands_stall_only_while_an_online_device_keeps_missing_them(
     assert await watched.evaluate("SELECT") == ["firing"] * is_reported
 
 
+async def test_a_timeout_in_the_search_for_missed_commands_stops_no_other_alert(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the search reads the whole fleet, and shared its transaction with the rule `no_progress`."""
+    monkeypatch.setattr(alerts, "OBSERVE_UNCLAIMED", "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(60)")
+    stuck = "UPDATE presence SET reported_at = now(), waiting = 1, oldest_waiting_at = now() - interval '1 hour'"
+    for statement in (stuck, WAIT):
+        watched.execute(statement)
+        await watched.evaluator().once()
+    assert await watched.firing() == {"no_progress device/sensor"}
+    assert "failed for no_progress, so" in str((await alerts.show_alert_status(watched.operator, Request())).problem)
+
+
+async def test_a_limited_number_of_devices_is_watched_for_missed_commands(
+    watched: Watched, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a large fleet without receivers made the rule time out."""
+    monkeypatch.setattr(alerts, "MAX_UNCLAIMED", 1)
+    for name in ("offline", "sensor", "later"):
+        if name != "sensor":
+            enrol(access, name)
+        new_destination(access, name, mode="pull")
+        await watched.outbox.enqueue("acme", "apollo", [delivery_request(name)], "test")
+    overdue = """
+        INSERT INTO presence VALUES ('acme', 'later', 'apollo');
+        UPDATE queue SET due_at = now() - interval '1 hour'"""
+    assert await watched.evaluate(overdue, WAIT, WAIT) == ["firing"]
+    assert await watched.firing() == {"no_progress device/sensor"}
+
+
 @pytest.mark.parametrize("code", ["NULL", "'destination_full'"])
 async def test_intents_and_broadcasts_that_no_worker_signs_are_reported(watched: Watched, access: Access, code: str):
     webhook = new_destination(access, "on-call")

@@ -54,6 +54,8 @@ EVALUATE_EVERY_S: Final = 60.0
 RESOLVE_AFTER_S: Final = 300
 MAX_CHANGES: Final = 5_000
 """Per rule and evaluation. A larger incident takes several evaluations."""
+MAX_UNCLAIMED: Final = 20_000
+"""How many devices with missed commands are watched per tenant. Five times as many can exceed the statement timeout."""
 REST_FACTOR: Final = 4
 """After a long turn, a tenant's evaluation sleeps this many times as long as the turn took."""
 SHORT_TURN_S: Final = 0.5
@@ -109,31 +111,37 @@ SELECT destination, project FROM destinations d
 WHERE tenant = %(tenant)s AND mode = 'pull' AND highest > 0 AND disabled_at IS NULL
   AND (SELECT attempt > 1 FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1)
 """
-# Finds online devices that leave commands unclaimed. `missed_at` is the latest time that proves it: the device made a
-# request, and a command was overdue or had expired. A command in flight or in a backoff excuses the commands behind it.
-# 16 minutes cover a timer of 15 minutes. After a longer pause the device is silent.
+# Commands expire and devices go offline, so a command's age does not show a stall. Finding a stall takes two steps:
+# 1. UNCLAIMED finds the devices that miss commands now. Each gets an incident of the internal kind `unclaimed`. That
+#    incident never fires: its `changed_at` only records since when the device has been found.
+# 2. COMMAND_STALLED selects a device that still misses a command 16 minutes after that time and after its last result.
+# The 16 minutes cover a device that runs every 15 minutes.
+#
+# `missed_at` is the latest time by which the device had both made a request and missed a command. A device is not
+# found while its first command is in flight or in a backoff. Each `LIMIT 1` makes the planner probe once per device.
 _UNCLAIMED: LiteralString = """
-SELECT d.destination, d.project, d.stream, p.missed_at FROM destinations d
+SELECT d.destination, d.project, d.stream, seen.missed_at FROM destinations d
 CROSS JOIN LATERAL (
     SELECT (SELECT {next_attempt} FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream
-            ORDER BY sequence LIMIT 1) AS due_at, {expired_at} AS expired_at
+            ORDER BY sequence LIMIT 1) AS due_at,
+           {expired_at} AS expired_at
     LIMIT 1
-) AS c
+) AS command
 CROSS JOIN LATERAL (
-    SELECT CASE WHEN c.due_at < last_seen_at - interval '1 minute' THEN last_seen_at
-                WHEN c.expired_at IS NOT NULL THEN least(last_seen_at, c.expired_at) END AS missed_at
+    SELECT CASE WHEN command.due_at < p.last_seen_at - interval '1 minute' THEN p.last_seen_at
+                WHEN command.expired_at IS NOT NULL THEN least(p.last_seen_at, command.expired_at) END AS missed_at
     FROM presence p
-    WHERE coalesce(c.due_at, c.expired_at) <= now() AND p.tenant = d.tenant AND p.device = d.destination
-      AND p.project = d.project AND last_seen_at > now() - interval '16 minutes' AND {is_member}
+    WHERE p.tenant = d.tenant AND p.device = d.destination AND p.project = d.project
+      AND p.last_seen_at > now() - interval '16 minutes' AND {is_member}
+      AND coalesce(command.due_at, command.expired_at) <= now()
     LIMIT 1
-) AS p
-WHERE d.tenant = %(tenant)s AND d.mode = 'pull' AND d.highest > 0 AND d.disabled_at IS NULL AND p.missed_at IS NOT NULL
+) AS seen
+WHERE d.tenant = %(tenant)s AND d.mode = 'pull' AND d.highest > 0 AND d.disabled_at IS NULL
+  AND seen.missed_at IS NOT NULL
 """
 UNCLAIMED: LiteralString = _UNCLAIMED.format(
     next_attempt=NEXT_ATTEMPT, expired_at=EXPIRED_UNCLAIMED_AT, is_member=health.IS_MEMBER
 )
-# The age of a command says little, because commands expire and devices go offline. So an incident of the kind
-# `unclaimed`, which never fires, records since when UNCLAIMED has found the device. A result restarts the count.
 COMMAND_STALLED: LiteralString = """
 SELECT u.destination, u.project FROM incidents i
 CROSS JOIN LATERAL (
@@ -361,7 +369,7 @@ LIMIT %(limit)s
 ON CONFLICT (tenant, kind, project, subject) DO UPDATE SET is_present = excluded.is_present, changed_at = now()
 """
 OBSERVE_UNCLAIMED: LiteralString = OBSERVE.replace(
-    "{query}", "SELECT project, destination, '' FROM ({unclaimed}) AS u"
+    "{query}", "SELECT project, destination, '' FROM ({unclaimed} ORDER BY d.stream LIMIT %(max_devices)s) AS u"
 ).replace("{unclaimed}", UNCLAIMED)
 DELETE_ABSENT: LiteralString = "DELETE FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present"
 ANNOUNCE: LiteralString = """
@@ -457,7 +465,11 @@ class Evaluator:
             del self._evaluations[tenant]
 
     async def _evaluate(self, tenant: str) -> None:
-        operator, failed_kinds = self._operator.for_tenant(tenant), [rule.kind.value for rule in RULES]
+        operator = self._operator.for_tenant(tenant)
+        failed_kinds = [AlertKind.NO_PROGRESS.value, *(rule.kind.value for rule in RULES)]  # One entry for each step.
+        async with self._turn(tenant=tenant, kind=AlertKind.NO_PROGRESS):
+            await operator.transact(_observe_unclaimed)
+            failed_kinds.remove(AlertKind.NO_PROGRESS)
         for rule in RULES:
             async with self._turn(tenant=tenant, kind=rule.kind) as end_turn:
                 changes = await operator.transact(self._apply, rule)
@@ -474,7 +486,7 @@ class Evaluator:
         with logging_errors("alerts_not_evaluated", tenant=tenant):
             await self._push(operator)  # Enqueueing pauses while the tenant is busy, so it takes no turn.
         async with self._turn(tenant=tenant):
-            await operator.transact(Operator.execute, RECORD_FAILURES, kinds=failed_kinds)
+            await operator.transact(Operator.execute, RECORD_FAILURES, kinds=sorted(set(failed_kinds)))
             await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES, now_s=clock.unix_time())
             await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
 
@@ -497,9 +509,6 @@ class Evaluator:
     async def _apply(self, operator: Operator, rule: Rule) -> list[_Change]:
         await operator.execute(LOCK_FEED)
         scope, kind = await health.open_scope(operator), rule.kind.value
-        if rule.kind is AlertKind.NO_PROGRESS:
-            await operator.execute(OBSERVE_UNCLAIMED, kind="unclaimed", limit=MAX_CHANGES)
-            await operator.execute(DELETE_ABSENT, kind="unclaimed")
         observe = OBSERVE.replace("{query}", " UNION ALL ".join(rule.queries))
         await operator.execute(observe, kind=kind, scope=scope, is_disk_low=self._is_disk_low(), limit=MAX_CHANGES)
         values = {"tenant": operator.tenant, "kind": kind, "delay_s": rule.delay_s, "resolve_after_s": RESOLVE_AFTER_S}
@@ -531,6 +540,14 @@ class Evaluator:
                         if result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
                             return
             await operator.transact(Operator.execute, ADVANCE, position=entries[-1].position)
+
+
+async def _observe_unclaimed(operator: Operator) -> None:
+    """Record which devices miss commands. This is slow in a large fleet, so no rule shares its transaction."""
+    await operator.execute(LOCK_FEED)
+    await operator.execute(f"SELECT {SET_PLANS}")
+    await operator.execute(OBSERVE_UNCLAIMED, kind="unclaimed", max_devices=MAX_UNCLAIMED, limit=MAX_CHANGES)
+    await operator.execute(DELETE_ABSENT, kind="unclaimed")
 
 
 async def _claim_tenant(operator: Operator, after: str) -> str:
