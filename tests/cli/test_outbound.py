@@ -309,6 +309,17 @@ def test_a_redrive_says_that_a_rejection_is_final(outbound: Cli, destination: De
     assert outbound("dead-letter", "redrive", "--all", "--yes").text == f"2 redriven. {advice}"
 
 
+def test_a_redrive_does_not_count_an_expired_command_as_rejected(
+    outbound: Cli, access: Access, destination: Destination
+) -> None:
+    delivery = enqueued(outbound, "--data", data())["delivery"]
+    destination.end(1, "dead", "rejected")
+    with as_owner(access) as owner:
+        owner.execute("UPDATE deliveries SET expires_at = now() WHERE stream = %s", [destination.stream])
+    shown = outbound("dead-letter", "redrive", "acme", "apollo", delivery).text
+    assert shown == "1 redriven, of which 1 will not be sent (expired or replaced)\n"
+
+
 def test_list_continues_past_the_scan_limit_to_fill_a_page(
     outbound: Cli, destination: Destination, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -329,7 +329,7 @@ WITH found AS MATERIALIZED (
     FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
 SELECT count(*), (SELECT count(*) FROM ordered), count(*) FILTER (WHERE expires_at <= clock_timestamp()),
-       count(*) FILTER (WHERE code = 'rejected')
+       count(*) FILTER (WHERE code = 'rejected' AND expires_at <= clock_timestamp() IS NOT TRUE)
 FROM queued
 """
 _NAMED: LiteralString = """
