@@ -229,6 +229,8 @@ def test_an_operator_of_some_projects_gets_filtered_lists_or_a_remedy(site: Site
     for path in ("subscriptions", "webhooks", "feed/lag"):
         items = site.ask(get(f"{ADMIN}/{path}", credential)).document["items"]
         assert [item["project"] for item in items] == ["apollo"]
+        assert site.ask(get(f"{ADMIN}/projects/zeus/{path}", credential)).reason == "not_found"
+        assert site.ask(get(f"{ADMIN}/{path}?after=zeus:0", credential)).document["items"] == []
     for method, path, can_narrow in (
         ("get", "/kinds", False),
         ("post", "/alerts/webhook", False),
