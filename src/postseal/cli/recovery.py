@@ -376,7 +376,7 @@ def _print_plan(session: Session) -> None:
 def _check_passwords(access: Access) -> None:
     """Warn if the server refuses a password of the roles file, as after an interrupted `--new-passwords`.
 
-    No failed login is an error, because the server may admit the service's roles only from other machines.
+    A failed login does not fail the command, because the server may admit the service's roles only from other machines.
     """
     try:
         for part in Part:

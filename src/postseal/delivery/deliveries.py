@@ -447,7 +447,7 @@ def _view(delivery: Document) -> View:
     record = {name: value for name, value in delivery.items() if value is not None and name not in hidden}
     if "why" in record:
         record["why"] = record["why"]["sentence"]
-    if delivery["state"] in ("pending", "delivering"):  # Refunds and redrives raise the limit above its maximum.
+    if delivery["state"] in ("pending", "delivering"):  # The limit would confuse: refunds and redrives raise it.
         record["attemptsLeft"] = delivery["attemptLimit"] - delivery["attempt"]
     attempts = delivery["attempts"]
     return [record, "", Table(attempts, ("attempt", "endedAtMs", "code", "status"))] if attempts else record

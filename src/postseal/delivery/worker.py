@@ -514,7 +514,7 @@ class Worker:
             return AttemptResult(Code.SENDER_FAILED)
 
     async def _settle(self, batch: _Batch) -> None:
-        """Settle the finished pushes. In a database outage, keep each result until its lease and its pause end."""
+        """Settle the finished pushes. In a database outage, keep each result until both its lease and any pause end."""
         results = {push: self._decide(push) for push in batch.unsettled if push not in batch.sending}
         if not results:
             return

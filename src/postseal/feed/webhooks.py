@@ -234,7 +234,7 @@ async def rotate_webhook_secret(operator: Operator, request: WebhookRotation) ->
     command="webhook delete TENANT PROJECT SUBSCRIPTION...",
     confirm="Stop pushing subscription {subscription} and delete its secrets?",
     show="webhook {subscription} is deleted; the subscription keeps its position. "
-    "Without a reader it fires the alert no_progress: remove it with `postseal subscription delete`",
+    "If no consumer will read the subscription, remove it with `postseal subscription delete` to avoid an alert",
 )
 async def delete_webhook(operator: Operator, request: SubscriptionName) -> None:
     """Stop pushing a subscription. The subscription keeps its position, and a consumer can claim it."""

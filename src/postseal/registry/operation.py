@@ -678,7 +678,7 @@ def out_of_scope() -> AdminError:
 def _forbidden(alternative: str = "") -> Refused:
     return Refused(
         Reason.ROLE_FORBIDDEN,
-        f"the credential lacks some of the projects that this request covers, perhaps a new one: {alternative}"
-        "get a credential for all of them. With direct access to the database, run "
+        f"the credential lacks some of the projects that this request covers: {alternative}"
+        "use a credential that has all of them. To create one, connect directly to the database and run "
         "`postseal credential create TENANT --role operator` with `--project` for each project",
     )
