@@ -1,7 +1,7 @@
 """An argument of a wrong type is named before the call has any effect."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from fractions import Fraction
 from typing import Any
@@ -31,6 +31,30 @@ def test_an_invalid_event_names_the_member_and_not_its_value(device: Device):
     cycle["a"] = cycle
     with pytest.raises(EventInvalid, match="no canonical JSON form"):
         device.send("acme.reading", cycle)
+
+
+@pytest.mark.parametrize("key", ["ada@example.com", "token_" + "a1" * 12, b"token", 1977])
+def test_an_invalid_event_quotes_no_key_that_may_be_data(device: Device, key: object):
+    with pytest.raises(EventInvalid, match=r"sent: \$\.data\.users: "):
+        device.send("acme.reading", {"users": {key: {"since": b""}}})
+
+
+def test_the_search_for_an_invalid_member_does_not_repeat_its_work_at_each_level(device: Device):
+    """Regression: deep or circular data was encoded up to 100 times, while the send held the write lock."""
+
+    class Counted(list[object]):
+        reads = 0
+
+        def __iter__(self) -> Iterator[object]:
+            Counted.reads += 1
+            return super().__iter__()
+
+    data: dict[str, Any] = {"rows": Counted([math.nan])}
+    for _ in range(30):
+        data = {"a": data}
+    with pytest.raises(EventInvalid, match=r"\.a\.rows\[0\]: NaN"):
+        device.send("acme.reading", data)
+    assert Counted.reads < 5
 
 
 def test_other_arguments_with_a_wrong_type_are_named(device: Any):

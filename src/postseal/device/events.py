@@ -48,7 +48,8 @@ from postseal.wire.payload import (
     encode_payload,
 )
 
-MAX_PATH_CHARACTERS: Final = 200  # In the description of an invalid member.
+MAX_PATH_CHARACTERS: Final = 100  # In the description of an invalid member.
+FIELD_NAME: Final = re.compile("[A-Za-z_][A-Za-z0-9_]{0,23}")  # An error may quote such a key. Most tokens are longer.
 PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory.
 
 decode_payload: Final = msgspec.json.Decoder(dict[str, Any]).decode
@@ -348,23 +349,32 @@ def _encode(payload: dict[str, Any]) -> bytes:
     try:
         return encode_payload(payload, ANY_KIND)
     except ValueError as error:
-        raise EventInvalid(f"the event cannot be sent: {_locate(payload.get('data'), '$.data') or error}") from None
+        problem = _describe_invalid(payload.get("data"), "$.data") or error
+        raise EventInvalid(f"the event cannot be sent: {problem}") from None
 
 
-def _locate(value: Any, path: str) -> str | None:
-    """Describe the innermost member that has no canonical form. Return None if `value` has one."""
-    try:
-        canonical_json(value)
-    except ValueError as error:
-        members: Any = value
-        pairs = members.items() if isinstance(value, dict) else enumerate(members) if isinstance(value, list) else ()
-        for name, item in pairs:
-            step = f"[{name}]" if isinstance(value, list) else f".{name}"
-            is_printable = len(path + step) <= MAX_PATH_CHARACTERS and re.fullmatch("[ -~]+", step)
-            if is_printable and (found := _locate(item, path + step)):  # The length also ends a circular reference.
-                return found
-        return f"{path}: {error}"
-    return None
+def _describe_invalid(value: object, path: str) -> str | None:
+    """Return the path and the problem of the first member that has no canonical form, or None. Visits each value once.
+
+    The path ends at a dict with a key that is no FIELD_NAME, because that key may be data, such as a token.
+    """
+    members: Any = value
+    may_descend = len(path) < MAX_PATH_CHARACTERS  # The limit also ends a circular reference.
+    if may_descend and isinstance(value, list):
+        problems = (_describe_invalid(item, f"{path}[{index}]") for index, item in enumerate(members))
+    elif may_descend and isinstance(value, dict) and all(map(_is_field_name, members)):
+        problems = (_describe_invalid(item, f"{path}.{name}") for name, item in members.items())
+    else:
+        try:
+            canonical_json(members)
+        except ValueError as error:
+            return f"{path}: {error}"
+        return None
+    return next(filter(None, problems), None)
+
+
+def _is_field_name(key: object) -> bool:
+    return isinstance(key, str) and bool(FIELD_NAME.fullmatch(key))
 
 
 def make_heartbeat(project: str) -> Event:
