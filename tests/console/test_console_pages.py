@@ -7,6 +7,7 @@ import shutil
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from importlib.resources import files
 from pathlib import Path
 
@@ -19,7 +20,11 @@ from postseal.console import audit, deliveries, events, forms, rendering, visit
 from postseal.console.app import RUNNING_PAGES
 from postseal.console.now import axis_top
 from postseal.consumer import Commands, Feed
-from postseal.errors import AdminError, Refused
+from postseal.device import Device
+from postseal.device.enrolment import enrol
+from postseal.device.events import make_heartbeat
+from postseal.device.home import Home
+from postseal.errors import AdminError, Refused, Unreachable
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
 from postseal.registry.signing_keys import folder_of
@@ -52,6 +57,20 @@ def test_a_client_is_told_that_it_has_the_url_of_the_console(site: ConsoleSite):
             next(iter(feed))
     with Commands(site.url, "secret", "apollo", retry_for_s=0) as commands, pytest.raises(Refused, match="API's URL"):
         commands.send("pump", "test.note")
+
+
+def test_an_enrolled_device_is_told_that_it_has_reached_the_console(site: ConsoleSite, tenant: Tenant, tmp_path: Path):
+    """A proxy may be misconfigured for a while, so the device must keep its events and continue afterwards."""
+    code = tenant.run("devices.invite_device", device="fan", projects=["apollo"]).code
+    enrol(Home(tmp_path), url=site.api_url, tenant=tenant.name, device="fan", code=code)
+    with Device(tmp_path) as device:
+        device.outbox.add([make_heartbeat("apollo")])
+        device._store.write("UPDATE device SET url = ?", site.url)
+        for call in (partial(device.sync, retry_for_s=0), partial(device.receive, print)):
+            with pytest.raises(Unreachable, match="the console's URL"):
+                call()
+        device._store.write("UPDATE device SET url = ?", site.api_url)
+        assert device.sync().acknowledged == 1
 
 
 def test_a_rejected_command_is_offered_for_dismissal(site: ConsoleSite, tenant: Tenant):

@@ -92,7 +92,7 @@ class Response:
                     f"The pause lasts until {time.strftime('%T', time.gmtime(time.time() + pause_s))} UTC. {advice}"
                 )
             detail = f" ({printable(self.problem.detail).rstrip('.')})" if self.problem.detail else ""
-            cause = self.reason + (detail if self.reason == Reason.UNAVAILABLE else "")
+            cause = self.reason + (detail if self.reason in (Reason.UNAVAILABLE, Reason.METHOD_NOT_ALLOWED) else "")
             raise Unreachable(f"the service {action}: {cause}", self.retry_after_s, advice, code="refused")
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
