@@ -164,7 +164,7 @@ class Reporter:
         ]
         spare_bytes = self._outbox.measure_spare_bytes()
         free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
-        losses = (report.MAX_COUNT if each is None else each for each in list_losses(self._home.database))
+        losses = (report.UNKNOWN_LOSS if each is None else each for each in list_losses(self._home.database))
         lost = _clamp(sum(losses), report.MAX_COUNT) or None
         document = DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes, lost)
         for idle in [each for each in outboxes[:0:-1] if each.blocked == fault and not (each.rejected or each.waiting)]:
@@ -177,7 +177,8 @@ class Reporter:
         """Return a value that changes whenever the home is in another boot or directory, or the file is damaged.
 
         Each value is random, because the service takes the return of an earlier value for a clone.
-        If a new value cannot be stored, the stored one stays in use, because its own place would report it again.
+        If the file cannot be replaced, its value stays in use. A value that is not stored would look like a clone as
+        soon as another process reports the stored value again.
         """
         file = self._home.root / "instance"
         place = f"{system.read_boot_id()} {self._home.root.stat().st_ino}"
@@ -218,7 +219,7 @@ def _name_fault(home: Home, error: HomeUnusable | OutboxFull) -> Fault | None:
 
 
 def _read_instance(file: Path, place: str | None) -> str | None:
-    """Return the stored value, unless the file is damaged or was written in another place than a given `place`."""
+    """Return the stored value, unless the file is damaged. With `place`, the file must have been written there."""
     try:
         content = file.read_text("ascii", "replace")
     except FileNotFoundError:

@@ -26,6 +26,7 @@ from postseal.registry.operation import (
     operation,
 )
 from postseal.registry.tenants import list_projects
+from postseal.wire.report import UNKNOWN_LOSS
 
 
 class DeviceStatus(StrEnum):
@@ -185,7 +186,8 @@ class Device(Result):
 
     `leftProjects` are those of `projects` that the device has left. `gaps` counts missing sequences, and
     `failedCommands` counts up to 1,000 dead letters per project. The members after `reportedAtMs` are the device's own
-    claims, and are null until its first report. `lostEvents` bounds the losses in repairs (2147483647: unknown).
+    claims, and are null until its first report. `lostEvents` is the most events that repairs of the outbox have lost,
+    or 2147483647 if a repair could not count its loss.
     """
 
     device: str
@@ -333,7 +335,20 @@ async def list_devices(operator: Operator, request: DeviceQuery) -> DeviceList:
     return DeviceList(await _describe(operator, scope, names), names[-1] if len(names) == request.limit else None)
 
 
-@operation("GET", "/v1/admin/devices/{device}", checks_projects=True, command="device show TENANT DEVICE")
+def _with_readable_loss(device: Document) -> Document:
+    record = {name: device.get(name) for name in ("tenant", *Device.__struct_encode_fields__)}
+    if lost := record["lostEvents"]:
+        record["lostEvents"] = "an unknown number" if lost == UNKNOWN_LOSS else f"up to {lost}"
+    return record
+
+
+@operation(
+    "GET",
+    "/v1/admin/devices/{device}",
+    checks_projects=True,
+    command="device show TENANT DEVICE",
+    show=_with_readable_loss,
+)
 async def show_device(operator: Operator, request: DeviceName) -> Device:
     """Show a device's status and its last report."""
     await require_visible(operator, request.device)

@@ -17,6 +17,7 @@ MAX_STREAMS: Final = 100
 MAX_LISTED: Final = 20
 MAX_TEXT_CHARACTERS: Final = 200
 MAX_COUNT: Final = 2**31 - 1
+UNKNOWN_LOSS: Final = MAX_COUNT  # The upper bound for the loss of a repair that could not count it.
 OVERDUE_S: Final = 60
 
 Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
