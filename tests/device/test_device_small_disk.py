@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from plane import PROJECT, Plane, run_program, running_plane, set_url
@@ -459,6 +459,36 @@ def test_unsent_results_leave_room_for_other_projects_and_a_repair(
         assert "commands of" not in str(device.status().conditions)
         plane.make_due()
         assert run_without_upload(device, 1) == ["apollo"] * (100 - count)
+
+
+def test_receive_uploads_once_for_a_project_that_is_full_of_results(plane: Plane, small_home: Path | None):
+    """Regression: while that upload failed, it preceded every command of the other projects."""
+    if not small_home:
+        return
+    plane = plane.with_tenant("apollo", "zeus")
+    plane.enrol(small_home, "sensor", "apollo", "zeus")
+    plane.deliver("sensor", 100)
+    with Device(small_home) as device:
+        count = len(run_without_upload(device, 15_000))
+        plane.deliver("sensor", 5, project="zeus")
+        with patch.object(device, "_upload_briefly") as upload, patch.object(device, "_sync_now"):
+            assert (device.receive(print).handled, upload.call_count) == (5, 1)
+        assert device.receive(print).handled == 100 - count
+
+
+def test_the_check_before_each_command_does_not_read_all_acknowledged_results(device: Device):
+    """Regression: retained results are what fills a small disk, and each command read all of them twice."""
+    insert = """
+        INSERT INTO events (project, sequence, idempotency_key, is_filler, payload, keyid, signature, state)
+        VALUES ('apollo', ?1, 'result:' || ?1, 0, x'00', 'key', x'00', 'acknowledged')"""
+    device.send_all([SMALL])
+    with device._store.transaction() as database:
+        database.executemany(insert, zip(range(2, 20_000)))
+    steps = Mock(return_value=0)
+    database.set_progress_handler(steps, 1_000)
+    with patch.object(device.outbox, "_measure_headroom", return_value=0):
+        assert device.outbox.projects_full_of_results() == set()
+    assert 0 < steps.call_count < 40
 
 
 def test_a_project_that_is_full_of_events_gets_commands(plane: Plane, small_home: Path | None):

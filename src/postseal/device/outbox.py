@@ -39,7 +39,7 @@ STEP_BYTES: Final = RESERVE_BYTES // 4
 """The size of a transaction. Even a deletion needs that room in the WAL, and a full disk has only the reserve."""
 SHARED_BYTES: Final = 4 << 20  # The most disk space that a project's unsent events leave for the other projects.
 SHARE_RATIO: Final = 3  # A project leaves 1 byte free per SHARE_RATIO bytes of unsent events, up to SHARED_BYTES.
-RESULT_BYTES: Final = RESERVE_BYTES // 8  # A project over its share may still have this much in pending results.
+RESULT_ALLOWANCE_BYTES: Final = RESERVE_BYTES // 8  # The pending results that a project may have beyond its share.
 ROW_BYTES: Final = 512  # The approximate size of an event's other columns and its index entries.
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
@@ -656,11 +656,13 @@ class Outbox:
         streams = [stream for stream in self.streams() if stream.pending]
         if not streams or self._measure_headroom() >= SHARED_BYTES + MAX_PAYLOAD_BYTES:
             return set()
+        # This query also reads the acknowledged results. It runs last, because only a few remain beyond the share.
         select = """
-            SELECT total(length(payload) + ?) FROM events
-            WHERE project = ? AND state = 'pending' AND idempotency_key GLOB 'result:*'"""
-        large = (each for each in streams if self._store.query(select, ROW_BYTES, each.project)[0][0] > RESULT_BYTES)
-        return {stream.project for stream in large if self._is_over_share(stream)}
+            SELECT total(size + ?1) > ?2 FROM (
+                SELECT length(payload) AS size FROM events
+                WHERE project = ?3 AND state = 'pending' AND idempotency_key GLOB 'result:*' LIMIT ?2 / ?1)"""
+        over_share = (stream.project for stream in streams if self._is_over_share(stream))
+        return {each for each in over_share if self._store.query(select, ROW_BYTES, RESULT_ALLOWANCE_BYTES, each)[0][0]}
 
     def _is_over_share(self, stream: Stream) -> bool:
         """Whether a project's unsent events leave it no room for a large event."""

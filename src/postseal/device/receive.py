@@ -390,7 +390,7 @@ class Receiver:
 
     def _claim(self, wait_s: int) -> Claim | None:
         call = self._call
-        if call.upload and (self._watcher.crashed_projects - call.postponed or self._outbox.projects_full_of_results()):
+        if call.upload and self._watcher.crashed_projects - call.postponed:
             call.upload()  # After the claim, the upload would use up the lease.
         if self._watcher.crashed_projects:
             self._claims.size = 1  # A command that kills the process must not use up others' attempts.
