@@ -223,6 +223,19 @@ def test_a_conflict_that_is_found_during_a_claim_releases_its_command(
     assert device.receive(handled.append).handled == 1
 
 
+def test_a_process_that_only_receives_says_that_a_conflict_stops_its_commands(
+    plane: Plane, device: Device, caplog: pytest.LogCaptureFixture
+):
+    """Regression: only a sync reported the conflict, and a power cut can lose that condition."""
+    device.outbox.block(PROJECT, "sequence_conflict")
+    plane.deliver("sensor")
+    assert [device.receive(print).claimed for _ in range(2)] == [0, 0]
+    assert caplog.text.count("takes no commands") == 1
+    assert [condition.code for condition in device.status().conditions] == ["sequence_conflict"]
+    device.recover()
+    assert (device.receive(print).handled, device.status().conditions) == (1, [])
+
+
 def test_restored_device_stops_before_sending(plane: Plane, home: Path, tmp_path: Path, opened: Opened):
     """It then resumes after the sequences used before the restore, leaving no gap."""
     with Device(home) as device:

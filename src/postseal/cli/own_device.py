@@ -428,15 +428,13 @@ def _receive(args: Namespace) -> None:
             _report_pending_results(device, home)
             raise
         has_stuck_results = _report_pending_results(device, home)
-        conflicts = [each.project for each in device.outbox.streams() if each.blocked == Reason.SEQUENCE_CONFLICT]
-    if conflicts and not has_stuck_results:
-        say(". ".join(explain_blocked(name_projects(conflicts), Reason.SEQUENCE_CONFLICT)))
+        has_conflict = any(each.blocked == Reason.SEQUENCE_CONFLICT for each in device.outbox.streams())
     problems = device.list_problems()
     for problem in problems:
         say(str(problem).replace(RETRIES, NEXT_RUN_RETRIES))
     if deferred:
         fail(f"commands to be retried later: {deferred}")
-    if has_stuck_results or conflicts or any(problem.pid == os.getpid() for problem in problems):
+    if has_stuck_results or has_conflict or any(problem.pid == os.getpid() for problem in problems):
         sys.exit(1)
 
 

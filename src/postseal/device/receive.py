@@ -41,6 +41,7 @@ from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import Result, Results, ResultsUnreadable
+from postseal.device.sender import explain_blocked
 from postseal.device.settlements import Settlement, Settlements
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -395,8 +396,7 @@ class Receiver:
         if self._watcher.crashed_projects:
             self._claims.size = 1  # A command that kills the process must not use up others' attempts.
         skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
-        orphaned = self._find_orphans()
-        skipped |= (full := self._outbox.projects_full_of_results())
+        orphaned, full = self._find_orphans(), self._outbox.projects_full_of_results()
         wait_s = min(wait_s, FULL_WAIT_S) if full else wait_s
         if call.threads:
             wait_s = 0  # A thread's project gets its next command only from a new claim.
@@ -405,10 +405,8 @@ class Receiver:
             wait_s = min(wait_s, math.ceil(max(BUSY_POLL_S, retry_s - time.monotonic())))
         skipped.update(orphaned, call.threads, call.postponed, self._left_to_application, self._find_waiting_projects())
         skipped.update(self._claims.downloads.copy(), self._settlements.find_late_projects())
-        streams = self._outbox.streams()
-        # Another copy of the device may use these streams. This copy would take its commands, and send no results.
-        skipped.update(stream.project for stream in streams if stream.blocked == Reason.SEQUENCE_CONFLICT)
-        projects = {"skip": sorted(skipped)}
+        skipped.update(full, self._find_conflicts())
+        projects, streams = {"skip": sorted(skipped)}, self._outbox.streams()
         if len(skipped) > MAX_NAMED_PROJECTS:
             others = [stream.project for stream in streams if stream.project not in skipped]
             projects = {"only": random.sample(others, min(len(others), MAX_NAMED_PROJECTS))}
@@ -464,6 +462,17 @@ class Receiver:
             else:
                 self._conditions.clear(subject)
         return orphaned
+
+    def _find_conflicts(self) -> set[str]:
+        """Report and return the projects with a sequence conflict, whose results this device cannot send.
+
+        Their commands wait at the service, because another copy of the device may be able to answer them.
+        """
+        conflicts = {each.project for each in self._outbox.streams() if each.blocked == Reason.SEQUENCE_CONFLICT}
+        for project in sorted(conflicts):  # A process that only receives runs no sync that would report them.
+            problem, advice = explain_blocked(project, Reason.SEQUENCE_CONFLICT)
+            self._conditions.report(f"project {project}", Reason.SEQUENCE_CONFLICT, problem, advice)
+        return conflicts
 
     def _find_paused_projects(self) -> set[str]:
         """Return the projects whose download or settlements must not be repeated now."""
@@ -678,7 +687,7 @@ class Receiver:
     def _handle(self, lease: _Lease) -> str:
         """Process one delivery and return its verdict."""
         delivery, handler, report = lease.delivery, self._call.handler, self._call.report
-        if (stream := self._outbox.find_stream(delivery.project)) and stream.blocked == Reason.SEQUENCE_CONFLICT:
+        if delivery.project in self._find_conflicts():
             return "release"  # A sync has found the conflict since the claim began.
         try:
             command = self._verify(delivery)

@@ -64,7 +64,7 @@ BLOCKED: Final = {
     "sequence_conflict": (
         (
             "the service has different events from this device: it was cloned, replaced, or restored from an older"
-            " backup. It sends no events and takes no commands in this project"
+            " backup, or its disk lost data. The device sends no events and takes no commands in this project"
         ),
         (
             "If another unit has replaced this one, switch this one off. Otherwise run `postseal device init --recover`"
