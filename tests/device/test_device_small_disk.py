@@ -436,7 +436,7 @@ def run_without_upload(device: Device, size: int) -> list[str]:
 
 @pytest.mark.parametrize("has_other", [False, True])
 def test_unsent_results_leave_room_for_other_projects_and_a_repair(
-    plane: Plane, small_home: Path | None, *, has_other: bool
+    plane: Plane, small_home: Path | None, caplog: pytest.LogCaptureFixture, *, has_other: bool
 ):
     """Regression: the commands of a project that could not upload ran until their results had filled the disk."""
     if not small_home:
@@ -449,6 +449,7 @@ def test_unsent_results_leave_room_for_other_projects_and_a_repair(
         assert 15 < count < 100
         assert "commands of apollo wait" in str(device.status().conditions)
         assert device._workers.receiver.receive(print, wait_s=0, stop=threading.Event()).claimed == 0
+        assert caplog.text.count("commands of apollo wait") == 1
         if has_other:
             device.send_all([replace(SMALL, project="zeus")] * 20)
             plane.deliver("sensor", project="zeus")

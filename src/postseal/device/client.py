@@ -36,14 +36,13 @@ from postseal.device.home import (
 from postseal.device.http import NEW_CODE, Backoff
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, read_identity
 from postseal.device.outbox import MAX_PENDING, Outbox, Stream
-from postseal.device.receive import ReceiveReport
+from postseal.device.receive import ReceiveReport, full_of_results_condition
 from postseal.device.repair import past_repairs
 from postseal.device.report import read_saved_state, read_version
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import WAITING, Results
 from postseal.device.sender import BLOCKED, SyncReport, rejected_condition
 from postseal.device.store import RESERVE_BYTES, Store
-from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
 from postseal.device.workers import Workers
 from postseal.errors import (
@@ -230,7 +229,7 @@ class Device:
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
         A result leaves after its project's earlier events, so a backlog delays the return. Commands that arrive during
         the upload are handled meanwhile. A result that cannot be sent stays in the outbox, and `status` shows why.
-        About once a minute, the call also sends a status report. It waits up to 45 s, until one report takes over 5 s.
+        About once a minute, the call also sends a status report. The first slow report can delay the return by 45 s.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
         _require_handlers(handler)
@@ -391,11 +390,7 @@ class Device:
             return _status(self._home, identity, streams, error)
         has_room = self._store.spare_bytes() > RESERVE_BYTES and self._home.can_store_file()
         status = _status(self._home, identity, streams, None, age_s, has_room=has_room)
-        if not full:
-            return status
-        text = f"commands of {name_projects(full)} wait, because the disk has no room for more pending results"
-        waiting = Condition("commands", OutboxFull.code, text, "Let the device upload them, or free some space.")
-        return replace(status, conditions=[*status.conditions, waiting])
+        return replace(status, conditions=[*status.conditions, full_of_results_condition(full)]) if full else status
 
     @classmethod
     def inspect(cls, home: Path | str | None = None) -> Status:

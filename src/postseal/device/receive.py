@@ -34,7 +34,7 @@ from postseal.device.connection import TimedOut
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt, Watcher, end_overdue_orphan
-from postseal.device.home import FileLock, Home, IdentityChanged
+from postseal.device.home import Condition, FileLock, Home, IdentityChanged
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import get_logger
@@ -138,6 +138,12 @@ class _Call:
     lock: threading.Lock = field(default_factory=threading.Lock)  # Guards the waiting results.
 
 
+def full_of_results_condition(projects: set[str]) -> Condition:
+    """Explain why the commands of `Outbox.projects_full_of_results` wait."""
+    text = f"commands of {name_projects(projects)} wait, because the disk has no room for more pending results"
+    return Condition("commands", OutboxFull.code, text, "Let the device upload the results, or free some space.")
+
+
 class Receiver:
     """Receives the commands of one device."""
 
@@ -151,6 +157,7 @@ class Receiver:
         self._home, self._store, self._http, self._claims = home, store, http, Claims(http, renewer)
         self._conditions, self._keys = home.conditions, TrustedKeys(store, http, home.conditions)
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
+        self._full_projects = set[str]()
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self._settlements = Settlements(self._claims, http)
@@ -396,7 +403,7 @@ class Receiver:
         if self._watcher.crashed_projects:
             self._claims.size = 1  # A command that kills the process must not use up others' attempts.
         skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
-        orphaned, full = self._find_orphans(), self._outbox.projects_full_of_results()
+        orphaned, full = self._find_orphans(), self._find_full_projects()
         wait_s = min(wait_s, FULL_WAIT_S) if full else wait_s
         if call.threads:
             wait_s = 0  # A thread's project gets its next command only from a new claim.
@@ -462,6 +469,13 @@ class Receiver:
             else:
                 self._conditions.clear(subject)
         return orphaned
+
+    def _find_full_projects(self) -> set[str]:
+        """Return the projects whose commands wait for the upload of results, and log each new one."""
+        earlier, self._full_projects = self._full_projects, self._outbox.projects_full_of_results()
+        if new := self._full_projects - earlier:
+            _log.warning("%s", full_of_results_condition(new))
+        return self._full_projects
 
     def _find_conflicts(self) -> set[str]:
         """Report and return the projects with a sequence conflict, whose results this device cannot send.
@@ -700,7 +714,7 @@ class Receiver:
             return self._record(delivery, Result(command.sequence, identity, digest, result_event(command, earlier)))
         if command.kind == OUTBOX_RETRY:
             handler = self._retry_rejected
-        elif command.project in self._outbox.projects_full_of_results():  # One claim can have many commands.
+        elif command.project in self._find_full_projects():  # One claim can have many commands.
             return "release"
         if handler is None or lease.is_late:  # The verification may have waited for the key set.
             return "release"
