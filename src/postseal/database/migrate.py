@@ -268,7 +268,7 @@ def _create_roles(
         raise StartupError(
             f"The role {min(unknown & existing)} already exists, but its password is not in {passfile}. Either copy "
             "the roles file here, choose another role_prefix, or run `postseal migrate --new-passwords`, which "
-            "invalidates the old passwords."
+            "locks out every service on this PostgreSQL server that still has the old passwords."
         )
     generated = {name: secrets.token_urlsafe(32) for name in (logins if new_passwords else unknown)}
     passwords |= generated
