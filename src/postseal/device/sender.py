@@ -68,7 +68,7 @@ BLOCKED: Final = {
         ),
         (
             "If another unit has replaced this one, switch this one off. Otherwise run `postseal device init --recover`"
-            " on the one copy that you keep, because that blocks the others. Ask an operator to revoke the key and"
+            " on the copy that you keep, and on no other copy. Ask an operator to revoke the key and"
             " credential of any other copy."
         ),
     ),
