@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
+import msgspec
 import pytest
 from plane import PROJECT, Opened, Plane, require_once, running_plane, send, set_url
 
@@ -19,10 +20,11 @@ from databases import copied
 from fleet import as_owner
 from postseal.cli import own_device
 from postseal.database.access import Access
-from postseal.device import Command, Device, DeviceError, background, batches, http, outbox, sender, sync
+from postseal.device import Command, Device, DeviceError, background, batches, http, outbox, receive, sender, sync
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import FileLock, Home
+from postseal.device.store import Store
 from postseal.errors import EventConflict, NotEnrolled, OutboxFull, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
@@ -221,6 +223,64 @@ def test_a_conflict_that_is_found_during_a_claim_releases_its_command(
     device.recover()
     plane.make_due()
     assert device.receive(handled.append).handled == 1
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets the stream check before a command finish on a slow machine."""
+    monkeypatch.setattr(receive, "CHECK_WAIT_S", 60.0)
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_restored_device_finds_its_conflict_before_it_runs_a_command(
+    plane: Plane, home: Path, tmp_path: Path, opened: Opened
+):
+    """Regression: a single `receive` ran all waiting commands first, and could not send the first result."""
+    backup = shutil.copytree(home, tmp_path / "backup")
+    with Device(home) as device:
+        send(device, 1)
+        device.sync()
+    plane.deliver("sensor")
+    plane.deliver("sensor")
+    restored, handled = opened(backup), list[Command]()
+    assert (restored.receive(handled.append).deferred, handled) == (1, [])
+    assert [condition.code for condition in restored.status().conditions] == ["sequence_conflict"]
+    restored.recover()
+    plane.make_due()
+    assert restored.receive(handled.append).handled == 2
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("case", ["other_sender", "service_behind", "raised_floor", "failure", "hang"])
+def test_the_check_before_a_command_runs_once_and_stops_it_only_for_a_conflict(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, case: str
+):
+    if case == "hang":
+        monkeypatch.setattr(receive, "CHECK_WAIT_S", 0.05)
+    device, other, checked, has_ended = opened(home), opened(home), list[str](), threading.Event()
+
+    def fetch(client: http.HttpClient, store: Store, project: str) -> object:
+        checked.append(project)
+        if case == "hang":
+            has_ended.wait()
+        if case in ("failure", "hang"):
+            raise Unreachable("no response")
+        send(other, 1)
+        other.sync()
+        remote = sender.fetch_stream(client, store, project)
+        assert remote
+        changes = {"service_behind": {"highest": 0}, "raised_floor": {"highest": 9, "replay_floor": 9}}
+        return msgspec.structs.replace(remote, **changes.get(case, {}))
+
+    monkeypatch.setattr(receive, "fetch_stream", fetch)
+    try:
+        assert (device.receive(print).claimed, checked) == (0, [])
+        for _ in range(2):
+            plane.deliver("sensor")
+            assert device.receive(print).handled == 1
+    finally:
+        has_ended.set()
+    assert (checked, device.status().conditions) == ([PROJECT], [])
 
 
 def test_a_process_that_only_receives_says_that_a_conflict_stops_its_commands(

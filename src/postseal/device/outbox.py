@@ -530,14 +530,18 @@ class Outbox:
                     count += len(step)
         return count
 
-    def block(self, project: str, reason: str | None) -> None:
-        """Record why the service refuses a stream. A project that the device left is blocked only if events wait."""
+    def block(self, project: str, reason: str | None, *, if_behind: float = math.inf) -> None:
+        """Record why the service refuses a stream, unless the stream has reached the sequence `if_behind`.
+
+        A project that the device left is blocked only if events wait.
+        """
         is_kept = f"blocked = '{RESTORED}' AND ?1 NOTNULL AND {_RETAINS}"
         value = f"CASE WHEN {is_kept} THEN blocked WHEN open OR pending THEN ?1 END"
-        select = f"SELECT 1 FROM streams WHERE blocked IS NOT {value} AND project = ?2"  # noqa: S608 - a constant
-        update = f"UPDATE streams SET blocked = {value} WHERE project = ?2"  # noqa: S608 - a constant
-        if self._store.query(select, reason, project):  # Every sync repeats this, and a durable write is slow.
-            self._store.write(update, reason, project)
+        where = "project = ?2 AND next <= ?3"
+        select = f"SELECT 1 FROM streams WHERE blocked IS NOT {value} AND {where}"  # noqa: S608 - a constant
+        update = f"UPDATE streams SET blocked = {value} WHERE {where}"  # noqa: S608 - a constant
+        if self._store.query(select, reason, project, if_behind):  # Every sync repeats this, and a write is slow.
+            self._store.write(update, reason, project, if_behind)
 
     def resume_at(self, project: str, sequence: int) -> None:
         """Continue at the service's next sequence. Pending events keep their bytes, so duplicates are recognised."""

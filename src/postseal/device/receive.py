@@ -41,7 +41,7 @@ from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import Result, Results, ResultsUnreadable
-from postseal.device.sender import explain_blocked
+from postseal.device.sender import RemoteStream, explain_blocked, fetch_stream
 from postseal.device.settlements import Settlement, Settlements
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -56,6 +56,7 @@ MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a cla
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the handlers of one call may delay other work.
+CHECK_WAIT_S: Final = 3.0  # How long all stream checks of a receiver together may delay its commands.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
 DOWNLOAD_POLL_S: Final = 5.0  # The time between claims during a download, which may need all of a slow link.
 FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of its results.
@@ -158,6 +159,7 @@ class Receiver:
         self._conditions, self._keys = home.conditions, TrustedKeys(store, http, home.conditions)
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._full_projects = set[str]()
+        self._checked_projects, self._check_left_s = set[str](), CHECK_WAIT_S
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
         self._settlements = Settlements(self._claims, http)
@@ -488,6 +490,35 @@ class Receiver:
             self._conditions.report(f"project {project}", Reason.SEQUENCE_CONFLICT, problem, advice)
         return conflicts
 
+    def _check_streams(self, leases: list[_Lease]) -> None:
+        """Look for a sequence conflict before a project's first command, because a single call syncs only afterwards.
+
+        The commands run if a check fails or is slow, and no further check follows.
+        """
+
+        def fetch(project: str, fetched: SimpleQueue[RemoteStream | None], http: HttpClient) -> None:
+            remote, http.may_repeat = None, False  # Repeats of a throttled request could pause the settlements.
+            with suppress(DeviceError, IdentityChanged):
+                remote = fetch_stream(http, self._store, project)
+            fetched.put(remote)
+
+        if self._call.handler is None or self._call.has_threads:  # A sync accompanies these calls.
+            return
+        for project in {lease.delivery.project for lease in leases} - self._checked_projects:
+            wait_s = min(self._check_left_s, *((lease.last_start_s - uptime_s()) / 10 for lease in leases))
+            if wait_s <= 0 or self._claims.stop.is_set():
+                return
+            self._checked_projects.add(project)
+            ends_s, self._check_left_s = uptime_s() + self._check_left_s, 0.0
+            fetched, http = SimpleQueue[RemoteStream | None](), HttpClient(self._http.session)
+            with suppress(DeviceError, Empty):
+                start_timer(0, fetch, project, fetched, http)
+                if remote := fetched.get(timeout=wait_s):
+                    self._check_left_s = ends_s - uptime_s()
+                    if remote.highest > remote.replay_floor:  # Another process may have sent or recovered meanwhile.
+                        self._outbox.block(project, Reason.SEQUENCE_CONFLICT, if_behind=remote.highest)
+            http.close()
+
     def _find_paused_projects(self) -> set[str]:
         """Return the projects whose download or settlements must not be repeated now."""
         paused = [project for project, (retry_s, _) in self._retries.copy().items() if time.monotonic() < retry_s]
@@ -576,6 +607,7 @@ class Receiver:
         self._clear_failure(claim)
         leases, report, has_started = self._secure_leases(claim), self._call.report, False
         report.projects.update(delivery.project for delivery in claim.items)
+        self._check_streams(leases)
 
         def handle_all(leases: list[_Lease], settlements: list[Settlement]) -> None:
             nonlocal has_started
@@ -702,7 +734,7 @@ class Receiver:
         """Process one delivery and return its verdict."""
         delivery, handler, report = lease.delivery, self._call.handler, self._call.report
         if delivery.project in self._find_conflicts():
-            return "release"  # A sync has found the conflict since the claim began.
+            return "release"  # The conflict was found after the claim began.
         try:
             command = self._verify(delivery)
         except Refused as refused:
