@@ -235,9 +235,6 @@ class Device:
         _require_handlers(handler)
         require_seconds(wait_s=wait_s)
         report, stop, upload = ReceiveReport(), threading.Event(), partial(self._upload_briefly, threading.Event())
-        with suppress(DeviceError):  # The claim reports it.
-            if self.outbox.projects_full_of_results():  # Claims skip these projects until their results are uploaded.
-                upload()
         # The results of earlier calls are uploaded during the claim, because a time limit may end every call there.
         earlier, wait_s = self._find_unsent(), math.ceil(min(max(wait_s, 0), MAX_WAIT_S))
         claim = partial(self._receive, handler, wait_s=wait_s, stop=stop, upload=upload, report=report)

@@ -131,6 +131,7 @@ class _Call:
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
     postponed: set[str] = field(default_factory=set[str])  # Crashed projects, which are handled last.
+    still_full: set[str] = field(default_factory=set[str])  # Projects whose results the last upload did not send.
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
@@ -400,8 +401,11 @@ class Receiver:
 
     def _claim(self, wait_s: int) -> Claim | None:
         call = self._call
-        if call.upload and self._watcher.crashed_projects - call.postponed:
+        if call.upload and (
+            self._watcher.crashed_projects - call.postponed or self._outbox.projects_full_of_results() - call.still_full
+        ):
             call.upload()  # After the claim, the upload would use up the lease.
+            call.still_full = self._outbox.projects_full_of_results()
         if self._watcher.crashed_projects:
             self._claims.size = 1  # A command that kills the process must not use up others' attempts.
         skipped = {project for project, until_s in self._skipped_until_s.copy().items() if time.monotonic() < until_s}
