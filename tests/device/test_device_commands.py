@@ -151,6 +151,20 @@ def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, com
     assert commands.status(delivered).done
 
 
+def test_the_wait_for_a_lost_result_ends_after_three_days(plane: Plane, device: Device, commands: Commands):
+    """A result that was lost with the device's home kept the sender waiting until the device was retired."""
+    command = send(commands)
+    device._workers.receiver.receive({"heartbeat": echo}, wait_s=0, stop=threading.Event())  # This does not sync.
+    plane.query("UPDATE settlements SET settled_at = now() - interval '71 hours' WHERE tenant = %s")
+    assert not commands.status(command).done
+    plane.query("UPDATE settlements SET settled_at = now() - interval '73 hours' WHERE tenant = %s")
+    with pytest.raises(CommandFailed, match=r"is delivered: result_overdue\. The device has handled it") as raised:
+        commands.result(command, wait_s=0)
+    assert raised.value.may_have_run
+    device.sync()
+    assert (commands.result(command), commands.status(command).code) == ({"number": 1}, None)
+
+
 def test_retirement_settles_the_commands_that_it_reports_as_done(plane: Plane, device: Device, commands: Commands):
     """They stayed queued, so a concurrent claim, an expiry or a redrive could change their outcome."""
     dead = send(commands)

@@ -101,7 +101,8 @@ class CommandRejected(CommandError):
 class CommandFailed(CommandError):
     """The command ended without a result. If `may_have_run` is true, a result can still arrive.
 
-    The command expired, was replaced, cancelled or dead-lettered, its device is retired, or its result has expired.
+    The command expired, was replaced, cancelled or dead-lettered, its device is retired, or its result is overdue
+    or has expired.
     """
 
     def __str__(self) -> str:

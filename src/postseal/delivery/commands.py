@@ -60,10 +60,10 @@ class Command(Result):
     """A command and its result. `done` is false while the command or its result is on the way.
 
     `value` is the handler's return value. `code` and `text` come from the device's result. Without a result, `code` is
-    the cause of the last failed attempt, `device_retired` if that ended the wait, or `device_left` while the command is
-    pending for a device that has left the project. `kind` and the result disappear with their payloads, after the
-    retention. `mayHaveRun` is true once the device has claimed the command: a handler can outlast its lease, and
-    neither expiry nor cancellation stops it.
+    the cause of the last failed attempt, `device_retired` or `result_overdue` if that ended the wait, or `device_left`
+    while the command is pending for a device that has left the project. `kind` and the result disappear with their
+    payloads, after the retention. `mayHaveRun` is true once the device has claimed the command: a handler can outlast
+    its lease, and neither expiry nor cancellation stops it.
     """
 
     command: str
@@ -105,6 +105,8 @@ class _ResultEvent(Struct):
 
 
 # Replacing a command makes it expire. It counts as replaced if its successor came before its own expiry.
+# A result can be lost with the device's home, so the wait for it ends three days after the command was delivered.
+# A rejection is an answer by itself. Its result only adds the reason, so that wait ends after ten seconds.
 # A settlement in the future means that the clock went back, which must not prolong the wait for a result.
 # An event with more than `max_bytes` cannot be a result, so the query does not return it.
 # A push destination can take the name of a deleted device. The deliveries from before its creation stay commands.
@@ -119,7 +121,8 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.stream, v.seque
              AND n.sequence > v.sequence
            ORDER BY n.replace_key, n.sequence LIMIT 1
        ) IS TRUE AS is_replaced,
-       abs(extract(epoch FROM statement_timestamp() - s.settled_at)) > 10 IS TRUE AS is_result_overdue,
+       abs(extract(epoch FROM statement_timestamp() - s.settled_at))
+           > CASE s.state WHEN 'delivered' THEN 3 * 86400 ELSE 10 END IS TRUE AS is_result_overdue,
        (r.retired_at IS NOT NULL AND s.state = 'delivered' OR r.retired_at <= s.settled_at AND s.state = 'cancelled')
            IS TRUE AS is_ended_by_retirement,
        (d.project = ANY (r.left_projects)) IS TRUE AS has_device_left
@@ -155,12 +158,13 @@ def _describe(row: _Row) -> Command:
     command = deliveries.narrow(row, Command)
     if row.state == "expired" and row.is_replaced:
         command.state = "replaced"
-    # A rejection is an answer by itself. Its result only adds the reason, so the sender does not wait long for it.
     is_rejected = row.state == "dead" and row.code == "rejected"
     expects_result = not row.is_result_overdue if is_rejected else row.state in ("pending", "delivering", "delivered")
     command.done = row.answered_at_ms is not None or not expects_result
     if is_rejected and command.done:
         command.state = "rejected"
+    if row.state == "delivered" and row.is_result_overdue and not command.done:
+        command.done, command.code = True, "result_overdue"
     if row.is_ended_by_retirement and row.answered_at_ms is None:  # The service refuses a retired device's results.
         command.done, command.code = True, "device_retired"
     if row.has_device_left and row.state == "pending" and not command.done:
