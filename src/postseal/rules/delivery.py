@@ -140,6 +140,7 @@ FIRST_PAUSE_S = 1.0
 ORDERED_RETRY_S = 0.5
 MAX_RETRY_AFTER_S = 3600.0
 MAX_REFUNDED_RETRIES = 80  # about three days of backoff
+MIN_503_RETRIES = 7  # about ten minutes of backoff, in which `Flow` can recognise a rate limit
 
 
 class Backoff(Struct, frozen=True):
@@ -187,6 +188,7 @@ def decide(
     Two results may come from a rate limit or from the payload: a 503 that `Flow` has marked with `is_rate_limit`, and a
     server error with `Retry-After`. They are refunded at most MAX_REFUNDED_RETRIES times, and their backoff grows.
     `failing_long` cannot end these refunds alone, because it stays false while other deliveries succeed.
+    `Flow` cannot mark the first 503s of a rate limit, so an early 503 is also refunded if it would end the delivery.
     """
     if attempted.code is None:
         return Decision(Verdict.DELIVERED)
@@ -196,7 +198,8 @@ def decide(
         if is_ordered and attempted.throttled:  # Later deliveries wait for this one, so do not outlast the pause.
             delay_s = min(delay_s, FIRST_PAUSE_S)
         return Decision(Verdict.RELEASE, attempted.code, delay_s)
-    may_be_limit = is_rate_limit or attempted.throttled
+    is_early_503 = attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and attempt - schedule_attempt <= MIN_503_RETRIES
+    may_be_limit = is_rate_limit or attempted.throttled or (is_early_503 and attempt >= attempt_limit)
     is_refunded = may_be_limit and not failing_long and attempt - schedule_attempt <= MAX_REFUNDED_RETRIES
     if attempted.code in (Code.REJECTED, Code.INVALID) or (attempt >= attempt_limit and not is_refunded):
         return Decision(Verdict.DEAD, attempted.code)
