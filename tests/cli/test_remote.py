@@ -83,6 +83,21 @@ def test_remote_output_equals_local_output(local: Cli, remote: Cli, tenant: str)
     assert remote("device", "retire", tenant, "d1").why == local("device", "retire", tenant, "d1").why
 
 
+def test_a_new_subscription_warns_of_unknown_names_in_its_filter(
+    remote: Cli, tenant: str, shared_access: Access
+) -> None:
+    enrol(shared_access, "elsewhere", tenant=tenant, project="zeus")
+    with as_owner(shared_access) as owner:
+        owner.execute("INSERT INTO kinds VALUES (%s, 'acme.note', '{}', 'ada')", [tenant])
+
+    def create(*filters: str) -> str:
+        return remote("subscription", "create", tenant, "apollo", f"s-{uuid4()}", *filters).text
+
+    assert "warning" not in create() + create("--device", "d1", "--kind", "heartbeat") + create("--kind", "acme.note")
+    assert "the kind 'acme.ntoe' exists" in create("--kind", "acme.ntoe")
+    assert "the project has the device 'elsewhere'" in create("--device", "elsewhere")
+
+
 def test_a_list_is_read_to_its_end(local: Cli, remote: Cli, tenant: str, shared_access: Access) -> None:
     """A page has at most 1,000 items."""
     with as_owner(shared_access) as owner:
@@ -356,7 +371,10 @@ def test_feed_and_subscription_commands(
         assert '  d2  1  heartbeat  {"bootId":' in first
         assert closed.startswith("3  -  d2  3-4  (closed")
         assert [line["position"] for line in run("feed", "tail", *project, "--last", 1, "--json").lines] == [4]
-        assert run("feed", "tail", *project, "--device", "d1").text == ""
+        unmatched = run("feed", "tail", *project, "--device", "d1")
+        assert (unmatched.code, unmatched.out, unmatched.err.count("no event matches")) == (0, "", 1)
+        assert "no event matches" in run("feed", "tail", *project, "--kind", "haertbeat", "--last", 0).err
+        assert "no event matches" not in run("feed", "tail", *project, "--kind", "heartbeat").err
         assert "ends at position 4" in run("feed", "tail", *project, "--after", 5).why
         assert run("feed", "tail", "other", "apollo").why
 

@@ -26,4 +26,6 @@ def test_documented_commands_succeed(on_database: Cli, access: Access, tmp_path:
         on_database("webhook", "create", "acme", "apollo", name, "--url", "https://example.com/")
     assert on_database("webhook", "send-now", "acme", "apollo", "a", "b").text.count("is due now") == 2
     assert len(re.findall(r"^secret +whsec_", output, re.MULTILINE)) == 2
+    mistyped = on_database("webhook", "create", "acme", "apollo", "c", "--url", "https://example.com/", "--kind", "x.y")
+    assert re.search(r"^warning .* the kind 'x.y' exists", mistyped.text, re.MULTILINE)
     assert not re.search("whsec_|example.com", on_database("audit", "list", "acme", "--json").text)

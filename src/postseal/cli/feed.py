@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -47,25 +48,9 @@ def tail(
 ) -> None:
     """Print a project's events. A line has position, time, device, sequence, kind and data."""
     feed = FeedKey(tenant, project)
-
-    async def print_from(read: Callable[[int, str, int], Awaitable[FeedPage]]) -> None:
-        head = (await read(after, "", 1)).head
-        position, check, is_down = after if last is None else max(after, head - last), "", False
-        while follow or position < head:
-            try:
-                page = await read(position, check, PAGE_ITEMS)
-            except (RemoteUnavailable, Unavailable) as error:
-                if not follow:
-                    raise
-                if not is_down:
-                    say(f"retrying after a failure: {error}")
-                is_down = True
-                await asyncio.sleep(POLL_S)
-                continue
-            for item in page.items:
-                _print(item, as_json=session.as_json)
-            position, check, is_down = page.next, page.check, False
-            await asyncio.sleep(POLL_S if follow and position == page.head else 0)
+    print_from = partial(
+        _print_feed, after=after, last=last, follow=follow, needs_hint=bool(device or kind), as_json=session.as_json
+    )
 
     async def print_locally(database: Database) -> None:
         await database.transact(lambda connection: _report_gaps(connection, feed), tenant=tenant)
@@ -88,6 +73,39 @@ def tail(
         raise BadParameter("--credential-file requires --url")
     else:
         session.run(Part.INGEST, print_locally)
+
+
+async def _print_feed(
+    read: Callable[[int, str, int], Awaitable[FeedPage]],
+    *,
+    after: int,
+    last: int | None,
+    follow: bool,
+    needs_hint: bool,
+    as_json: bool,
+) -> None:
+    """Print pages. With `needs_hint`, also say if the filter has matched nothing up to the feed's head."""
+    head = (await read(after, "", 1)).head
+    position, check, is_down = after if last is None else max(after, head - last), "", False
+    while follow or needs_hint or position < head:
+        try:
+            page = await read(position, check, PAGE_ITEMS)
+        except (RemoteUnavailable, Unavailable) as error:
+            if not follow:
+                raise
+            if not is_down:
+                say(f"retrying after a failure: {error}")
+            is_down = True
+            await asyncio.sleep(POLL_S)
+            continue
+        for item in page.items:
+            _print(item, as_json=as_json)
+        position, check, is_down = page.next, page.check, False
+        needs_hint = needs_hint and not any(item.type == "event" for item in page.items)
+        if needs_hint and position >= head:
+            say("no event matches so far: check the names with `postseal device list` and `postseal kind list`")
+            needs_hint = False
+        await asyncio.sleep(POLL_S if follow and position == page.head else 0)
 
 
 async def _report_gaps(connection: Connection, feed: FeedKey) -> None:

@@ -8,12 +8,13 @@ from functools import partial
 from typing import Annotated, Final, Literal, LiteralString
 from uuid import uuid4
 
-from msgspec import Meta, Struct, field, structs
+from msgspec import UNSET, Meta, Struct, UnsetType, field, structs
 
 from postseal.database.pool import Connection
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import Reason, Refused
 from postseal.feed.events import MAX_PARTITIONS, KindFilter, Position, Selection
+from postseal.registry import kinds, streams
 from postseal.registry.feed import FeedKey, read_heads
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
@@ -247,6 +248,23 @@ class NewSubscription(SubscriptionSettings):
     subscription: SubscriptionId
 
 
+class CreatedSubscription(Subscription):
+    """A subscription. `warning` names a device or a kind in its filter that does not exist yet."""
+
+    warning: str | UnsetType = UNSET
+
+
+async def describe_unknown_names(operator: Operator, found: Subscription) -> str | UnsetType:
+    """Return a warning if a filter may be mistyped. This is no error, because the name can be created later."""
+    conditions: list[str] = []
+    if found.device and not await streams.find(operator.connection, operator.tenant, found.project, found.device):
+        conditions.append(f"the project has the device {found.device!r}")
+    if found.kind and not await kinds.is_known(operator, found.kind):
+        conditions.append(f"the kind {found.kind!r} exists")
+    advice = "If a name is mistyped, delete the subscription and create it again"
+    return f"no new event matches until {' and '.join(conditions)}. {advice}" if conditions else UNSET
+
+
 @operation(
     "POST",
     ADMIN_PATH,
@@ -255,10 +273,11 @@ class NewSubscription(SubscriptionSettings):
     may_do_nothing=True,
     command="subscription create TENANT PROJECT SUBSCRIPTION",
 )
-async def create_subscription(operator: Operator, request: NewSubscription) -> Subscription:
+async def create_subscription(operator: Operator, request: NewSubscription) -> CreatedSubscription:
     """Create a subscription. Nothing changes if it exists with the same settings."""
     feed = FeedKey(operator.tenant, request.project)
-    return (await ensure(operator.connection, feed, request.subscription, request, account=operator.account))[0]
+    found, _ = await ensure(operator.connection, feed, request.subscription, request, account=operator.account)
+    return CreatedSubscription(**structs.asdict(found), warning=await describe_unknown_names(operator, found))
 
 
 class SubscriptionQuery(Request):

@@ -5,7 +5,7 @@ A webhook is its subscription's only reader. Its secrets are stored and rotated 
 
 from typing import Annotated, Final, Literal, LiteralString
 
-from msgspec import Meta, field
+from msgspec import UNSET, Meta, UnsetType, field
 
 from postseal.database.transaction import SET_PLANS
 from postseal.delivery import destinations
@@ -25,7 +25,7 @@ from postseal.feed import subscriptions
 from postseal.feed.events import KindFilter
 from postseal.feed.subscriptions import NAMED, OptionalTarget, SubscriptionName, SubscriptionQuery, SubscriptionSettings
 from postseal.registry.feed import FeedKey
-from postseal.registry.operation import DeviceFilter, Operator, Result, doc, operation
+from postseal.registry.operation import DeviceFilter, Document, Operator, Result, View, doc, operation
 
 PATH: Final = "/v1/admin/projects/{project}/webhooks"
 
@@ -65,15 +65,25 @@ async def _lock(operator: Operator, name: SubscriptionName) -> int:
     return row[0]
 
 
+class CreatedWebhook(NewSecrets):
+    """New secrets, shown only once. `warning` names a device or a kind in the filter that does not exist yet."""
+
+    warning: str | UnsetType = UNSET
+
+
+def _view(created: Document) -> View:
+    return [secrets_view(created), {"warning": created["warning"]}] if "warning" in created else secrets_view(created)
+
+
 @operation(
     "POST",
     PATH,
     status=201,
     errors=[Reason.CONFLICT, Reason.POSITION_LOST],
     command="webhook create TENANT PROJECT SUBSCRIPTION",
-    show=secrets_view,
+    show=_view,
 )
-async def create_webhook(operator: Operator, request: NewWebhook) -> NewSecrets:
+async def create_webhook(operator: Operator, request: NewWebhook) -> CreatedWebhook:
     """Push a subscription to a URL. The secrets are shown only once.
 
     An existing subscription must have one partition and the given filters.
@@ -92,7 +102,7 @@ async def create_webhook(operator: Operator, request: NewWebhook) -> NewSecrets:
     secrets = await add_secrets(operator, await _lock(operator, request), expand_schemes(request.scheme))
     # A URL can contain a token, so no audit event has it.
     await operator.audit("webhook.create", feed.project, subscription=name, secrets=secret_ids(secrets))
-    return NewSecrets(secrets)
+    return CreatedWebhook(secrets, await subscriptions.describe_unknown_names(operator, found))
 
 
 class Webhook(Result):

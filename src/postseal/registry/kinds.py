@@ -29,7 +29,7 @@ from postseal.registry.kind_schemas import (
     parse_schema,
 )
 from postseal.registry.operation import Id, Operator, Request, Result, doc, operation
-from postseal.wire.payload import CUSTOM_KIND, Kind
+from postseal.wire.payload import BUILT_IN_KINDS, CUSTOM_KIND, Kind
 
 CACHE_TTL_S: Final = 2.0
 CACHE_ENTRIES: Final = 1_000
@@ -88,6 +88,17 @@ async def read_kind_names(connection: Connection, tenant: str) -> list[str]:
     return [name for (name,) in await cursor.fetchall()]
 
 
+async def is_known(operator: Operator, name: str) -> bool:
+    """Return whether a kind is built in, the deployment's or the tenant's. `name` may be unvalidated."""
+    if not CUSTOM_KIND.fullmatch(name):
+        return name in BUILT_IN_KINDS
+    return _is_in_kinds_dir(operator, name) or name in await read_kind_names(operator.connection, operator.tenant)
+
+
+def _is_in_kinds_dir(operator: Operator, name: str) -> bool:
+    return bool((folder := operator.settings.kinds_dir) and Path(folder, f"{name}.json").exists())
+
+
 def _read_schema(name: str) -> Any:
     with sys.stdin.buffer if name == "-" else Path(name).open("rb") as file:
         raw = file.read(MAX_SCHEMA_BYTES + 1)
@@ -141,7 +152,7 @@ async def put_kind(operator: Operator, request: NewKind) -> StoredKind:
         name = check_tenant_schema(text.encode())
     except SchemaError as error:
         raise AdminError(Reason.REQUEST_INVALID, f"the schema is invalid at {error}") from None
-    if (folder := operator.settings.kinds_dir) and Path(folder, f"{name}.json").exists():  # noqa: ASYNC240 - one stat
+    if _is_in_kinds_dir(operator, name):
         advice = "choose another name, or restart the service if the file is new"
         raise AdminError(Reason.CONFLICT, f"the deployment defines {name} in `kinds_dir`: {advice}")
     rows = await operator.fetch(
