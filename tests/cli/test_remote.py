@@ -73,7 +73,9 @@ def test_remote_output_equals_local_output(local: Cli, remote: Cli, tenant: str)
         "dead-letter redrive {} --all --yes",
         "device list {}",
         "credential list {} --device d1",
+        "stream list {}",
         "stream list {} --project apollo",
+        "device invitations {}",
         "stream show {} apollo d1",
         "audit list {} --outcome done --since 2020-01-01 --limit 2",
     ):
@@ -157,7 +159,6 @@ def test_operations_without_a_route_need_the_database(remote: Cli, tenant: str) 
         "access to the database"
         in remote("credential", "create", tenant, "--project", "apollo", "--role", "operator").why
     )
-    assert "needs a project" in remote("stream", "list", tenant).why
 
 
 def test_bulk_cancel_covers_only_the_credentials_projects(

@@ -211,7 +211,7 @@ def test_a_session_of_one_project_is_offered_no_operation_of_the_tenant(site: Co
 
     assert list_offered("apollo", "gemini") - list_offered("apollo") == {
         *(f"alerts.{name}" for name in ("show_alert_status", "set_alert_webhook", "remove_alert_webhook")),
-        *(f"kinds.{name}" for name in ("put_kind", "list_kinds", "show_kind", "remove_kind")),
+        *(f"kinds.{name}" for name in ("put_kind", "show_kind", "remove_kind")),
         *(f"retention.{name}" for name in ("list_holds", "place_hold", "release_hold")),
         "credentials.set_recovery",
         "keys.remove_key",

@@ -201,6 +201,7 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
         yield f"GET /v1/admin/{noun}", "operator", {"query": {} if noun == "projects" else {"limit": 5}}
     yield "POST /v1/admin/devices", "operator", {"body": {"device": "new", "projects": ["apollo"]}}
     yield "POST /v1/admin/credentials", "operator", {"body": {"role": "consumer", "projects": ["apollo"]}}
+    yield "GET /v1/admin/streams", "operator", {}
     admin = "/v1/admin/projects/{project}/streams"
     yield f"GET {admin}", "operator", {"path_parameters": {"project": "apollo"}}
     yield f"GET {admin}/{{producer}}", "operator", {"path_parameters": stream}
@@ -273,6 +274,7 @@ def good_fleets(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]
     fleet = {"fleet": "kiosks", "projects": ["apollo"], "maxDevices": 1, "expiresAtMs": 4_000_000_000_000}
     yield "POST /v1/admin/fleet-codes", "operator", {"body": fleet}
     yield "GET /v1/admin/fleet-codes", "operator", {}
+    yield "GET /v1/admin/invitations", "operator", {}
     yield "POST /v1/admin/fleet-codes/{fleet}/revoke", "operator", {"path_parameters": {"fleet": "kiosks"}}
     yield "POST /v1/admin/credential-recovery", "operator", {"body": {"days": 30}}
     yield "GET /v1/admin/credential-recovery", "operator", {}

@@ -231,8 +231,22 @@ def test_an_operator_of_some_projects_gets_filtered_lists_or_a_remedy(site: Site
         assert [item["project"] for item in items] == ["apollo"]
         assert site.ask(get(f"{ADMIN}/projects/zeus/{path}", credential)).reason == "not_found"
         assert site.ask(get(f"{ADMIN}/{path}?after=zeus:0", credential)).document["items"] == []
+    with as_owner(site.access) as owner:
+        owner.execute("INSERT INTO kinds VALUES (%s, 'acme.note', '{}', %s)", [tenant, MARK])
+        owner.execute("INSERT INTO streams (tenant, project, producer) VALUES (%s, 'zeus', 'device-01')", [tenant])
+    of_all = issue(site.access, tenant, None, ["apollo", "zeus"], "operator").reveal()
+    for device, projects in {"own": ["apollo"], "both": ["apollo", "zeus"], "device-01": ["apollo"]}.items():
+        body = json.dumps({"device": device, "projects": projects, "addsKey": device == "device-01"}).encode()
+        assert site.ask(request("POST", f"{ADMIN}/devices", body, credential=of_all, content_type=JSON)).status == 201
+    for path, member, visible, everything in (
+        ("streams", "project", ["apollo"], ["apollo", "zeus", "zeus"]),
+        ("invitations", "device", ["own"], ["both", "device-01", "own"]),
+        ("kinds", "account", [None], [MARK]),
+    ):
+        for caller, expected in ((credential, visible), (of_all, everything)):
+            assert [item[member] for item in site.ask(get(f"{ADMIN}/{path}", caller)).document["items"]] == expected
     for method, path, can_narrow in (
-        ("get", "/kinds", False),
+        ("get", "/holds", False),
         ("post", "/alerts/webhook", False),
         ("post", "/retention", True),
     ):

@@ -55,9 +55,9 @@ async def list_page(visit: Visit, query: DeviceQuery) -> Page:
 
 
 async def enrolment_page(visit: Visit, query: FleetCodeQuery) -> Page:
-    """List fleet codes, and for a session of all tenants also the open invitations."""
+    """List fleet codes and open invitations."""
     page = await visit.run(list_fleet_codes, FleetCodeQuery(query.after, PAGE_ROWS))
-    invitations = (await visit.run(list_invitations, InvitationQuery())).items if visit.operator.is_local else None
+    invitations = (await visit.run(list_invitations, InvitationQuery())).items
     return Page("enrolment.html", rows=page.items, next=page.next, invitations=invitations, most=PAGE_ROWS)
 
 

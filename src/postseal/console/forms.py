@@ -240,8 +240,6 @@ def _input(visit: Visit, operation: AnyOperation, field: Field, text: str) -> In
 
 
 async def _suggest_kinds(visit: Visit) -> list[str]:
-    if not visit.grant.has_all_projects:
-        return []
     return [each.kind for each in (await visit.run(list_kinds, Request())).items]
 
 

@@ -266,11 +266,12 @@ SELECT device, account, projects, adds_key, expires_at_ms
 FROM invitations, CAST(floor(extract(epoch FROM expires_at) * 1000) AS bigint) AS expires_at_ms
 WHERE tenant = %(tenant)s AND keyid IS NULL AND clock_timestamp() < expires_at
   AND (device, expires_at_ms) > (split_part(%(after)s, ':', 1), split_part(%(after)s, ':', 2)::bigint)
+  AND (%(allowed_projects)s::text[] IS NULL OR reach <@ %(allowed_projects)s::text[])
 ORDER BY device, expires_at_ms FETCH FIRST (%(limit)s) ROWS WITH TIES
 """
 
 
-@operation("GET", command="device invitations TENANT")
+@operation("GET", "/v1/admin/invitations", checks_projects=True, command="device invitations TENANT")
 async def list_invitations(operator: Operator, request: InvitationQuery) -> InvitationList:
     """List the invitations that can still be used."""
     items = await operator.fetch(OpenInvitation, LIST_INVITATIONS, request)

@@ -119,10 +119,10 @@ class NewKind(Request):
 
 
 class StoredKind(Result):
-    """A kind, and the account that last stored it."""
+    """A kind, and the account that last stored it. The account is null for an operator of only some projects."""
 
     kind: str
-    account: str
+    account: str | None
     changed_at_ms: int
 
 
@@ -176,11 +176,17 @@ class KindList(Result):
     items: list[StoredKind]
 
 
-@operation("GET", PATH, command="kind list TENANT")
+# Kinds belong to no project, and every device can read their names.
+LIST_KINDS: LiteralString = """
+SELECT kind, CASE WHEN %(covers_tenant)s THEN account END AS account, changed_at FROM kinds
+WHERE tenant = %(tenant)s ORDER BY kind
+"""
+
+
+@operation("GET", PATH, checks_projects=True, command="kind list TENANT")
 async def list_kinds(operator: Operator, _: Request) -> KindList:
     """List a tenant's kinds."""
-    query = "SELECT kind, account, changed_at FROM kinds WHERE tenant = %(tenant)s ORDER BY kind"
-    return KindList(await operator.fetch(StoredKind, query))
+    return KindList(await operator.fetch(StoredKind, LIST_KINDS, covers_tenant=await operator.covers_tenant()))
 
 
 class KindName(Request):

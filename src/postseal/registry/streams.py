@@ -106,7 +106,9 @@ WHERE tenant = %s AND project = %s AND producer BETWEEN %s AND %s ORDER BY produ
 """
 PAGE: LiteralString = COLUMNS + "WHERE tenant = %s AND project = %s AND producer > %s ORDER BY producer LIMIT %s"
 PAGE_OF_TENANT: LiteralString = f"""{COLUMNS}
-WHERE tenant = %s AND (project, producer) > (%s, %s) ORDER BY project, producer LIMIT %s
+WHERE tenant = %(tenant)s AND (project, producer) > (split_part(%(after)s, ':', 1), split_part(%(after)s, ':', 2))
+  AND (%(allowed)s::text[] IS NULL OR project = ANY (%(allowed)s))
+ORDER BY project, producer LIMIT %(limit)s
 """
 
 
@@ -162,21 +164,30 @@ def _table(streams: Document) -> Table:
 
 
 class StreamQuery(Request):
-    """A page of the streams of a project, or of the whole tenant."""
+    """A page of the streams of a project, or of all the operator's projects."""
 
     project: ProjectFilter = None
     after: PairCursor | None = None
     limit: Limit = DEFAULT_LIMIT
 
 
-@operation("GET", "/v1/admin/projects/{project}/streams", command="stream list TENANT", show=_table)
+@operation(
+    "GET",
+    "/v1/admin/projects/{project}/streams",
+    "/v1/admin/streams",
+    checks_projects=True,
+    command="stream list TENANT",
+    show=_table,
+)
 async def list_streams(operator: Operator, request: StreamQuery) -> StreamList:
     """List streams with their positions and gaps."""
     connection, tenant, after, limit = operator.connection, operator.tenant, request.after or "", request.limit
     if request.project:
         return describe_page(await page(connection, tenant, request.project, after=after, rows=limit), limit)
-    project, _, producer = after.partition(":")
-    cursor = await connection.execute(PAGE_OF_TENANT, (tenant, project, producer, limit))
+    allowed = None if operator.projects is None else list(operator.projects)
+    cursor = await connection.execute(
+        PAGE_OF_TENANT, {"tenant": tenant, "after": after, "allowed": allowed, "limit": limit}
+    )
     found = describe_page([stream_of(row) for row in await cursor.fetchall()], limit)
     return StreamList(found.items, found.next and f"{found.items[-1].project}:{found.next}")
 
