@@ -294,7 +294,7 @@ def test_sync_fails_once_if_its_repair_has_lost_events(device: Machine, damaged_
     assert device("sync").code == 0
 
 
-@pytest.mark.parametrize(("lost", "shown"), [(None, "-"), (3, "up to 3"), (2**31 - 1, "an unknown number")])
+@pytest.mark.parametrize(("lost", "shown"), [(None, "-"), (3, "up to 3"), (2**31 - 1, "unknown")])
 def test_device_show_describes_a_loss_in_words(
     device: Machine, operator: Cli, tenant: str, shared_access: Access, lost: int | None, shown: str
 ):
@@ -302,7 +302,9 @@ def test_device_show_describes_a_loss_in_words(
     with as_owner(shared_access) as owner:
         owner.execute("UPDATE presence SET lost_events = %s WHERE tenant = %s", [lost, tenant])
     assert re.findall("lostEvents +(.*)", operator("device", "show", tenant, "d1").text) == [shown]
-    assert operator("device", "show", tenant, "d1", "--json").document["lostEvents"] == lost
+    assert operator("device", "show", tenant, "d1", "--json").document["lostEvents"] == (
+        "unknown" if shown == "unknown" else lost
+    )
 
 
 def test_sync_fails_while_a_result_waits_outside_the_outbox(device: Machine, monkeypatch: pytest.MonkeyPatch):

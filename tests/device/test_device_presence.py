@@ -820,7 +820,7 @@ def test_a_loss_of_unknown_size_is_reported(plane: Plane, home: Path, opened: Op
     with (home / "device.db").open("r+b") as file:
         file.write(bytes(100))
     opened(home).sync()
-    assert shown(plane).lost_events == 2**31 - 1
+    assert shown(plane).lost_events == "unknown"
     [condition] = opened(home).status().conditions
     assert ("an unknown number" in condition.text, "`events_lost`" in condition.advice) == (True, True)
 

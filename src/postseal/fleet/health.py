@@ -5,7 +5,7 @@ A query scans one table and probes others only for its matches, so a rare status
 """
 
 from enum import StrEnum
-from typing import Annotated, Final, LiteralString
+from typing import Annotated, Final, Literal, LiteralString
 
 from msgspec import Meta, Struct
 
@@ -187,7 +187,7 @@ class Device(Result):
     `leftProjects` are those of `projects` that the device has left. `gaps` counts missing sequences, and
     `failedCommands` counts up to 1,000 dead letters per project. The members after `reportedAtMs` are the device's own
     claims, and are null until its first report. `lostEvents` is the most events that repairs of the outbox have lost,
-    or 2147483647 if a repair could not count its loss.
+    or `unknown` if a repair could not count its loss.
     """
 
     device: str
@@ -212,7 +212,7 @@ class Device(Result):
     rejected_events: int | None
     blocked_reason: str | None
     disk_free_bytes: int | None
-    lost_events: int | None
+    lost_events: int | Literal["unknown"] | None
 
 
 DESCRIBE: LiteralString = """
@@ -272,6 +272,8 @@ async def _describe(operator: Operator, scope: list[str], names: list[str]) -> l
     for device in devices.values():
         if DeviceStatus.RETIRED in device.statuses:
             device.statuses = [DeviceStatus.RETIRED]
+        if device.lost_events == UNKNOWN_LOSS:
+            device.lost_events = "unknown"
         device.status = next(iter(device.statuses), DeviceStatus.SILENT)
     return list(devices.values())
 
@@ -337,8 +339,8 @@ async def list_devices(operator: Operator, request: DeviceQuery) -> DeviceList:
 
 def _with_readable_loss(device: Document) -> Document:
     record = {name: device.get(name) for name in ("tenant", *Device.__struct_encode_fields__)}
-    if lost := record["lostEvents"]:
-        record["lostEvents"] = "an unknown number" if lost == UNKNOWN_LOSS else f"up to {lost}"
+    if (lost := record["lostEvents"]) and lost != "unknown":
+        record["lostEvents"] = f"up to {lost}"
     return record
 
 
