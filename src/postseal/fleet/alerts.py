@@ -466,10 +466,11 @@ class Evaluator:
 
     async def _evaluate(self, tenant: str) -> None:
         operator = self._operator.for_tenant(tenant)
-        failed_kinds = [AlertKind.NO_PROGRESS.value, *(rule.kind.value for rule in RULES)]  # One entry for each step.
+        failed_kinds = {rule.kind.value for rule in RULES}  # A kind is removed once its rule has been applied.
+        has_observed_unclaimed = False
         async with self._turn(tenant=tenant, kind=AlertKind.NO_PROGRESS):
             await operator.transact(_observe_unclaimed)
-            failed_kinds.remove(AlertKind.NO_PROGRESS)
+            has_observed_unclaimed = True
         for rule in RULES:
             async with self._turn(tenant=tenant, kind=rule.kind) as end_turn:
                 changes = await operator.transact(self._apply, rule)
@@ -483,10 +484,12 @@ class Evaluator:
                         log.warning("alert_firing", detail=change.detail)
                     else:
                         log.info("alert_resolved")
+        if not has_observed_unclaimed:  # The rule has used outdated observations.
+            failed_kinds.add(AlertKind.NO_PROGRESS.value)
         with logging_errors("alerts_not_evaluated", tenant=tenant):
             await self._push(operator)  # Enqueueing pauses while the tenant is busy, so it takes no turn.
         async with self._turn(tenant=tenant):
-            await operator.transact(Operator.execute, RECORD_FAILURES, kinds=sorted(set(failed_kinds)))
+            await operator.transact(Operator.execute, RECORD_FAILURES, kinds=sorted(failed_kinds))
             await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES, now_s=clock.unix_time())
             await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
 
