@@ -27,6 +27,7 @@ from postseal.fleet.alerts import AlertFeedQuery, AlertQuery, AlertWebhook, Eval
 from postseal.registry.operation import Operator, Request
 from postseal.settings import Settings
 from postseal.wire import ed25519
+from postseal.wire.report import REPORT_PATH
 from turns import record_turns
 from until import until_async
 
@@ -148,6 +149,9 @@ async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(wa
     first = await alerts.list_alerts(watched.operator, AlertQuery(limit=8))
     rest = await alerts.list_alerts(watched.operator, AlertQuery(after=first.next or ""))
     assert first.items + rest.items == (await alerts.list_alerts(watched.operator, AlertQuery())).items
+    [advice] = [each.detail for each in first.items + rest.items if each.kind == "device_silent"]
+    assert "disk space" in advice
+    assert REPORT_PATH in advice
     assert rest.items[-1].detail == "has events that are not delivered to its webhook"
 
     watched.is_disk_low = False

@@ -259,9 +259,12 @@ class Rule(Struct, frozen=True):
     delay_s: int = 0
 
 
+SILENCE: Final = (
+    "is silent: check its power, network, process and disk space, and that its gateway allows POST /v1/device/report"
+)
 RULES: Final = (
     # The delay lets devices return after an outage of the service.
-    Rule(AlertKind.DEVICE_SILENT, [_about_devices("is silent", health.SILENT)], delay_s=180),
+    Rule(AlertKind.DEVICE_SILENT, [_about_devices(SILENCE, health.SILENT)], delay_s=180),
     Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", health.CLONED)]),
     Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("is blocked", *health.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
     Rule(
