@@ -6,11 +6,12 @@ import signal
 import struct
 import subprocess
 import sys
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
+from typing import LiteralString
 from uuid import uuid4
 
 import psycopg
@@ -780,3 +781,58 @@ async def test_a_deletion_locks_no_console_session_that_a_sign_in_would_clean_up
         monkeypatch.setattr(move, "_delete_rows", sign_in_meanwhile)
         await delete(copy)
     assert execute(copy, "SELECT FROM console_sessions") == 1
+
+
+# The table locks that conflict with a request's locks.
+STRONG_LOCKS = """
+SELECT FROM pg_locks WHERE pid = %s AND locktype = 'relation' AND mode NOT IN (
+    'AccessShareLock', 'RowShareLock', 'RowExclusiveLock'
+)"""
+HAS_DELETED = """
+SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation = 'queue'::regclass AND mode = 'RowExclusiveLock'
+"""
+
+
+@pytest.mark.parametrize("verb", ["move", "delete"])
+async def test_a_command_that_stops_before_a_commit_blocks_no_other_tenant(
+    cells: Cells, healthy: Healthy, monkeypatch: pytest.MonkeyPatch, verb: str
+) -> None:
+    """A frozen command keeps its locks while its statement runs. A transaction has the most locks at its end."""
+    monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 30.0)
+    execute(cells.source, "DELETE FROM holds WHERE tenant = 'acme'")
+    execute(cells.source, "UPDATE payloads SET expires_at = now() WHERE delivery IS NULL")
+    neighbours = [(cells.source, healthy.foreign), (cells.target, enrol(cells.target, tenant="other"))]
+    transaction, sequences = Cell.transaction, count(4)
+
+    async def serve_neighbour(cell: Cell) -> None:
+        access, device = neighbours[cell.number]
+        assert not execute(access, STRONG_LOCKS, cell.connection.info.backend_pid)
+        for table in contents(access):
+            others = f"SELECT FROM {table} t WHERE to_jsonb(t)->>'tenant' IS DISTINCT FROM 'acme'"  # noqa: S608
+            execute(access, f"{others} FOR UPDATE NOWAIT")
+        async with running_service(cells.settings, access) as service:
+            await service.readiness.require()
+            assert isinstance(await service.inbox.receive(device.inbound(device.envelope(next(sequences)))), Receipt)
+            await service.evaluator.once()
+            if access is cells.source:  # Work that spans tenants skips the tenant.
+                service.presence.on_seen(healthy.whole.inbound(b"").caller)
+                await counters.save(service.delivery, counters.Outcomes([("acme", "apollo", "accepted")]))
+        async with composed_sweep(cells.settings, access) as sweeper:
+            await sweeper.once()
+        async with composed_worker(cells.settings, access) as delivery:
+            await delivery.once()
+
+    @asynccontextmanager
+    async def stop_before_commit(cell: Cell, *begin: LiteralString) -> AsyncIterator[None]:
+        async with transaction(cell, *begin):
+            yield
+            if (await cell.connection.execute(HAS_DELETED)).rowcount:
+                stops.append(cell.number)
+                await serve_neighbour(cell)
+
+    stops = list[int]()
+    monkeypatch.setattr(Cell, "transaction", stop_before_commit)
+    with capture_logs() as logged:
+        await (cells.move() if verb == "move" else delete(cells.source))
+    assert stops == ([1, 0] if verb == "move" else [0])
+    assert "55P03" not in str(logged)
