@@ -158,6 +158,16 @@ def test_a_changed_schema_fails_readiness_with_advice(site: Site, change: str, u
     assert not fault(site)
 
 
+def test_a_rebuilt_partial_index_counts_by_its_definition(site: Site) -> None:
+    """A table swap gives the indexes other names. The service then refused all events."""
+    create = "CREATE UNIQUE INDEX {} ON signing_keys (tenant) WHERE state = '{}'"
+    with as_owner(site.access) as owner:
+        owner.execute(f"{create.format('rebuilt', 'active')}; DROP INDEX signing_keys_one_active".encode())
+        assert not fault(site)
+        owner.execute(f"{create.format('signing_keys_one_active', 'next')}; DROP INDEX rebuilt".encode())
+        assert "WHERE state = 'active'" in fault(site)
+
+
 @pytest.mark.parametrize("relation", ["audit_events", "payloads", "queue_push"])
 def test_a_missing_file_fails_readiness_before_a_request_does(site: Site, relation: str) -> None:
     """A tablespace was not mounted."""

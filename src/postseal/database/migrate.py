@@ -429,15 +429,14 @@ def _describe_unlogged(kind: str, name: str) -> str:
     return f"the {kind} {name} is unlogged, so a crash resets it: run `ALTER {kind.upper()} postseal.{name} SET LOGGED`"
 
 
-# Lists each unique index under its name and, unless it is partial, under its sorted columns. Any index that enforces
-# the same key therefore counts, such as a replacement from CREATE UNIQUE INDEX CONCURRENTLY.
+# Lists each unique index by its sorted columns and its condition, because a rebuilt index may have another name.
 UNIQUE_KEYS: LiteralString = """
-SELECT t.relname, key, indisvalid
-FROM pg_index JOIN pg_class t ON t.oid = indrelid JOIN pg_class i ON i.oid = indexrelid, unnest(ARRAY[i.relname::text, (
+SELECT t.relname, concat_ws(' WHERE ', (
     SELECT string_agg(attname, ', ' ORDER BY attname) FROM pg_attribute
-    WHERE attrelid = indrelid AND attnum = ANY (indkey[:indnkeyatts - 1]) AND indpred IS NULL AND indexprs IS NULL
-)]) AS key
-WHERE t.relnamespace = 'postseal'::regnamespace AND indisunique
+    WHERE attrelid = indrelid AND attnum = ANY (indkey[:indnkeyatts - 1])
+), replace(pg_get_expr(indpred, indrelid, true), '::text', '')), indisvalid
+FROM pg_index JOIN pg_class t ON t.oid = indrelid
+WHERE t.relnamespace = 'postseal'::regnamespace AND indisunique AND indexprs IS NULL
 """
 
 
@@ -451,8 +450,9 @@ def _parse_keys(text: str) -> dict[tuple[str, str], str]:
         for kind, columns in of_table + [(kind, column) for column, kind in of_column]:
             key = ", ".join(sorted(columns.split(", ")))
             keys[table, key] = f"ALTER TABLE postseal.{table} ADD {kind} ({columns})"
-    for index in re.finditer(r"CREATE UNIQUE INDEX .*?(?P<name>\w+) ON (?P<table>\w+)[^;]+", text):
-        keys[index["table"], index["name"]] = index[0].replace(" ON ", " ON postseal.")
+    for index in re.finditer(r"CREATE UNIQUE INDEX .*? ON (\w+) \((.+?)\)([^;]*)", text):
+        key = ", ".join(sorted(index[2].split(", "))) + index[3]
+        keys[index[1], key] = index[0].replace(" ON ", " ON postseal.")
     return keys
 
 
