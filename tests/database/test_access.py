@@ -20,6 +20,7 @@ from made_home import put_made_home
 from postseal.database.access import Access, connect_at_startup, open_access
 from postseal.database.embedded import home_of
 from postseal.database.pool import Part, connect, conninfo_for
+from postseal.database.session import explain_connect_error
 from postseal.delivery.destination_secrets import deployment_key_file
 from postseal.errors import StartupError
 from postseal.recovery.verify import verify
@@ -179,6 +180,14 @@ def test_a_used_up_connection_limit_is_reported_with_a_remedy(empty: Access):
         owner.execute(f"ALTER ROLE {empty.prefix}_admin CONNECTION LIMIT 0".encode())
     with pytest.raises(StartupError, match=r"too many connections .* raise the connection limit$"):
         empty.check()
+
+
+@pytest.mark.parametrize(
+    ("refusal", "advice"),
+    [("SASL authentication failed", "roles file"), ("no more connections allowed (max_client_conn)", "raise the")],
+)
+def test_the_refusals_of_pgbouncer_get_advice(shared_access: Access, refusal: str, advice: str):
+    assert advice in explain_connect_error(shared_access.of(Part.ADMIN), psycopg.OperationalError(refusal))
 
 
 @pytest.mark.parametrize("hosts", ["127.0.0.1", "127.0.0.1,127.0.0.1"])

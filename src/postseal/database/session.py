@@ -71,15 +71,18 @@ UNUSABLE_ADVICE = (
     "A failover to this server would fail, unless another of its addresses works. "
     "Check that it runs, and that its pg_hba.conf admits postseal."
 )
+SERVER_FULL = "too many (clients|connections)|remaining connection slots|no more connections"
 CONNECT_ADVICE: Final = {
-    "too many (clients|connections)|remaining connection slots": "Close other sessions, or raise the connection limit",
+    SERVER_FULL: "Close other sessions, or raise the connection limit",
     "statement pooling mode": "Set PgBouncer's pool_mode to transaction",
     "is a standby": "Check that `database_url` includes the primary",
 }
 """By a pattern in the message, because libpq reports a failed login without an SQLSTATE."""
-WRONG_PASSWORD = "password retrieved from file|password authentication failed"  # noqa: S105 - a pattern
-"""libpq adds the first text to PostgreSQL's refusal in any language. The second text is PgBouncer's."""
+WRONG_PASSWORD = "password retrieved from file|no password supplied|(password|SASL) authentication failed"  # noqa: S105
+"""The first two texts are libpq's, so the server's language does not matter. The last text is PgBouncer's."""
 RENEW_PASSWORDS = "copy the current roles file here, or run `postseal migrate --new-passwords`"
+LOGIN_REFUSED = f"{RENEW_PASSWORDS}|pg_hba.conf|not permitted to log in"
+"""Matches the messages of NotConnected whose cause lasts until an operator acts."""
 OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 """How long a client waits for a silent server, unless its connection string says otherwise.
 

@@ -22,7 +22,7 @@ from postseal import tracing
 from postseal.database.clock import boot_time
 from postseal.database.exchange import exchange
 from postseal.database.pool import CANNOT_CONNECT, LOG_EVERY_S, Failures, describe_error, is_persistent
-from postseal.database.session import NotConnected, first_line
+from postseal.database.session import SERVER_FULL, NotConnected, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     NO_STANDBY,
@@ -412,7 +412,7 @@ class CommitConnection:
 def _explain(error: Exception) -> str:
     """Say why a group failed. `/readyz` shows the text to anyone, so it names no host, role or row."""
     if isinstance(error, NotConnected):  # A failed login has no SQLSTATE, so only English messages are recognised.
-        if re.search("too many (clients|connections)|remaining connection slots|no more connections", str(error)):
+        if re.search(SERVER_FULL, str(error)):
             return "the database has no free connection slot: raise its connection limit, or close other sessions"
         return CANNOT_CONNECT
     if isinstance(error, psycopg.Error) and error.sqlstate:
