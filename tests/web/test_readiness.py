@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, n
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import LiteralString
+from typing import Any, LiteralString
 
 import psycopg
 import pytest
@@ -38,6 +38,7 @@ from postseal.registry import counters
 from postseal.registry.operation import record_event
 from postseal.service import status
 from postseal.service.compose import Service, running_service
+from postseal.service.worker import Delivery, running_worker
 from postseal.settings import Settings
 from until import LoopClock, until, until_async
 
@@ -688,6 +689,35 @@ async def test_a_starting_process_gives_the_last_free_slot_to_the_committer(
         finally:
             owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT -1'.encode())
     assert started
+
+
+@pytest.mark.anyio
+async def test_the_service_and_its_worker_log_a_durability_problem_once(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    workers = list[Delivery]()
+
+    @asynccontextmanager
+    async def record_worker(*arguments: Any, **options: Any) -> AsyncIterator[Delivery]:
+        async with running_worker(*arguments, **options) as delivery:
+            workers.append(delivery)
+            yield delivery
+
+    @asynccontextmanager
+    async def check_and_stop(service: Service, _listener: object) -> AsyncIterator[None]:
+        for outbox in (service.outbox, workers[0].outbox):
+            await service.delivery.transact(outbox.gate.check, tenant=None)
+        signal.raise_signal(signal.SIGTERM)
+        yield
+
+    monkeypatch.setattr(supervisor, "running_worker", record_worker)
+    monkeypatch.setattr(supervisor, "listening", check_and_stop)
+    monkeypatch.setattr(supervisor, "collect_rarely", lambda: None)
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE queue SET UNLOGGED")
+    with socket.socket() as listener, capture_logs() as logged:
+        await supervisor.run(Settings(data_dir=str(tmp_path)), access, listener, lambda: None)
+    assert [line["event"] for line in logged].count("durability_problem") == 1
 
 
 @pytest.mark.anyio

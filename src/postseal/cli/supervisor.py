@@ -105,7 +105,8 @@ async def run(
         if settings.sweep:
             service.sampler.sweeper = await closed_last.enter_async_context(running_sweep(settings, access, stop=stop))
         if settings.worker:
-            delivery = await closed_last.enter_async_context(running_worker(settings, access, files=files, stop=stop))
+            worker = running_worker(settings, access, files=files, gate=service.outbox.gate, stop=stop)
+            delivery = await closed_last.enter_async_context(worker)
             service.sampler.watch(delivery.worker, delivery.database)
             service.sampler.pusher = delivery.pusher
             service.readiness.watch(delivery.database)

@@ -62,10 +62,11 @@ async def composed_worker(
     sender: Sender | None = None,
     signing_keys: SigningKeys | None = None,
     files: int | None = None,
+    gate: WriteGate | None = None,
 ) -> AsyncGenerator[Delivery]:
     """Build the relay and the worker without starting them. Raises StartupError.
 
-    `files` is the number of descriptors that the whole process needs, if it runs more than the worker.
+    A process that also runs the service passes the number of descriptors that it needs in all, and the service's gate.
     """
     clock = time.monotonic
     connections = max(
@@ -75,7 +76,7 @@ async def composed_worker(
     async with AsyncExitStack() as stack:
         size, prepare = worker_connections(settings), settings.prepared_statements
         database = await stack.enter_async_context(Database(access.of(Part.DELIVERY), prepare=prepare, size=size))
-        outbox = replace(outbox_of(settings, database, signing_keys), gate=WriteGate(access.disk))
+        outbox = replace(outbox_of(settings, database, signing_keys), gate=gate or WriteGate(access.disk))
         key = await load_key_at_start(settings, database)
         sender = sender or await stack.enter_async_context(configured_sender(settings, connections))
         targets = Targets(database, key, clock, deployment_key_file(settings))
@@ -100,13 +101,14 @@ async def running_worker(
     sender: Sender | None = None,
     signing_keys: SigningKeys | None = None,
     files: int | None = None,
+    gate: WriteGate | None = None,
     stop: asyncio.Event | None = None,
 ) -> AsyncGenerator[Delivery]:
     """Run the relay and the worker until the block exits or `stop` is set. In-flight pushes then get `stop_grace_s`."""
     stop = stop or asyncio.Event()
     async with (
         composed_worker(
-            settings, access, scheduler=scheduler, sender=sender, signing_keys=signing_keys, files=files
+            settings, access, scheduler=scheduler, sender=sender, signing_keys=signing_keys, files=files, gate=gate
         ) as delivery,
         in_background(
             delivery.relay.run(stop), delivery.pusher.run(stop), _stop_with(stop, delivery.worker), stop=stop
