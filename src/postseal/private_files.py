@@ -16,6 +16,8 @@ else:
 if sys.platform == "darwin":
     import fcntl
 
+MAX_LINKS = 40
+
 
 class NotPrivate(ValueError):
     """Another user could read or write the file. The message never quotes the content."""
@@ -101,7 +103,12 @@ def write_private(file: Path, content: bytes) -> None:
 
 
 def replace_private(file: Path, content: bytes) -> None:
-    """Create or replace a file atomically."""
+    """Create or replace a file atomically, or the target of a link. Root follows no link of another user."""
+    for _ in range(MAX_LINKS):
+        if sys.platform == "win32" or not file.is_symlink():
+            break
+        if os.geteuid() or file.lstat().st_uid == file.parent.stat().st_uid == 0:
+            file = file.parent / file.readlink()
     unfinished = file.with_name(file.name + ".new")
     unfinished.unlink(missing_ok=True)
     write_private(unfinished, content)

@@ -142,6 +142,16 @@ def test_new_passwords_invalidate_the_old_ones(empty: Access):
     assert not set(passwords.values()) & set(before.values())
 
 
+def test_new_passwords_go_to_the_target_of_a_linked_roles_file(empty: Access, tmp_path: Path):
+    """The link became a regular file, and the readers of its target kept the old passwords."""
+    empty.migrate()
+    (tmp_path / "current").symlink_to(empty.passfile)
+    (link := tmp_path / "linked.pgpass").symlink_to("current")
+    replace(empty, passfile=link).migrate(new_passwords=True)
+    assert link.is_symlink()
+    empty.check()
+
+
 @pytest.mark.parametrize(
     ("place", "why"), [("none/roles.pgpass", "write .*: No such file or directory"), ("", "read .*: Is a directory")]
 )

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from postseal.private_files import read_private
+from postseal.private_files import read_private, replace_private
 
 
 def test_a_key_of_root_stays_readable_for_its_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,3 +39,16 @@ def test_a_key_that_is_swapped_for_a_link_changes_no_other_file(
         patched.setattr(os, "fstat", swap)
         read_private(key, 10)
     assert other.stat().st_mode & 0o777 == 0o640
+
+
+@pytest.mark.parametrize("foreign", ["link", "."])
+def test_root_replaces_no_file_through_a_link_of_another_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, foreign: str
+) -> None:
+    (victim := tmp_path / "victim").write_bytes(b"original")
+    (link := tmp_path / "link").symlink_to(victim)
+    if os.geteuid() == 0:
+        os.lchown(tmp_path / foreign, 12345, -1)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    replace_private(link, b"new")
+    assert (victim.read_bytes(), link.read_bytes()) == (b"original", b"new")

@@ -39,7 +39,7 @@ from postseal.database.session import first_line
 from postseal.errors import StartupError
 from postseal.logs import logging_errors
 from postseal.pids import read_pid_namespace
-from postseal.private_files import close_to_group, sync_folder, sync_path, write_private
+from postseal.private_files import close_to_group, replace_private, sync_folder, sync_path, write_private
 from postseal.process import OUT_OF_RESOURCES, exit_if_signalled
 from postseal.settings import Settings
 
@@ -319,7 +319,6 @@ def _initdb(home: Home, binaries: Binaries, account: Account, server_lock: int) 
     with _staging_folder(home) as staging:
         password = secrets.token_urlsafe(32)
         write_private(staging / "password", password.encode())
-        write_private(staging / "pgpass", f"*:*:*:postgres:{password}\n".encode())
         for path in (staging / "password", staging):  # The directory is last, because its owner can plant a link.
             os.chown(path, account.uid, account.gid)
         command = [binaries.bin / "initdb", f"--pgdata={staging / 'data'}", f"--pwfile={staging / 'password'}"]
@@ -331,7 +330,7 @@ def _initdb(home: Home, binaries: Binaries, account: Account, server_lock: int) 
         code, output = account.run(command, keep_fds=[server_lock])
         if code != 0:
             raise StartupError(f"initdb failed: {last_error(output)}")
-        (staging / "pgpass").replace(home.passfile)
+        replace_private(home.passfile, f"*:*:*:postgres:{password}\n".encode())
         (staging / "data").rename(home.data)
         sync_folder(home.root)
 
