@@ -16,9 +16,10 @@ from psycopg.conninfo import make_conninfo
 from ran import Cli
 from running import POSTSEAL, on
 
-from fleet import as_owner
+from fleet import as_owner, enrol
 from postseal.cli import SecretFilter
 from postseal.cli.output import one_line_errors
+from postseal.database import migrate
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS
 from postseal.database.pool import Database, Part, connect
@@ -30,7 +31,7 @@ CANARY = "c4nary-pa55word"
 
 def assert_startup_fails(cli: Cli, monkeypatch: pytest.MonkeyPatch, message: str) -> None:
     monkeypatch.setenv("POSTSEAL_LOG_LEVEL", "error")
-    for words in (("tenant", "list"), ("serve", "--port", 0)):
+    for words in (("sweep", "--dry-run") if "off" in message else ("tenant", "list"), ("serve", "--port", 0)):
         why = cli(*words).why
         assert re.search(message, why)
         assert CANARY not in why
@@ -97,6 +98,22 @@ def test_an_unsuitable_database_fails_startup(
     with as_owner(access) as owner:
         owner.execute(sql.SQL(statement).format(sql.Identifier(owner.info.dbname)))
     assert_startup_fails(on_database, monkeypatch, message)
+
+
+@pytest.mark.parametrize("cause", ["off", "unlogged"])
+def test_a_credential_can_be_revoked_while_commits_are_not_durable(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    """The command refused to run while a setting was off, and did not mention an unlogged table."""
+    enrol(access)
+    with as_owner(access) as owner:
+        if cause == "off":  # The embedded server's `fsync` cannot be changed.
+            monkeypatch.setattr(migrate, "SETTINGS_OFF", migrate.SETTINGS_OFF.replace("fsync", "zero_damaged_pages"))
+        else:
+            owner.execute("ALTER TABLE queue SET UNLOGGED")
+    ran = on_database("credential", "revoke", "acme", "--all", "--yes")
+    assert (ran.code, ran.out) == (0, "1 revoked\n")
+    assert re.search(f"{cause}, so", ran.err)
 
 
 def test_port_in_use_is_reported_before_startup(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:

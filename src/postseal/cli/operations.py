@@ -317,12 +317,12 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
         async with AsyncExitStack() as stack:
             admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
             operator = Operator(admin, session.settings, session.account, tenant)
+            gate = WriteGate(access.disk)
+            await gate.refresh(admin)  # This logs a durability problem, which stops only new deliveries.
             if operation.sends:
                 from postseal.delivery.enqueue import outbox_of  # noqa: PLC0415 - other commands start faster
 
                 delivery = await stack.enter_async_context(session.pool(access, Part.DELIVERY))
-                gate = WriteGate(access.disk)
-                await gate.refresh(delivery)
                 operator.delivery_database = delivery
                 operator.outbox = replace(outbox_of(session.settings, delivery), gate=gate)
             pager = Pager(operation, request)
@@ -334,7 +334,7 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
 
     may_be_first = operation.command.startswith("tenant create")
     with session.access(migrates=may_be_first, creates=may_be_first) as access:
-        access.check()
+        access.check(needs_durability=False)
         return run_until_signal(run(access))
 
 

@@ -71,8 +71,8 @@ class Access:
                 connection, self.prefix, self.passfile, new_passwords=new_passwords, embedded=self.disk is not None
             )
 
-    def check(self) -> None:
-        """Raise StartupError unless the roles can log in, the schema is current and commits are durable.
+    def check(self, *, needs_durability: bool = True) -> None:
+        """Raise StartupError unless the roles can log in, the schema is current and, if asked, commits are durable.
 
         Durability is checked for each role, because a role can override the server's settings.
         """
@@ -83,13 +83,15 @@ class Access:
                 if part is Part.ADMIN:
                     require_schema_owner(connection, self.prefix)
                     require_current_schema(connection)
-                check_durability(connection)
+                if needs_durability:
+                    check_durability(connection)
 
 
 class WriteGate:
     """Stops new events and deliveries while the disk is almost full, or the database could lose or duplicate them.
 
     The service calls `check` regularly. The outbox relay and commands call `refresh` before they write.
+    Other writes continue: a refused revocation leaves a key valid, and a refused settlement repeats a delivery.
     """
 
     def __init__(self, disk: Disk | None = None) -> None:
