@@ -21,7 +21,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -41,7 +41,7 @@ from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import Result, Results, ResultsUnreadable
-from postseal.device.sender import RemoteStream, explain_blocked, fetch_stream
+from postseal.device.sender import explain_blocked, fetch_stream
 from postseal.device.settlements import Settlement, Settlements
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
@@ -500,28 +500,21 @@ class Receiver:
         The commands run if a check fails or is slow, and no further check follows.
         """
 
-        def fetch(project: str, fetched: SimpleQueue[RemoteStream | None], http: HttpClient) -> None:
-            remote, http.may_repeat = None, False  # Repeats of a throttled request could pause the settlements.
+        def check(ends_s: float) -> None:
             with suppress(DeviceError, IdentityChanged):
-                remote = fetch_stream(http, self._store, project)
-            fetched.put(remote)
-
-        if self._call.handler is None or self._call.has_threads:  # A sync accompanies these calls.
-            return
-        for project in {lease.delivery.project for lease in leases} - self._checked_projects:
-            wait_s = min(self._check_left_s, *((lease.last_start_s - uptime_s()) / 10 for lease in leases))
-            if wait_s <= 0 or self._claims.stop.is_set():
-                return
-            self._checked_projects.add(project)
-            ends_s, self._check_left_s = uptime_s() + self._check_left_s, 0.0
-            fetched, http = SimpleQueue[RemoteStream | None](), HttpClient(self._http.session)
-            with suppress(DeviceError, Empty):
-                start_timer(0, fetch, project, fetched, http)
-                if remote := fetched.get(timeout=wait_s):
-                    self._check_left_s = ends_s - uptime_s()
-                    if remote.highest > remote.replay_floor:  # Another process may have sent or recovered meanwhile.
+                for project in projects:
+                    remote = fetch_stream(http, self._store, project)
+                    if remote and remote.highest > remote.replay_floor:  # Another process may have sent meanwhile.
                         self._outbox.block(project, Reason.SEQUENCE_CONFLICT, if_behind=remote.highest)
-            http.close()
+                self._check_left_s = ends_s - uptime_s()
+
+        projects, left_s = {lease.delivery.project for lease in leases} - self._checked_projects, self._check_left_s
+        wait_s = min([left_s, *((lease.last_start_s - uptime_s()) / 10 for lease in leases)])
+        if projects and wait_s > 0 and not self._claims.stop.is_set():
+            self._checked_projects, self._check_left_s = self._checked_projects | projects, 0.0
+            with suppress(Unreachable), closing(HttpClient(self._http.session)) as http:
+                http.may_repeat = False  # Repeats of a throttled request could pause the settlements.
+                start_timer(0, check, uptime_s() + left_s).join(wait_s)  # No timeout can end a hanging DNS lookup.
 
     def _find_paused_projects(self) -> set[str]:
         """Return the projects whose download or settlements must not be repeated now."""
@@ -611,7 +604,8 @@ class Receiver:
         self._clear_failure(claim)
         leases, report, has_started = self._secure_leases(claim), self._call.report, False
         report.projects.update(delivery.project for delivery in claim.items)
-        self._check_streams(leases)
+        if self._call.handler is not None and not self._call.has_threads:  # A sync accompanies the other calls.
+            self._check_streams(leases)
 
         def handle_all(leases: list[_Lease], settlements: list[Settlement]) -> None:
             nonlocal has_started
