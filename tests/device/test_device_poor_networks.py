@@ -5,12 +5,12 @@ import math
 import socket
 import time
 from contextlib import closing, suppress
-from itertools import pairwise
+from itertools import cycle, pairwise
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from hostile import answer, listening, recording
+from hostile import answer, between, listening, recording
 from plane import Plane, set_url
 
 from postseal.device import Device, Unreachable, background, client, http
@@ -55,6 +55,31 @@ def test_an_outage_right_after_a_response_gets_only_the_usual_repeats(device: De
         with pytest.raises(Unreachable):
             device._workers.down.get("/outage")
     assert sum(b"/outage" in each for each in requests) <= 1 + http.THROTTLED_REPEATS
+
+
+def test_a_single_receive_waits_for_the_allowance_that_it_has_used_up(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: each run spent the allowance on the key set, and then gave up on the claim."""
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 3_600.0)
+    monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.0)
+    responses = cycle([None, *[answer("503 X", b"<html>")] * 2 * http.THROTTLED_REPEATS])
+    plane.deliver("sensor")
+    with listening(between(plane.url, lambda _: next(responses))) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print).handled == 1
+    assert (plane.states("sensor"), plane.cursor("sensor")) == (["delivered"], (1, 1))
+
+
+def test_a_session_waits_for_a_limit_only_after_a_response_and_only_once_in_vain(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 12.0)
+    monkeypatch.setattr(http, "time", SimpleNamespace(monotonic=lambda: 100.0))
+    assert not Session().may_wait_for_limit(99)
+    for vain in ((80, 99), (99, 50)):  # No recent response, and a request that others keep overtaking.
+        session, waits = Session(), list[bool]()
+        for session.last_response.at_s, started_s in ((90, 90), vain, (99, 99)):
+            waits.append(session.may_wait_for_limit(started_s))
+        assert waits == [True, False, False]
 
 
 def test_empty_claims_leave_a_rate_limit_to_the_upload(device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -45,6 +45,7 @@ SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any oth
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
+LIMIT_WAIT_S: Final = 12.0  # Outlasts a limit of 6 requests a minute. See `Session.may_wait_for_limit`.
 LIMIT_STATUSES: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
 # A gateway gives these statuses after it has admitted the request. It may have replaced the service's refusal.
 ADMITTED_STATUSES: Final = (401, 404, 409, 502, 504)
@@ -162,6 +163,7 @@ class Session:
     refusals: Refusals = field(default_factory=Refusals)
     timeout_step = 0  # An index into EXTRA_TIMEOUTS_S. A response within the usual timeout resets it.
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
+    _waits_for_limit = True
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
 
@@ -175,6 +177,15 @@ class Session:
     def now_ms(self) -> int:
         """Estimate the service's time."""
         return time.time_ns() // 1_000_000
+
+    def may_wait_for_limit(self, started_s: float) -> bool:
+        """Whether a request may stay throttled for longer, because the session may just have used up the allowance.
+
+        Parallel requests can take several turns. An outage or a filter looks the same, so one vain wait ends all waits.
+        """
+        used_s = min(self.last_response.at_s, started_s + 2 * LIMIT_WAIT_S)
+        self._waits_for_limit &= time.monotonic() < used_s + LIMIT_WAIT_S
+        return self._waits_for_limit
 
     def estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
         """Return when a response was sent. A suspended process reads it much later.
@@ -319,25 +330,26 @@ class HttpClient:
 
         If the previous request stayed throttled, the cause is probably an outage, and this request is sent only once.
         """
-        backoff, repeats = Backoff(), THROTTLED_REPEATS if self.may_repeat and not self._is_throttled else 0
+        backoff, repeats, may_repeat = Backoff(), 0, self.may_repeat and not self._is_throttled
         headers = {"User-Agent": self.user_agent, **headers}
         exchange = partial(self._try_addresses, method, url, path, body, headers, wait_s)
         with self._lock:
             try:
                 self.connection.aborted = aborted = threading.Event()
                 self._is_long_poll, self._started_s = wait_s > 0, time.monotonic()
-                for _ in range(repeats):
+                while True:
                     try:
                         return exchange()
                     except Unreachable as error:
                         # Until the service has responded, a failing proxy is more likely down than at its limit.
                         is_down = error.code == "proxy_failed" and self.session.last_response.at_s == -math.inf
-                        if is_down or not _may_be_limit(error):
+                        if is_down or not (may_repeat and _may_be_limit(error)):
                             raise
-                        is_late = time.monotonic() - self._started_s > REPEATS_S
+                        repeats += 1
+                        is_late = repeats > THROTTLED_REPEATS or time.monotonic() - self._started_s > REPEATS_S
+                        is_late = is_late and not self.session.may_wait_for_limit(self._started_s)
                         if is_late or self.session.refusals.is_paused or aborted.wait(backoff.pause_s(None)):
                             raise
-                return exchange()
             finally:
                 self._is_long_poll = False
 
