@@ -176,17 +176,18 @@ def test_a_report_excludes_the_space_for_a_repair(plane: Plane, small_home: Path
     if not small_home:
         return
 
-    def report() -> int:
+    def report() -> int | None:
         with Device(small_home) as device:
             device._workers._reporter.send_if_due(threading.Event())
         return plane.query("SELECT disk_free_bytes FROM presence WHERE tenant = %s")[0][0]
 
     enrol(plane, small_home)
+    assert report() is None  # Any figure of such a small disk would raise the alert.
     fill(small_home, [LARGE])
-    assert report() < 1 << 18
+    assert report() in range(1 << 18)
     with Device(small_home) as device:
         device._store.write("UPDATE events SET state = 'acknowledged'")
-    assert report() > 1 << 20  # Acknowledged events need no copy.
+    assert report() is None  # Acknowledged events need no copy.
 
 
 @pytest.mark.parametrize("events", [[LARGE], [Event("a.b", {})] * 50], ids=["large", "tiny"])

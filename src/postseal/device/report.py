@@ -40,6 +40,7 @@ from postseal.wire.report import DeviceReport, Fault, FaultReport, OutboxReport,
 
 REPORT_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an idle device.
 SMALL_REPORT_BYTES: Final = 16_384  # Some proxies refuse a larger body.
+DISK_LOW_BYTES: Final = 100 << 20  # The service's alert fires below this value. It does not know the disk's size.
 SYNC_PAUSE_S: Final = 26 * 3_600.0  # A timer may sync only once a day. Older events count as stalled.
 RECEIVE_PAUSE_S: Final = 900.0  # A timer may run the receiver. The service's alert allows the same time.
 
@@ -163,7 +164,8 @@ class Reporter:
             if any(each.project == stream.project for stream in streams)  # A damaged name would fail the whole report.
         ]
         spare_bytes = self._outbox.measure_spare_bytes()
-        free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
+        is_false_alarm = self._store.disk_bytes()[0] / 10 <= spare_bytes < DISK_LOW_BYTES  # A small disk has room.
+        free_bytes = None if math.isinf(spare_bytes) or is_false_alarm else _clamp(spare_bytes, MAX_INTEGER)
         losses = (report.UNKNOWN_LOSS if each is None else each for each in list_losses(self._home.database))
         lost = _clamp(sum(losses), report.MAX_COUNT) or None
         document = DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes, lost)
