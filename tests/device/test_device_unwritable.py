@@ -555,3 +555,11 @@ def test_receive_fails_while_a_full_disk_keeps_a_result_from_the_outbox(
 def run_receive(home: Path) -> subprocess.CompletedProcess[str]:
     code = "from postseal.cli import own_device; own_device.run(['receive', '--home', home, '--exec', 'true'])"
     return subprocess.run(program(home, code), capture_output=True, text=True, check=False)
+
+
+def test_the_status_through_a_read_only_view_points_to_the_writable_mount(home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: it stated that a healthy device stores no events and runs no commands."""
+    monkeypatch.setattr(system, "find_write_errno", lambda _: errno.EROFS)
+    monkeypatch.setattr("postseal.device.store.Store.require_writable", Mock(side_effect=HomeUnusable("read-only")))
+    [condition] = Device.inspect(home).conditions
+    assert "writable mount of its home, check the status there. Otherwise it stores no new events" in condition.text

@@ -495,7 +495,8 @@ def _status(
         conditions = [c for c in conditions if not c.subject.startswith("settling") or c.code != receiving.code]
     if failure and home.is_read_only():
         text = (
-            f"{failure.problem}. The device stores no new events and runs no commands, but still tries to upload."
+            f"{failure.problem}. If the device runs on another, writable mount of its home, check the status there."
+            " Otherwise it stores no new events and runs no commands, but still tries to upload."
             " This status may be outdated, and further problems appear only in the log"
         )
         conditions.append(Condition("database", failure.code, text, failure.advice))
