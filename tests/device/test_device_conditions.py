@@ -632,7 +632,8 @@ def test_a_failed_command_leaves_the_status_only_when_its_retry_is_overdue(
     plane: Plane, home: Path, device: Device, error: type[BaseException]
 ):
     """The service waits up to an hour between attempts. A claim that skips the project proves nothing."""
-    plane.deliver("sensor")
+    plane.deliver("sensor", attempt_limit=100)
+    plane.query("UPDATE queue SET attempt = 20 WHERE tenant = %s")
     with suppress(SystemExit):
         device.receive(Mock(side_effect=error))
     plane.query("UPDATE queue SET due_at = 'infinity' WHERE tenant = %s")
@@ -965,3 +966,18 @@ def test_a_failed_settlement_is_shown_once_although_the_texts_differ(home: Path,
     Conditions(home).report("receiving", "not_the_service", "receiving: status 502")
     Conditions(home).report("settling in apollo", code, "settling in apollo: status 504")
     assert len(problems(device)) == count
+
+
+@pytest.mark.parametrize(("attempt", "kept_s", "ended_s"), [(1, 5, 100), (8, 640, 1_400), (99, 3_600, 7_300)])
+def test_a_failure_ends_soon_after_its_retry_was_due(
+    plane: Plane, home: Path, device: Device, *, attempt: int, kept_s: int, ended_s: int
+):
+    """Regression: the failure of a cancelled command stayed for two hours, even after a first attempt."""
+    plane.deliver("sensor", attempt_limit=100)
+    plane.query("WITH o AS (SELECT %s AS t) UPDATE queue SET attempt = %s FROM o WHERE tenant = t", attempt - 1)
+    device.receive(Mock(side_effect=ValueError))
+    plane.query("DELETE FROM queue WHERE tenant = %s")
+    for age_s, expected in ((kept_s, {"commands of apollo": "handler_failed"}), (ended_s, {})):
+        os.utime(home / "condition.commands of apollo", (time.time() - age_s,) * 2)
+        device.receive(print)
+        assert problems(device) == expected

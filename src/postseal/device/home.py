@@ -506,6 +506,7 @@ class Condition(msgspec.Struct, frozen=True):
     pid: int = 0  # The process that reported it last, or 0 if that process has no known id in this PID namespace.
     pid_namespace: int = 0
     delivery: str = ""  # The failed command, if the subject names only its project.
+    attempt: int = 0  # That command's failed attempt, if known.
 
     def __str__(self) -> str:
         return f"{self.text}. {self.advice}" if self.advice else self.text
@@ -530,12 +531,15 @@ class Conditions:
         self._folder = folder
         self.logged: dict[str, Condition] = {}  # This process's own conditions, which a full disk cannot shorten.
 
-    def report(self, subject: str, code: str, text: str, advice: str = "", *, delivery: str = "") -> None:
+    def report(
+        self, subject: str, code: str, text: str, advice: str = "", *, delivery: str = "", attempt: int = 0
+    ) -> None:
         """Store and log a condition. It keeps its start time while its code stays the same. Never raises."""
         previous = self.get(subject)
         since_ms = previous.since_ms if previous and previous.code == code else None
         since_ms = time.time_ns() // 1_000_000 if since_ms is None else since_ms
-        condition = Condition(subject, code, text, advice, since_ms, os.getpid(), read_pid_namespace(), delivery)
+        process = os.getpid(), read_pid_namespace()
+        condition = Condition(subject, code, text, advice, since_ms, *process, delivery, attempt)
         if condition != previous:
             self._write(condition)
         self._log_once(condition)  # This comes last, because the application's log may block.

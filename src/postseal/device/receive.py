@@ -396,8 +396,10 @@ class Receiver:
             if prefix == "settling in" and project not in {*unchecked, *self._settlements.unconfirmed}:
                 self._conditions.expire(condition.subject, unsettled_s)
             if prefix.startswith(("commands of", "failed command ")) and project not in unchecked:
-                is_unsettled = condition.code == "command_blocked"
-                self._conditions.expire(condition.subject, unsettled_s if is_unsettled else RETRY_OVERDUE_S)
+                overdue_s = unsettled_s if condition.code == "command_blocked" else RETRY_OVERDUE_S
+                if condition.code == "handler_failed" and condition.attempt:  # Twice the protocol's backoff.
+                    overdue_s = min(unsettled_s + 5 * 2 ** min(condition.attempt, 20), overdue_s)
+                self._conditions.expire(condition.subject, overdue_s)
 
     def _claim(self, wait_s: int) -> Claim | None:
         call = self._call
@@ -797,7 +799,8 @@ class Receiver:
         elif isinstance(delivery, Delivery) and self._has_other_failure(delivery):
             further = sum(each.subject.startswith("failed command ") for each in self._conditions.current())
             subject = own if further < MAX_FURTHER_FAILURES else subject
-        self._conditions.report(subject, code, f"{problem}: {delivery}", advice, delivery=str(delivery.delivery))
+        text = f"{problem}: {delivery}"
+        self._conditions.report(subject, code, text, advice, delivery=str(delivery.delivery), attempt=delivery.attempt)
 
     def _has_other_failure(self, delivery: Delivery) -> bool:
         """Whether the project's condition is about another command that may still fail."""
