@@ -243,7 +243,7 @@ def test_a_restored_device_finds_its_conflict_before_it_runs_a_command(
     plane.deliver("sensor")
     plane.deliver("sensor")
     restored, handled = opened(backup), list[Command]()
-    assert (restored.receive(handled.append).deferred, handled) == (1, [])
+    assert (own_device._receive_waiting(restored, handled.append, 0), handled) == (0, [])  # No retry is announced.
     assert [condition.code for condition in restored.status().conditions] == ["sequence_conflict"]
     restored.recover()
     plane.make_due()

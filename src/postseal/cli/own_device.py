@@ -394,14 +394,18 @@ class _Receiver(Device):
 
 
 def _receive_waiting(device: Device, handler: Handler, wait_s: int) -> int:
-    """Receive until no command is due. Return the number of commands whose last attempt has failed."""
-    report, has_failed = device.receive(handler, wait_s=wait_s), dict[object, bool]()
+    """Receive until no command is due. Return the number of commands whose last attempt has failed.
+
+    A project with a sequence conflict does not count, because its commands wait for a recovery.
+    """
+    report, has_failed = device.receive(handler, wait_s=wait_s), dict[tuple[str, int], bool]()
     while report.claimed:
         has_failed |= report.has_failed
         if report.released:
             time.sleep(RELEASE_WAIT_S)  # A long poll would not do: a busy service ends it at once.
         report = device.receive(handler)
-    return sum(has_failed.values())
+    conflicts = {each.project for each in device.outbox.streams() if each.blocked == Reason.SEQUENCE_CONFLICT}
+    return sum(is_failed for (project, _), is_failed in has_failed.items() if project not in conflicts)
 
 
 @tracing.enabled("postseal-device")

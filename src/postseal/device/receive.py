@@ -93,7 +93,7 @@ class ReceiveReport:
     # The projects whose results still need an upload.
     projects: set[str] = field(default_factory=set[str], compare=False, repr=False)
     # By project and sequence, whether the latest attempt has failed. Successful first attempts are left out.
-    has_failed: dict[object, bool] = field(default_factory=dict[object, bool], compare=False, repr=False)
+    has_failed: dict[Any, bool] = field(default_factory=dict[Any, bool], compare=False, repr=False)
 
     @property
     def claimed(self) -> int:
