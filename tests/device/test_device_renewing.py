@@ -284,6 +284,6 @@ def test_the_limit_of_keys_is_named(plane: Plane, home: Path, device: Device, mo
     """The error asked for a new code, which does not help."""
     monkeypatch.setattr("postseal.registry.enrolment.MAX_KEYS", 1)
     for add_key in (device.rotate_key, device.recover, lambda: plane.enrol(home, "sensor", adds_key=True)):
-        with pytest.raises(NotEnrolled, match=r"too many keys.*revoke old ones"):
+        with pytest.raises(NotEnrolled, match=r"too many keys.*operator to revoke"):
             add_key()
     assert device._home.conditions.get("recovery") is None  # Another recovery can work after a revocation.

@@ -133,23 +133,25 @@ async def test_invalid_and_reused_keys_are_refused(operator: Operator, access: A
     assert (await states(operator))[device.keyid] == "active"
 
 
-async def test_key_limit_per_device_excludes_removed_and_revoked_keys(
+async def test_key_limit_per_device_counts_only_keys_that_can_sign(
     operator: Operator, access: Access, device: Device
 ) -> None:
     execute(
         access,
-        "INSERT INTO keys (tenant, keyid, device, public_key, state)"
-        " SELECT 'acme', lpad(n::text, 43, 'k'), 'd1', sha256(n::text::bytea), 'verify-only'"
+        "INSERT INTO keys (tenant, keyid, device, public_key, state, accept_until)"
+        " SELECT 'acme', lpad(n::text, 43, 'k'), 'd1', sha256(n::text::bytea), 'retiring', now() + interval '1 day'"
         " FROM generate_series(2, %s) AS n",
         MAX_KEYS,
     )
     with pytest.raises(AdminError, match=f"has {MAX_KEYS} keys"):
         await register(operator, "d1", new_public_key())
-    for make_room, digit in ((keys.remove_key, "2"), (keys.revoke_key, "3")):
+    for make_room, digit in ((keys.retire_key, "2"), (keys.revoke_key, "3")):
         await make_room(operator, KeyName("k" * 42 + digit))
         await register(operator, "d1", new_public_key())
         with pytest.raises(AdminError, match=f"has {MAX_KEYS} keys"):
             await register(operator, "d1", new_public_key())
+    execute(access, "UPDATE keys SET accept_until = now() - interval '1 second' WHERE state = 'retiring'")
+    await register(operator, "d1", new_public_key())
 
 
 async def test_each_blocker_alone_prevents_removal(operator: Operator, access: Access, device: Device) -> None:

@@ -52,7 +52,7 @@ KEY_PROBLEMS: Final[dict[str, str]] = {
     Reason.KEY_REVOKED: "this device's key was revoked",
     Reason.KEY_RETIRED: "this device's key was retired",
 }
-TOO_MANY_KEYS: Final = "The device has too many keys. Ask an operator to revoke old ones."
+TOO_MANY_KEYS: Final = "The device has too many keys. Wait until old ones retire, or ask an operator to revoke them."
 
 
 class KeyUnreadable(KeyUnusable):

@@ -117,8 +117,10 @@ SELECT %(tenant)s, %(device)s, %(keyid)s, %(public_key)s, count(*) + 1
 FROM keys WHERE tenant = %(tenant)s AND device = %(device)s HAVING count(*) < %(max_keys)s
 ON CONFLICT DO NOTHING
 """
-# Revoked keys do not count. An attacker with a stolen key can add keys up to the limit, and removal takes months.
-COUNT: LiteralString = "SELECT 1 FROM keys WHERE tenant = %s AND device = %s AND state NOT IN ('revoked', 'removed')"
+# Only keys that can still sign count. Each rotation leaves a verify-only key, and its removal takes months.
+COUNT: LiteralString = """
+SELECT 1 FROM keys k WHERE tenant = %s AND device = %s AND {state} IN ('active', 'retiring')
+""".replace("{state}", STATE_NOW)
 # Without an overlap the key becomes verify-only. A deadline of now would revive the key if the clock went back.
 _START_RETIRING: LiteralString = """
 UPDATE {table}
@@ -323,7 +325,7 @@ async def register_key(operator: Operator, request: NewKey) -> AddedKey:
     if (await devices.lock_with_streams(operator, device)).retired:
         raise AdminError(Reason.CONFLICT, f"device {device!r} is retired: enrol a new one")
     if await count(connection, tenant, device) >= MAX_KEYS:
-        raise AdminError(Reason.CONFLICT, f"device {device!r} has {MAX_KEYS} keys: revoke an unused key")
+        raise AdminError(Reason.CONFLICT, f"device {device!r} has {MAX_KEYS} keys: retire an unused key")
     retiring = {} if overlap_s is None else await start_retiring(connection, tenant, device, overlap_s=overlap_s)
     is_signing_key = await operator.execute(SIGNING_KEYS + BY_ID, keyid=keyid)
     if is_signing_key or not await insert_if_new(connection, tenant, device, public_key):
