@@ -11,7 +11,7 @@ from plane import Opened, Plane, beat, send
 
 from postseal.device import Device, Event
 from postseal.device.repair import PAGE
-from postseal.errors import Repaired
+from postseal.errors import KeyUnusable, Repaired
 
 
 def flip(home: Path, offset: int, bit: int) -> None:
@@ -162,3 +162,15 @@ def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int,
         assert device.receive(lambda _: None).handled == 1
     arrived = sorted(filter(None, plane.numbers("sensor")))
     assert arrived == [number for number in range(1, 31) if number in arrived or number not in excused]
+
+
+def test_a_flip_in_the_key_file_is_named_and_its_advice_ends_it(plane: Plane, home: Path, opened: Opened):
+    """Regression: after the advised enrolment, the status still said that events cannot be stored."""
+    content = bytearray((file := next((home / "keys").iterdir())).read_bytes())
+    content[70] ^= 1
+    file.write_bytes(content)
+    with pytest.raises(KeyUnusable, match=r"\.pem is damaged.*device invite --add-key"):
+        send(opened(home), 1)
+    assert {each.code for each in Device.inspect(home).conditions} == {"key_unusable"}
+    plane.enrol(home, "sensor", adds_key=True)
+    assert Device.inspect(home).conditions == []

@@ -209,7 +209,7 @@ def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_devi
     for condition in home.conditions.current():
         is_own_project = condition.subject.rpartition(" ")[2] in projects
         is_lasting = condition.subject in LASTING_SUBJECTS or (condition.code in LASTING_CODES and is_own_project)
-        if not (is_same_device and is_lasting):
+        if not (is_same_device and is_lasting) or condition.code == KeyUnusable.code:  # The device has a new key.
             home.conditions.clear(condition.subject)
 
 
