@@ -147,6 +147,16 @@ async def test_invalid_intents_do_not_block_valid_intents(
     assert {row.delivery for row in require_whole(destination, public_key)} == {one.delivery for one in good}
 
 
+async def test_a_fault_of_the_table_is_not_blamed_on_the_intent(
+    relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
+):
+    application.insert(new_intent())
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE deliveries ADD COLUMN dba_note text NOT NULL")
+    await relay.once()
+    assert [tries for _, tries in waiting(access).values()] == [0]
+
+
 async def test_refusal_names_the_invalid_member(relay: Relay, access: Access, destination: Destination):
     wrong = [insert_intent(access, data=json.dumps(decision(decision="perhaps"))), insert_intent(access, data="[]")]
     assert await relay.once() == 2

@@ -5,7 +5,7 @@ import os
 import signal
 import socket
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, nullcontext
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -468,41 +468,65 @@ async def test_an_exhausted_sequence_fails_readiness(access: Access) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("table", ["audit_events", "payloads"])
-async def test_a_violated_constraint_fails_readiness_only_on_the_audit_log(access: Access, table: str) -> None:
-    """A tenant's input could violate a constraint of another table."""
-    device = enrol(access)
-    with as_owner(access) as owner:
-        owner.execute(f"ALTER TABLE {table} ADD CHECK (false) NOT VALID".encode())
+@pytest.mark.parametrize(
+    ("change", "needs_two_tenants", "advice"),
+    [
+        ("ALTER TABLE payloads ADD COLUMN dba_note text NOT NULL", False, "23502.* default"),
+        ("ALTER TABLE payloads ADD CHECK (false) NOT VALID", True, "23514"),
+        ("ALTER TABLE audit_events ADD CHECK (false) NOT VALID", True, "23514"),
+        ("CREATE UNIQUE INDEX ON payloads ((1))", True, "23505.* --advance-ids"),
+    ],
+)
+async def test_failed_commits_fail_readiness_unless_one_tenant_may_be_the_cause(
+    access: Access, change: LiteralString, needs_two_tenants: bool, advice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(status, "PROBE_CACHE_S", 0.0)
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
+    first, second = enrol(access), enrol(access, tenant="globex")
     async with running_service(Settings(), access) as service:
+        if "UNIQUE" in change:
+            await service.inbox.receive(first.inbound(first.envelope(1)))
+        with as_owner(access) as owner:
+            owner.execute(change)
         for _ in range(pool.FAILURES_IN_A_ROW):
-            await service.inbox.receive(device.inbound(device.envelope(1)))
-        with pytest.raises(Unavailable, match="23514") if table == "audit_events" else nullcontext():
+            await service.inbox.receive(first.inbound(first.envelope(2)))
+        if needs_two_tenants:
+            await service.readiness.require()
+            for device in (second, first):
+                await service.inbox.receive(device.inbound(device.envelope(2)))
+        with pytest.raises(Unavailable, match=advice):
             await service.readiness.require()
 
 
 @pytest.mark.anyio
-async def test_a_new_column_without_a_default_fails_readiness(access: Access) -> None:
-    device = enrol(access)
-    with as_owner(access) as owner:
-        owner.execute("ALTER TABLE payloads ADD COLUMN note text NOT NULL")
-    async with running_service(Settings(), access) as service:
-        for _ in range(pool.FAILURES_IN_A_ROW):
-            await service.inbox.receive(device.inbound(device.envelope(1)))
-        with pytest.raises(Unavailable, match="23502"):
-            await service.readiness.require()
+@pytest.mark.parametrize(
+    ("error", "tenants_needed"),
+    [
+        ("'55000'", 1),
+        ("'23502' USING COLUMN = 'dba_note'", 1),
+        ("'23502' USING COLUMN = 'expires_at'", 2),
+        ("'23505'", 2),
+        ("'P0001'", 2),
+        ("'XX002'", 2),
+        *((f"'{sqlstate}'", None) for sqlstate in ("21000", "22P05", "25P02", "40P01", "55P03")),
+    ],
+)
+async def test_a_pool_counts_an_error_unless_one_tenant_may_be_the_cause(
+    access: Access, error: str, tenants_needed: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Anonymous callers and the service's own work are no second tenant, because they may act for the first."""
 
+    async def fail(connection: Connection) -> None:
+        await connection.execute(f"DO $$ BEGIN RAISE SQLSTATE {error}; END $$".encode())
 
-@pytest.mark.anyio
-async def test_operations_that_cannot_be_audited_fail_readiness(access: Access) -> None:
-    with as_owner(access) as owner:
-        owner.execute("ALTER TABLE audit_events ADD CHECK (false) NOT VALID")
-    record = partial(record_event, tenant="acme", account="ada", action="test", detail={})
-    async with pool.Database(access.of(pool.Part.ADMIN), prepare=True) as database:
-        for _ in range(pool.FAILURES_IN_A_ROW):
-            with pytest.raises(psycopg.errors.CheckViolation):
-                await database.transact(record, tenant=None)
-        assert database.failing()
+    async with pool.Database(access.of(pool.Part.ADMIN), prepare=False) as database:
+        for count, tenants in enumerate([["acme", None, "acme", pool.UNKNOWN_TENANT] * 2, ["globex", "acme"]], 1):
+            for tenant in tenants:
+                with pytest.raises((psycopg.Error, Unavailable)):
+                    await database.transact(fail, tenant=tenant)
+            assert bool(database.failing()) == (tenants_needed is not None and count >= tenants_needed)
+        monkeypatch.setattr(pool, "FAILING_FOR_S", 0.0)
+        assert not database.failing()
 
 
 def test_a_locked_table_that_requests_only_read_fails_readiness(site: Site) -> None:

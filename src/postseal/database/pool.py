@@ -9,7 +9,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, LiteralString, Self, TypeGuard, TypeVar
+from pathlib import Path
+from typing import Any, LiteralString, Self, TypeVar
 from weakref import WeakValueDictionary
 
 import psycopg
@@ -98,34 +99,30 @@ NO_PRIVILEGE = (
 )
 NO_SCHEMA = "the schema or a table is missing: check `database_url`, then restore a backup or run `postseal migrate`"
 ADVICE = dict.fromkeys(NO_SUCH_STATEMENT, POOLER_ADVICE) | {
+    "23502": "a NOT NULL column got no value: if you added the column, give it a default, and otherwise report a bug",
+    "23505": "a key is in use: run `postseal verify`, and `postseal migrate --advance-ids` if a sequence is behind",
     "3F000": NO_SCHEMA,
     "42P01": NO_SCHEMA,
     "42501": NO_PRIVILEGE,
     "53100": VOLUME_FULL,
+    "55000": "a published table may lack a replica identity: find it in PostgreSQL's log, and set it to DEFAULT",
     "XX001": "a table is damaged: find it in PostgreSQL's log, check the disk, and fail over or restore a backup",
     "XX002": "an index is damaged: find it in PostgreSQL's log, check the disk, and run REINDEX",
 }
 """By SQLSTATE."""
 
-
-PERSISTENT_ERRORS = (
-    psycopg.ProgrammingError,
-    psycopg.InternalError,
-    psycopg.NotSupportedError,
-    psycopg.errors.DiskFull,
-    psycopg.errors.IoError,
-    psycopg.errors.UndefinedFile,
-    psycopg.errors.SequenceGeneratorLimitExceeded,
-)
-"""Errors that count against readiness. Timeouts do not: one tenant's locks must not take every process offline."""
-DAMAGE = (psycopg.errors.DataCorrupted, psycopg.errors.IndexCorrupted)
-"""A pool logs these errors without counting them. One tenant could read a damaged page until no process is ready."""
+SERVER_FAULTS = ("0A", "2200H", "25006", "26", "3F", "42", "53100", "55000", "58")
+"""SQLSTATE prefixes that no input can cause. Timeouts are absent, because one tenant's locks can cause them."""
+ROW_FAULTS = ("23", "P0", "XX")
+"""Constraints, triggers and damaged pages can fail a whole table, or only the rows of one tenant."""
+_MIGRATIONS = "".join(file.read_text("utf-8") for file in Path(__file__).with_name("migrations").glob("*.sql"))
+_OWN_NAMES = frozenset(re.findall(r"\w+", re.sub(r"--.*", "", _MIGRATIONS)))
 
 
-def is_persistent(error: Exception) -> TypeGuard[psycopg.Error]:
-    """Whether an error counts against readiness. A violated audit log constraint does: no input can cause that."""
-    is_audit_broken = isinstance(error, psycopg.IntegrityError) and error.diag.table_name == "audit_events"
-    return is_audit_broken or isinstance(error, PERSISTENT_ERRORS)
+def is_persistent(error: psycopg.Error) -> bool:
+    """Whether no input can have caused an error. No input can fill a NOT NULL column that an administrator added."""
+    is_added = isinstance(error, psycopg.errors.NotNullViolation) and error.diag.column_name not in {None, *_OWN_NAMES}
+    return is_added or (error.sqlstate or "").startswith(SERVER_FAULTS)
 
 
 @dataclass(slots=True)
@@ -135,11 +132,14 @@ class Failures:
     count: int = 0
     last_s: float = 0.0
     error: str = ""
+    tenant: str | None = None
 
-    def add(self, error: psycopg.Error) -> None:
-        """Count one more failure."""
-        self.count += 1
-        self.last_s, self.error = asyncio.get_running_loop().time(), describe_error(error)
+    def add(self, error: psycopg.Error, tenant: str | None) -> None:
+        """Count a failure. ROW_FAULTS count only if the tenant changes, so one tenant cannot take a process offline."""
+        is_new_tenant = tenant not in (None, UNKNOWN_TENANT, self.tenant)
+        if is_persistent(error) or (is_new_tenant and (error.sqlstate or "").startswith(ROW_FAULTS)):
+            self.count += 1
+            self.last_s, self.error, self.tenant = asyncio.get_running_loop().time(), describe_error(error), tenant
 
     def describe(self) -> str | None:
         """Why the process is not ready; None if the failures are few or old."""
@@ -406,11 +406,10 @@ class Database:
                     await require_replicated(connection)
                 result = await metered(work(connection), lambda: tenant)
             except psycopg.Error as error:
-                if not is_persistent(error):
-                    raise
-                if not (kind.startswith(OPTIONAL) or isinstance(error, DAMAGE)):
-                    self._failures.setdefault(kind, Failures()).add(error)
-                self._log_failure(error, kind)
+                if not kind.startswith(OPTIONAL):
+                    self._failures.setdefault(kind, Failures()).add(error, tenant)
+                if (error.sqlstate or "").startswith(SERVER_FAULTS + ROW_FAULTS):
+                    self._log_failure(error, kind)
                 raise
             self._failures.pop(kind, None)
             return result

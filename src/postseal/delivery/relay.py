@@ -27,7 +27,7 @@ from psycopg.errors import QueryCanceled
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database import arrays
-from postseal.database.pool import Database
+from postseal.database.pool import Database, is_persistent
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
@@ -286,7 +286,9 @@ class Relay:
 
         try:
             enqueued, refused = await self._database.transact(publish, tenant=tenant)
-        except (psycopg.DataError, psycopg.IntegrityError):
+        except (psycopg.DataError, psycopg.IntegrityError) as error:
+            if is_persistent(error):
+                raise
             if only is None:
                 count = 0
                 # Stop at an intent that another relay has taken, because the next intent would overtake it.

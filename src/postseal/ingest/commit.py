@@ -21,7 +21,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.database.clock import boot_time
 from postseal.database.exchange import exchange
-from postseal.database.pool import CANNOT_CONNECT, LOG_EVERY_S, Failures, describe_error, is_persistent
+from postseal.database.pool import ADVICE, CANNOT_CONNECT, LOG_EVERY_S, Failures, describe_error
 from postseal.database.session import SERVER_FULL, NotConnected, first_line
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
@@ -304,7 +304,7 @@ class CommitConnection:
             try:
                 return await self._transact(entries)
             except Exception as error:  # noqa: BLE001 - no error may end the commit loop
-                self._report(error, len(entries))
+                self._report(error, entries)
                 if _is_bug(error) and len(entries) > 1:
                     self._metrics.commits[CommitResult.RERUN].inc()
                     return await self._commit_separately(entries)
@@ -328,7 +328,7 @@ class CommitConnection:
             try:
                 verdicts += await self._transact([entry])
             except Exception as error:  # noqa: BLE001 - as above
-                self._report(error, 1)
+                self._report(error, [entry])
                 self._metrics.commits[CommitResult.UNAVAILABLE].inc()
                 failed = [entry] if _is_bug(error) else entries[index:]
                 verdicts += [unavailable(each.correlation_id, each.event_identity) for each in failed]
@@ -351,7 +351,7 @@ class CommitConnection:
             raise
         self._metrics.commits[CommitResult.CERTAIN].inc()
         if group.retained:  # Only stored events prove recovery: audit events alone may still fit on a full disk.
-            self._failures.count = 0
+            self._failures = Failures()
         try:
             self._on_commit(group)
         except Exception as error:  # noqa: BLE001 - a committed group must be acknowledged
@@ -394,11 +394,10 @@ class CommitConnection:
         if connection is not None:
             await abort(connection)
 
-    def _report(self, error: Exception, entries: int) -> None:
-        # Duplicates are found under the stream's lock, and no input is null. So these violations mean damage.
-        is_damaged = isinstance(error, psycopg.errors.UniqueViolation | psycopg.errors.NotNullViolation)
-        if entries and (is_persistent(error) or is_damaged):
-            self._failures.add(error)
+    def _report(self, error: Exception, entries: Sequence[Entry]) -> None:
+        if entries and isinstance(error, psycopg.Error):
+            tenant, *others = {entry.caller.tenant for entry in entries}
+            self._failures.add(error, None if others else tenant)
         cause, now_s = cause_of(error), time.monotonic()
         kind = f"{cause['error']} {cause.get('sqlstate')}"
         if now_s - self._logged_s.get(kind, -LOG_EVERY_S) < LOG_EVERY_S:
@@ -406,7 +405,7 @@ class CommitConnection:
         self._logged_s[kind] = now_s
         if isinstance(error, psycopg.OperationalError) and not error.sqlstate:  # libpq's messages quote no row.
             cause["why"] = first_line(error)
-        _log.warning("group_failed", entries=entries, **cause)
+        _log.warning("group_failed", entries=len(entries), **cause, advice=ADVICE.get(str(cause.get("sqlstate"))))
 
 
 def _explain(error: Exception) -> str:
