@@ -241,7 +241,7 @@ async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Pr
     assert audited(project.access)[-1][:2] == ("ada", "subscription.seek")
 
 
-async def test_a_change_to_the_same_settings_keeps_the_pause(project: Project):
+async def test_a_change_that_keeps_the_url_keeps_the_pause(project: Project):
     """A tool that applied its configuration every minute overrode the receiver's Retry-After."""
     async with receiving(response(429, "Retry-After: 2000")) as receiver:
         await project.create(receiver)
@@ -253,7 +253,8 @@ async def test_a_change_to_the_same_settings_keeps_the_pause(project: Project):
             assert owner.execute(query).fetchall() == [(False,)]
         assert await project.pusher.once() == 0
         await project.run(webhooks.change_webhook, url=webhook.url, max_items=1)
-        assert await project.pusher.once() == 1
+        assert await project.pusher.once() == 0
+        assert (await project.status()).batch_items == 1
 
 
 @pytest.mark.parametrize("has_new_url", [False, True])

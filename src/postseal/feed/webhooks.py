@@ -109,7 +109,7 @@ class Webhook(Result):
     """A webhook with its lag and health. The receiver has accepted everything up to `position`.
 
     `batchItems` is below `maxItems` after a 413 or repeated failures. `failures` counts the attempts since the last
-    success, change or `send-now`.
+    success, new URL or `send-now`.
     """
 
     project: str
@@ -175,16 +175,13 @@ class WebhookChange(SubscriptionName):
             raise ValueError("nothing to change: give the receiver's url or the maximum of items")
 
 
-CHANGE: LiteralString = """
-UPDATE webhooks
-SET url = coalesce(%(url)s::text, url), max_items = coalesce(%(max_items)s::integer, max_items),
-    batch_items = coalesce(%(max_items)s::integer, batch_items), too_large_at = NULL,
-    retry_at = NULL, failures = 0, slowness = 0
-WHERE tenant = %(tenant)s AND stream = %(stream)s
+RESIZE: LiteralString = """
+UPDATE webhooks SET max_items = %(max_items)s::integer, batch_items = %(max_items)s::integer, too_large_at = NULL
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND max_items <> %(max_items)s::integer
 """
-IF_DIFFERENT: LiteralString = "AND (url <> %(url)s::text OR max_items <> %(max_items)s::integer)"
-HAS_OTHER_URL: LiteralString = """
-SELECT FROM webhooks WHERE tenant = %(tenant)s AND stream = %(stream)s AND url <> %(url)s::text
+RETRY_NOW: LiteralString = """
+UPDATE webhooks SET url = coalesce(%(url)s::text, url), too_large_at = NULL, retry_at = NULL, failures = 0, slowness = 0
+WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 
 
@@ -195,12 +192,12 @@ SELECT FROM webhooks WHERE tenant = %(tenant)s AND stream = %(stream)s AND url <
     show="webhook {subscription} is changed",
 )
 async def change_webhook(operator: Operator, request: WebhookChange) -> None:
-    """Change a webhook's URL or batch size. If a value differs, the webhook is retried now."""
+    """Change a webhook's URL or batch size. A new URL ends a pause or a backoff."""
     if request.url:
         destinations.require_valid_url(operator, request.url)
     stream = await _lock(operator, request)
-    has_new_url = bool(await operator.execute(HAS_OTHER_URL, request, stream=stream))
-    await operator.execute(CHANGE + IF_DIFFERENT, request, stream=stream)
+    await operator.execute(RESIZE, request, stream=stream)
+    has_new_url = bool(await operator.execute(RETRY_NOW + "AND url <> %(url)s::text", request, stream=stream))
     detail = {"subscription": request.subscription, "newUrl": has_new_url, "maxItems": request.max_items}
     await operator.audit("webhook.change", request.project, **detail)
 
@@ -213,7 +210,7 @@ async def change_webhook(operator: Operator, request: WebhookChange) -> None:
 )
 async def send_webhook_now(operator: Operator, request: SubscriptionName) -> None:
     """Retry a webhook now, and restart its backoff."""
-    await operator.execute(CHANGE, stream=await _lock(operator, request), url=None, max_items=None)
+    await operator.execute(RETRY_NOW, stream=await _lock(operator, request), url=None)
     await operator.audit("webhook.send-now", request.project, subscription=request.subscription)
 
 
