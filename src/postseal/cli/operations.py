@@ -483,11 +483,7 @@ def _encode(operation: AnyOperation, request: Request) -> tuple[str, dict[str, A
     """Return the path, and the values for the query or the body."""
     values = document_of(request)
     in_path = {name: value for name in operation.path_fields if (value := values.pop(name)) is not None}
-    path = next((path for path in operation.paths if set(path_parameters(path)) == in_path.keys()), None)
-    if path is None:
-        fail(
-            f"on a remote service this command needs a {' and a '.join(sorted(operation.path_fields - in_path.keys()))}"
-        )
+    path = next(path for path in operation.paths if set(path_parameters(path)) == in_path.keys())
     nullable = {field.json_name for field in operation.fields.values() if field.null_option}
     return path.format_map(in_path), {
         name: each for name, each in values.items() if each is not None or name in nullable
