@@ -36,7 +36,8 @@ from postseal.delivery.push import connections, http
 from postseal.delivery.push.connections import _ResponseReader
 from postseal.delivery.push.http import MAX_RETRY_AFTER_S, PushRequest, classify_error
 from postseal.delivery.push.secrets import Verifier, for_receiver
-from postseal.rules.delivery import AttemptResult, Code
+from postseal.rules.delivery import AttemptResult, Backoff, Code, decide
+from postseal.rules.flow import Flow
 from until import LoopClock
 
 pytestmark = pytest.mark.anyio
@@ -146,6 +147,16 @@ async def test_retry_after_counts_for_statuses_that_concern_the_whole_receiver(v
             assert (result.retry_after_s, result.throttled) == (expected_s, status == 429 or expected_s is not None)
 
 
+async def test_retry_after_on_a_413_delays_only_that_delivery():
+    result = await attempt(response(413, "Retry-After: 600"))
+    decision = decide(result, attempt=1, attempt_limit=5, backoff=Backoff(), random=0.0)
+    assert (decision.delay_s, decision.is_refunded) == (600, False)
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(Code.RATE_LIMITED, 1), began_s=0.0, now_s=1.0)
+    assert flow.record(result, began_s=0.0, now_s=1.0) is None
+    assert not flow.is_paused(60.0)
+
+
 async def test_ratelimit_reset_replaces_a_missing_retry_after():
     for header, wait_s in (
         ("RateLimit-Reset: 60", 60),
@@ -153,6 +164,10 @@ async def test_ratelimit_reset_replaces_a_missing_retry_after():
         (f"X-RateLimit-Reset: {(NOW_S + 90) * 1000}", 90),
         ("X-RateLimit-Reset: 900000000", None),
         ("RateLimit-Reset: 60\r\nRetry-After: 2", 2),
+        ('RateLimit: "default";r=0;t=600', 600),
+        ('RateLimit: "day";r=7;t=9000, "hour"; t=70; r=0\r\nRateLimit: "minute";r=0;t=5', 70),
+        ('RateLimit: "default";r=0;t=600\r\nRetry-After: 2', 2),
+        ('RateLimit: "a";r=0, "b";r=0;t=-1, "c";t=5', None),
     ):
         assert (await attempt(response(429, header), now=lambda: NOW_S)).retry_after_s == wait_s
 

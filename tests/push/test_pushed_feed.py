@@ -272,6 +272,17 @@ async def test_send_now_and_a_new_url_restart_the_backoff(project: Project, has_
         assert await project.pusher.once() == 1
 
 
+async def test_413_with_retry_after_shrinks_the_batch_and_waits(project: Project):
+    async with receiving(response(413, "Retry-After: 600")) as receiver:
+        await project.create(receiver)
+        for _ in range(2):
+            assert await project.pusher.once() == 1
+            project.pass_time(300)
+            assert await project.pusher.once() == 0
+            project.pass_time(300)
+    assert positions(receiver) == [[1, 2, 3], [1]]
+
+
 async def test_413_shrinks_the_batch_but_skips_no_item(project: Project):
     await project.send(4)
     async with receiving(*[response(413)] * 3, NO_CONTENT) as receiver:

@@ -437,7 +437,9 @@ FROM released r WHERE (c.tenant, c.project, c.subscription, c.reader) = (r.tenan
 """
 # This does not set `too_large_at`, because one large event can reduce the batch to a single item.
 SHRINK: LiteralString = """
-UPDATE webhooks SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2)
+UPDATE webhooks
+SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2),
+    retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => nullif(%(delay_s)s, 0)) END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # Throttling does not mark the webhook as failing if the receiver accepted a batch in the last ten minutes.
@@ -479,13 +481,13 @@ async def settle(
     if result.delivered:
         await connection.execute(ADVANCE, values)
         return False
+    values["delay_s"] = requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
     if result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:
         await connection.execute(SHRINK, values)
         return None
 
     failures = lease.failures + 1
-    backoff_s = BACKOFF.delay_s(failures, random.random())  # noqa: S311 - jitter
-    values["delay_s"] = max(backoff_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
+    values["delay_s"] = max(requested_s, BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter
     values["is_briefly_throttled"] = result.throttled and failures < OUTAGE_FAILURES
     row = await (await connection.execute(BACK_OFF, values)).fetchone()
     if row is None:

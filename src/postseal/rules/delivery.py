@@ -121,7 +121,7 @@ class AttemptResult(Struct, frozen=True):
     def throttled(self) -> bool:
         """Whether the receiver asked for fewer requests. A throttled attempt does not count."""
         if self.code in {Code.STATUS_4XX, Code.STATUS_5XX}:
-            return self.retry_after_s is not None
+            return self.retry_after_s is not None and self.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE
         return self.code is Code.RATE_LIMITED
 
     @property

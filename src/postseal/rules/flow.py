@@ -105,7 +105,7 @@ class Flow:
             return None
         saw_success = began_s < self._succeeded_s
         self.shared.on_failure(attempted, began_s, now_s, saw_success=saw_success)
-        requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
+        requested_s = min(attempted.retry_after_s or 0.0, MAX_RETRY_AFTER_S) if attempted.throttled else 0.0
         if began_s <= self._paused_s:
             self.paused_until_s = max(self.paused_until_s, now_s + requested_s)
             return Pause(requested_s, is_first=False) if requested_s else None

@@ -372,7 +372,7 @@ class _ResponseReader:
         if self._header_size > MAX_HEAD_BYTES:
             raise ResponseTooLarge
         key, text = name.decode("latin-1").lower(), value.decode("latin-1")
-        if key == "retry-after" and key in self._headers:
+        if key in {"retry-after", "ratelimit"} and key in self._headers:
             text = f"{self._headers[key]},{text}"
         self._headers[key] = text[:MAX_VALUE_BYTES]
 

@@ -55,6 +55,7 @@ MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
+_LIMIT_PARAMETER = re.compile(r"; *([rt])=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-10
 _MIN_UNIX_TIME_S = 1e9
 _NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR codes
 _UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
@@ -305,9 +306,9 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
         return AttemptResult()
     date_s = _parse_date(headers.get("date", ""))
     receiver_now_s = now_s if date_s is None else date_s
-    # A wait pauses the whole destination. A 500 or another 4xx may concern one delivery, which must not block the rest.
-    may_pause = status in {403, 429} or (code is Code.STATUS_5XX and status != HTTPStatus.INTERNAL_SERVER_ERROR)
-    wait_s = _requested_wait_s(status, headers, receiver_now_s) if may_pause else None
+    # A wait pauses the whole destination, except after a 413. A 500 or another 4xx may concern only one delivery.
+    may_wait = status in {403, 413, 429} or (code is Code.STATUS_5XX and status != HTTPStatus.INTERNAL_SERVER_ERROR)
+    wait_s = _requested_wait_s(status, headers, receiver_now_s) if may_wait else None
     advice = None
     if status in {400, 401, 403, 422} and wait_s is None and abs(receiver_now_s - now_s) >= MAX_CLOCK_SKEW_S:
         # Never sign again with the receiver's time: an attacker could name a time and replay the request then.
@@ -321,14 +322,15 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
 
 
 def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:
-    """Read the longest Retry-After (seconds or a date), or else the RateLimit-Reset of an exhausted limit."""
+    """Read the longest Retry-After (seconds or a date), or else the time until an exhausted limit resets."""
     waits_s: list[float] = []
     for value in headers.get("retry-after", "").split(",")[:16]:  # A date still parses without its weekday.
         if number := _SECONDS.fullmatch(value.strip()):
             waits_s.append(float(number[0]))
         elif (until_s := _parse_date(value)) is not None:
             waits_s.append(until_s - receiver_now_s)
-    if waits_s:
+    limits = [dict(_LIMIT_PARAMETER.findall(each)) for each in headers.get("ratelimit", "").split(",")[:16]]
+    if waits_s := waits_s or [float(each["t"]) for each in limits if each.get("r") == "0" and "t" in each]:
         return min(max(0.0, *waits_s), MAX_RETRY_AFTER_S)
     reset = headers.get("ratelimit-reset", headers.get("x-ratelimit-reset", "")).strip()
     remaining = headers.get("ratelimit-remaining", headers.get("x-ratelimit-remaining", "")).strip()
