@@ -121,5 +121,9 @@ async def test_the_process_is_not_ready_while_an_id_sequence_is_behind_its_table
         await service.inbox.receive(device.inbound(device.envelope(sequence)))
     with as_owner(access) as owner:
         owner.execute("SELECT setval(pg_get_serial_sequence('audit_events', 'id'), 1, false)")
+    for _ in range(3):
+        await service.inbox.receive(device.inbound(device.envelope(6)))
+    with pytest.raises(Unavailable, match="UniqueViolation"):
+        await service.committer.probe()
     with pytest.raises(Unavailable, match="sequence is behind"):
         await service.readiness.require()

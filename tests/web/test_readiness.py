@@ -473,7 +473,7 @@ async def test_an_exhausted_sequence_fails_readiness(access: Access) -> None:
     [
         ("ALTER TABLE payloads ADD COLUMN dba_note text NOT NULL", False, "23502.* default"),
         ("ALTER TABLE payloads ADD CHECK (false) NOT VALID", True, "23514"),
-        ("ALTER TABLE audit_events ADD CHECK (false) NOT VALID", True, "23514"),
+        ("ALTER TABLE audit_events ADD CHECK (false) NOT VALID", False, "23514"),
         ("CREATE UNIQUE INDEX ON payloads ((1))", True, "23505.* --advance-ids"),
     ],
 )

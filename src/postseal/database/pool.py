@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import cache
 from pathlib import Path
 from typing import Any, LiteralString, Self, TypeVar
 from weakref import WeakValueDictionary
@@ -115,14 +116,24 @@ SERVER_FAULTS = ("0A", "2200H", "25006", "26", "3F", "42", "53100", "55000", "58
 """SQLSTATE prefixes that no input can cause. Timeouts are absent, because one tenant's locks can cause them."""
 ROW_FAULTS = ("23", "P0", "XX")
 """Constraints, triggers and damaged pages can fail a whole table, or only the rows of one tenant."""
-_MIGRATIONS = "".join(file.read_text("utf-8") for file in Path(__file__).with_name("migrations").glob("*.sql"))
-_OWN_NAMES = frozenset(re.findall(r"\w+", re.sub(r"--.*", "", _MIGRATIONS)))
 
 
 def is_persistent(error: psycopg.Error) -> bool:
-    """Whether no input can have caused an error. No input can fill a NOT NULL column that an administrator added."""
-    is_added = isinstance(error, psycopg.errors.NotNullViolation) and error.diag.column_name not in {None, *_OWN_NAMES}
-    return is_added or (error.sqlstate or "").startswith(SERVER_FAULTS)
+    """Whether no input can have caused an error.
+
+    That includes a violated constraint of the audit log, and a NOT NULL column that an administrator has added.
+    """
+    if isinstance(error, psycopg.IntegrityError) and error.diag.table_name == "audit_events":
+        return True
+    if isinstance(error, psycopg.errors.NotNullViolation) and error.diag.column_name:
+        return error.diag.column_name not in _read_schema_words()
+    return (error.sqlstate or "").startswith(SERVER_FAULTS)
+
+
+@cache
+def _read_schema_words() -> frozenset[str]:
+    text = "".join(file.read_text("utf-8") for file in Path(__file__).with_name("migrations").glob("*.sql"))
+    return frozenset(re.findall(r"\w+", re.sub(r"--.*", "", text)))
 
 
 @dataclass(slots=True)
