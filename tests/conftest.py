@@ -2,13 +2,15 @@
 
 import gc
 import os
+import random
 import shutil
 import signal
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing
-from functools import lru_cache
+from contextlib import closing, suppress
+from functools import cache, lru_cache
+from importlib import import_module
 from pathlib import Path
 
 import hypothesis
@@ -62,6 +64,26 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Modules
     return ModulesTogether(config, log)
 
 
+def pytest_collectstart() -> None:
+    """Pause the garbage collector until the collection has finished. Importing leaves little garbage."""
+    gc.disable()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Let the workers of a whole run share the work of compiling the tests."""
+    if item.config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+        _import_tests(item.path.parent)
+
+
+@cache
+def _import_tests(folder: Path) -> None:
+    """Import in a random order. A worker then finds most modules already compiled by another."""
+    names = [file.stem for file in folder.glob("test_*.py")]
+    for name in random.sample(names, len(names)):
+        with suppress(Exception):  # Collecting the module reports the error.
+            import_module(name)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the slowest tests first, so that workers finish together."""
     items.sort(key=lambda item: next((n for n, name in enumerate(LONGEST) if name in item.nodeid), len(LONGEST)))
@@ -70,6 +92,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """Exclude the modules and tests, half a million objects, from every later garbage collection."""
     gc.freeze()
+    gc.enable()
 
 
 def pytest_configure(config: pytest.Config) -> None:
