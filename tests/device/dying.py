@@ -20,8 +20,9 @@ from typing import IO, Any
 from postseal.device import Device, Unreachable, database, store
 
 BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
-READS = ("SELECT", "PRAGMA data_version", "PRAGMA page_count", "-- PRAGMA", "ROLLBACK")
-"""These statements change nothing, so a kill at the step before or after them is equivalent."""
+PRAGMAS = ("application_id", "busy_timeout", "data_version", "page_count", "synchronous")
+READS = ("SELECT", "-- PRAGMA", "ROLLBACK", *(f"PRAGMA {name}" for name in PRAGMAS))
+"""These statements change no file, so a kill at the step before or after them is equivalent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,15 +59,17 @@ def say(word: int | str) -> None:
     os.write(1, f"{json.dumps(word)}\n".encode())
 
 
-def die_after(steps: int) -> None:
+def die_after(steps: int, home: str) -> None:
     """Kill this process after the given number of steps."""
-    left = steps
+    left, last = steps, None
 
     def step(statement: str = "") -> None:
-        nonlocal left
+        nonlocal left, last
         if statement.lstrip().startswith(READS):
             return
-        left -= 1
+        # Reads in a row are one step, unless a file comes or goes. So is a statement that a trigger reports again.
+        state = statement, [names for _, _, names in os.walk(home)]
+        left, last = left - (not statement or state != last), state
         if left == 0:
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -118,7 +121,7 @@ def main() -> None:
     for command in sys.stdin:
         work, home, number, steps = json.loads(command)
         if (child := os.fork()) == 0:
-            die_after(steps)
+            die_after(steps, home)
             try:
                 with Device(home) as device:
                     WORKS[work](device, number)

@@ -35,7 +35,7 @@ def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: s
             again = device.send("heartbeat", beat(number), idempotency_key=key(number))
             assert again.again or not output
             device.sync()
-            assert (device.status().streams[0].pending, device.status().streams[0].blocked) == (0, None)
+            assert [(each.pending, each.blocked) for each in device.status().streams] == [(0, None)]
             if ended:
                 break
     assert len(numbers) > 10
@@ -68,4 +68,4 @@ def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: D
     assert len(answered) == len(set(answered)) == runs
     twice = sorted(run for run, times in handled.items() if times > 1)
     assert twice == list(range(twice[0], twice[-1] + 1))
-    assert (len(twice) - 1) * stride < 14  # the statements of one transaction
+    assert (len(twice) - 1) * stride < 6  # the statements of one transaction
