@@ -353,7 +353,7 @@ def test_a_damaged_outbox_on_a_full_disk_blocks_the_device(
     with mounted(tmp_path / "disk", 2) as disk:
         plane.enrol(home := disk / "home", "sensor")
         with Device(home) as device:
-            send(device, *range(1, 301))
+            device.send_all([Event("heartbeat", beat(1))] * 300)
             device._store.disconnect_if_idle()
             with (home / "device.db").open("r+b") as file:
                 file.write(bytes(4_096))

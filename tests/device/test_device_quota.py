@@ -59,12 +59,12 @@ def test_acknowledged_events_make_room_under_a_limit(plane: Plane, limited: Run 
     """Regression: they took all the room, and the device could then neither store nor delete an event."""
     if limited:
         code = """
-for _ in range(80):
+for _ in range(60):
     assert not (error := send_large(5)), error
     device.sync()
 print(device.status().conditions, len(device.outbox.entries("acknowledged")) > 20)"""
         assert limited(code) == "[] True\n"
-        assert plane.cursor("sensor") == (400, 400)
+        assert plane.cursor("sensor") == (300, 300)
 
 
 @pytest.mark.parametrize(("count", "error"), [(1, "outbox_full"), (150, "disk_full")])

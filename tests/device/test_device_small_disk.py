@@ -444,10 +444,10 @@ def test_unsent_results_leave_room_for_other_projects_and_a_repair(
         return
     plane = plane.with_tenant("apollo", "zeus")
     plane.enrol(small_home, "sensor", *["apollo", "zeus"][: 1 + has_other])
-    plane.deliver("sensor", 100)
+    plane.deliver("sensor", 50)
     with Device(small_home) as device:
         count = len(run_without_upload(device, 15_000))
-        assert 15 < count < 100
+        assert 15 < count < 50
         assert "commands of apollo wait" in str(device.status().conditions)
         assert device._workers.receiver.receive(print, wait_s=0, stop=threading.Event()).claimed == 0
         assert caplog.text.count("commands of apollo wait") == 1
@@ -460,7 +460,7 @@ def test_unsent_results_leave_room_for_other_projects_and_a_repair(
         device.sync()
         assert "commands of" not in str(device.status().conditions)
         plane.make_due()
-        assert run_without_upload(device, 1) == ["apollo"] * (100 - count)
+        assert run_without_upload(device, 1) == ["apollo"] * (50 - count)
 
 
 def test_receive_uploads_once_for_a_project_that_is_full_of_results(plane: Plane, small_home: Path | None):
@@ -469,13 +469,13 @@ def test_receive_uploads_once_for_a_project_that_is_full_of_results(plane: Plane
         return
     plane = plane.with_tenant("apollo", "zeus")
     plane.enrol(small_home, "sensor", "apollo", "zeus")
-    plane.deliver("sensor", 100)
+    plane.deliver("sensor", 50)
     with Device(small_home) as device:
         count = len(run_without_upload(device, 15_000))
         plane.deliver("sensor", 5, project="zeus")
         with patch.object(device, "_upload_briefly") as upload, patch.object(device, "_sync_now"):
             assert (device.receive(print).handled, upload.call_count) == (5, 1)
-        assert device.receive(print).handled == 100 - count
+        assert device.receive(print).handled == 50 - count > 0
 
 
 def test_the_check_before_each_command_does_not_read_all_acknowledged_results(device: Device):

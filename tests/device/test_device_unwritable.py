@@ -48,7 +48,8 @@ def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: 
     with mounted(tmp_path / "disk", 2) as disk:
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
-            sent = send(device, *range(1, 301))
+            stored = device.send_all(Event("heartbeat", beat(n)) for n in range(1, 301))
+        sent = {each.event_id: each.sequence for each in stored}
         if is_full:
             fill(disk / "others")
         with (
