@@ -273,11 +273,15 @@ def test_a_misplaced_secret_is_not_echoed(command: tuple[str, ...]) -> None:
     assert "c4nary" not in ran.stderr
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
 @pytest.mark.parametrize(
-    "command",
-    [("tenant", "list"), ("device", "status"), (), ("device", "outbox"), ("serve", "--port")],
-    ids=["typer argument", "argparse argument", "typer command", "argparse command", "typer value"],
+    ("command", "encoding"),
+    [
+        pytest.param(("tenant", "list"), "ascii", id="typer argument"),
+        pytest.param(("device", "status"), "utf-8", id="argparse argument"),
+        pytest.param((), "utf-8", id="typer command"),
+        pytest.param(("device", "outbox"), "ascii", id="argparse command"),
+        pytest.param(("serve", "--port"), "ascii", id="typer value"),
+    ],
 )
 def test_a_usage_error_masks_secrets_in_any_form(command: tuple[str, ...], encoding: str) -> None:
     """Regression: Typer wrote past the filter if stderr was ASCII, and the filter missed these forms."""

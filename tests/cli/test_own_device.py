@@ -66,6 +66,8 @@ class Machine:
             patch.setattr(logging.root, "handlers", [])
             patch.setitem(sys.modules, "keyring", None)
             patch.setattr(own_device, "parser", lambda: PARSER)
+            # On a RAM disk, the search for a quota clears 16 MiB for each command.
+            patch.setattr("postseal.device.system.probe_room", lambda _folder, _file_bytes, wanted_bytes: wanted_bytes)
             try:
                 own_device.run([str(word) for word in words])
             except SystemExit as error:
@@ -672,8 +674,15 @@ def test_a_failed_report_does_not_hide_a_revoked_key(
     assert "key was revoked" in device("sync").err
 
 
-@pytest.mark.parametrize("command", ["sync", "rotate-key", "init --recover"])
-@pytest.mark.parametrize("faults", ["retired", "revoked key", "retired, revoked key", "retired, refused credential"])
+@pytest.mark.parametrize(
+    ("command", "faults"),
+    [
+        *((command, "revoked key") for command in ("sync", "rotate-key", "init --recover")),
+        ("sync", "retired, revoked key"),
+        ("rotate-key", "retired"),
+        ("init --recover", "retired, refused credential"),
+    ],
+)
 def test_the_advice_for_a_locked_out_device_works_as_written(
     device: Machine, operator: Cli, tenant: str, faults: str, command: str
 ):

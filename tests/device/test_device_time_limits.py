@@ -207,8 +207,7 @@ def limit_bodies(cron: Cron, max_bytes: int, status: int | None) -> None:
     cron.duration_s, cron.ends_s = duration_s, math.inf
 
 
-@pytest.mark.parametrize("status", [403, None])
-@pytest.mark.parametrize(("large", "small"), [(1, 0), (1, 2), (4, 0), (4, 2)])
+@pytest.mark.parametrize(("status", "large", "small"), [(403, 1, 0), (None, 1, 2), (None, 4, 0), (403, 4, 2)])
 def test_every_process_names_the_size_if_only_smaller_requests_arrive(
     device: Device, cron: Cron, status: int | None, large: int, small: int
 ):

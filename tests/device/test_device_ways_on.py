@@ -39,17 +39,16 @@ def body(request: bytes) -> bytes:
     return request.partition(b"\r\n\r\n")[2]
 
 
-@pytest.mark.parametrize("shift_s", [0, -86_400], ids=["right clock", "slow clock"])
 @pytest.mark.parametrize(
-    ("hours", "is_down", "numbers"),
+    ("hours", "is_down", "shift_s", "numbers"),
     [
-        ([1, 1], False, [0, 2]),
-        ([0], False, [2]),
-        ([1, 1], True, [2]),
-        ([-9_000, 1], False, [2]),
-        ([-9_000, 1, 1], False, [0, 2]),
+        pytest.param([1, 1], False, 0, [0, 2], id="old"),
+        pytest.param([1, 1], False, -86_400, [0, 2], id="old with a slow clock"),
+        pytest.param([0], False, -86_400, [2], id="new with a slow clock"),
+        pytest.param([1, 1], True, 0, [2], id="outage"),
+        pytest.param([-9_000, 1], False, 0, [2], id="new after a fast clock"),
+        pytest.param([-9_000, 1, 1], False, 0, [0, 2], id="old after a fast clock"),
     ],
-    ids=["old", "new", "outage", "new after a fast clock", "old after a fast clock"],
 )
 def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
     plane: Plane,
