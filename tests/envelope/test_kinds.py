@@ -116,11 +116,15 @@ def data(draw: st.DrawFn) -> dict[str, Any]:
     return found
 
 
-@settings(max_examples=300, derandomize=True)
-@given(data())
-def test_validation_agrees_with_python_jsonschema(data: dict[str, Any]):
-    raw = canonical(sample() | {"data": data})
-    assert is_accepted(raw, KINDS) is OTHERS[data["kind"]].is_valid(data) is PUBLISHED.is_valid(json.loads(raw))
+@pytest.mark.parametrize("examples", [100, pytest.param(3_000, marks=pytest.mark.soak)])
+def test_validation_agrees_with_python_jsonschema(examples: int):
+    @settings(max_examples=examples, derandomize=True)
+    @given(data())
+    def compare(data: dict[str, Any]) -> None:
+        raw = canonical(sample() | {"data": data})
+        assert is_accepted(raw, KINDS) is OTHERS[data["kind"]].is_valid(data) is PUBLISHED.is_valid(json.loads(raw))
+
+    compare()
 
 
 @given(st.text(max_size=40))

@@ -36,13 +36,18 @@ def form(encode: Any, value: object) -> bytes | None:
         return None
 
 
-@settings(max_examples=500, derandomize=True, deadline=None)  # tolerate a slow machine
-@given(WITHIN | BEYOND)
-def test_the_encoders_agree(value: object):
+@pytest.mark.parametrize("examples", [150, pytest.param(5_000, marks=pytest.mark.soak)])
+def test_the_encoders_agree(examples: int):
     """Both return the same bytes, or both reject the value."""
-    raw = form(rfc8785, value)
-    assert form(canonical_json, value) == raw
-    assert is_canonical(raw or b"", value) is (raw is not None)
+
+    @settings(max_examples=examples, derandomize=True)
+    @given(WITHIN | BEYOND)
+    def compare(value: object) -> None:
+        raw = form(rfc8785, value)
+        assert form(canonical_json, value) == raw
+        assert is_canonical(raw or b"", value) is (raw is not None)
+
+    compare()
 
 
 def test_the_encoders_agree_on_every_unicode_character():
