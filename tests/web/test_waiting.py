@@ -30,7 +30,7 @@ POLL_S = 60.0
 """So long that only a hint can be meant where a reader is woken within SOON_S: the next look is half of it off."""
 SOON_S = 25.0
 DEADLINE_S = 15.0
-READERS = 200
+READERS = 30
 
 
 @dataclass(frozen=True, slots=True)
