@@ -65,10 +65,11 @@ def _signal(pids: list[int], which: signal.Signals) -> None:
 
 
 @contextmanager
-def own_server(*, new: bool = False) -> Generator[OwnServer]:
+def own_server(*, new: bool = False, standby_of: OwnServer | None = None) -> Generator[OwnServer]:
     """Start a server with a migrated database, and remove its processes and files afterwards.
 
     With `new`, the server is initialised and migrated from scratch by the currently configured binaries.
+    A standby needs no base backup, because all other servers start from the same files.
     """
     folder = Path(tempfile.mkdtemp(dir=os.environ[ROOT_VARIABLE])).resolve()
     folder.chmod(0o711)
@@ -77,8 +78,15 @@ def own_server(*, new: bool = False) -> Generator[OwnServer]:
     try:
         if not new:
             put_made_home(home.root)
+        if standby_of:
+            with psycopg.connect(standby_of.access.owner) as owner:
+                source = f"host={owner.info.host} port={owner.info.port} user=postgres password={owner.info.password}"
+            (home.data / "postgresql.auto.conf").write_text(f"primary_conninfo = '{source}'\n")
+            (home.data / "standby.signal").touch()
+            shutil.chown(home.data / "standby.signal", home.data.stat().st_uid)
         server.start()
-        server.access.migrate()
+        if new:
+            server.access.migrate()
         yield server
     finally:
         for held in server.held:

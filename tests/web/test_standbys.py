@@ -35,19 +35,7 @@ Pair = tuple[OwnServer, OwnServer]
 @pytest.fixture
 def pair() -> Iterator[Pair]:
     """A primary and its asynchronous standby."""
-    with own_server() as primary, own_server() as standby:
-        standby.stop()
-        primary.stop()
-        shutil.rmtree(standby.home.data)
-        subprocess.run(["cp", "-a", primary.home.data, standby.home.data], check=True)
-        primary.start()
-        with psycopg.connect(primary.access.owner) as owner:
-            source = f"host={owner.info.host} port={owner.info.port} user=postgres password={owner.info.password}"
-        (standby.home.data / "postgresql.auto.conf").write_text(f"primary_conninfo = '{source}'\n")
-        signal = standby.home.data / "standby.signal"
-        signal.touch()
-        shutil.chown(signal, standby.home.data.stat().st_uid)
-        standby.start()
+    with own_server() as primary, own_server(standby_of=primary) as standby:
         yield primary, standby
 
 
