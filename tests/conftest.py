@@ -2,15 +2,13 @@
 
 import gc
 import os
-import random
 import shutil
 import signal
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
-from functools import cache, lru_cache
-from importlib import import_module
+from contextlib import closing
+from functools import lru_cache
 from pathlib import Path
 
 import hypothesis
@@ -67,21 +65,6 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Modules
 def pytest_collectstart() -> None:
     """Pause the garbage collector until the collection has finished. Importing leaves little garbage."""
     gc.disable()
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Let the workers of a whole run share the work of compiling the tests."""
-    if item.config.args_source is pytest.Config.ArgsSource.TESTPATHS:
-        _import_tests(item.path.parent)
-
-
-@cache
-def _import_tests(folder: Path) -> None:
-    """Import in a random order. A worker then finds most modules already compiled by another."""
-    names = [file.stem for file in folder.glob("test_*.py")]
-    for name in random.sample(names, len(names)):
-        with suppress(Exception):  # Collecting the module reports the error.
-            import_module(name)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
