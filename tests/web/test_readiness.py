@@ -6,6 +6,7 @@ import signal
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -588,46 +589,17 @@ async def test_readiness_names_only_the_connection_failure_that_delays_it(
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("cause", ["renewed", "deleted", "NOLOGIN", "CONNECTION LIMIT 0"])
-async def test_a_refused_login_fails_readiness_unless_the_server_is_full(
-    empty: Access, monkeypatch: pytest.MonkeyPatch, cause: str
+async def test_new_passwords_keep_a_process_ready_while_its_sessions_work(
+    empty: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The pools kept their sessions, so the process stayed ready. It could not release a frozen process's locks."""
+    """Every machine has the old roles file for a while, so a refused login would take all processes offline."""
     for name, value in (("PROBE_CACHE_S", 0.0), ("SPACE_EVERY_S", 0.0), ("PROBE_DEADLINE_S", 30.0)):
         monkeypatch.setattr(status, name, value)
     empty.migrate()
-    current, role = empty.passfile.read_bytes(), f"{empty.prefix}_sweep"
     async with running_service(Settings(), empty) as service:
         await service.readiness.require()
-        with psycopg.connect(empty.owner, autocommit=True) as owner, capture_logs() as logged:
-            if cause in ("renewed", "deleted"):
-                stale = f"{role}:earlier" if cause == "renewed" else "another:"
-                empty.passfile.write_bytes(current.replace(f"{role}:".encode(), stale.encode()))
-            else:
-                owner.execute(f"ALTER ROLE {role} {cause}".encode())
-            with nullcontext() if "LIMIT" in cause else pytest.raises(Unavailable, match="cannot connect"):
-                await service.readiness.require()
-            empty.passfile.write_bytes(current)
-            owner.execute(f"ALTER ROLE {role} LOGIN".encode())
-        assert ("roles file" in str(logged)) == (cause in ("renewed", "deleted"))
+        replace(empty, passfile=tmp_path / "new.pgpass").migrate(new_passwords=True)
         await service.readiness.require()
-
-
-@pytest.mark.anyio
-async def test_a_hanging_login_or_a_full_primary_keeps_the_process_ready(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The open connections outlast an outage of DNS. A misconfigured standby is not in use."""
-    clock = LoopClock(monkeypatch)
-
-    async def hang() -> None:
-        clock.advance(status.PROBE_DEADLINE_S)
-        await asyncio.Event().wait()
-
-    async def refuse() -> None:
-        raise NotConnected("sorry, too many clients already; no pg_hba.conf entry for host")
-
-    committer = SimpleNamespace(probe=partial(asyncio.sleep, 0))
-    logins = [SimpleNamespace(connect_unpooled=each) for each in (refuse, hang)]
-    await status.Readiness([], committer, WriteGate(None), int, logins=logins).require()
 
 
 def test_the_recovery_is_logged(site: Site) -> None:

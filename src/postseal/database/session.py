@@ -81,8 +81,6 @@ CONNECT_ADVICE: Final = {
 WRONG_PASSWORD = "password retrieved from file|no password supplied|(password|SASL) authentication failed"  # noqa: S105
 """The first two texts are libpq's, so the server's language does not matter. The last text is PgBouncer's."""
 RENEW_PASSWORDS = "copy the current roles file here, or run `postseal migrate --new-passwords`"
-LOGIN_REFUSED = f"{RENEW_PASSWORDS}|pg_hba.conf|not permitted to log in"
-"""Matches the messages of NotConnected whose cause lasts until an operator acts."""
 OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 """How long a client waits for a silent server, unless its connection string says otherwise.
 

@@ -149,7 +149,6 @@ async def running_service(
     sampler = Sampler(metrics, access, gate, pools, authenticator, inbox, committer)
     default_sender = configured_sender(settings, 0)  # It sends only destination tests, so it keeps no connection.
     check_keys = partial(check_key_files, settings, delivery, outbox.keys)
-    logins = [new_pool(access.of(part)) for part in Part]  # The reaper needs every role. These pools stay closed.
     service = Service(
         settings=settings,
         ingest=ingest,
@@ -169,7 +168,7 @@ async def running_service(
         metrics=metrics,
         sampler=sampler,
         outcomes=outcomes,
-        readiness=Readiness(list(pools.values()), committer, gate, clock, check_keys, admin, logins),
+        readiness=Readiness(list(pools.values()), committer, gate, clock, check_keys, admin),
     )
     await committer.connect()  # The pools could take the database's last free slots, and keep them.
     async with AsyncExitStack() as stack:

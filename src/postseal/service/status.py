@@ -2,10 +2,9 @@
 
 import asyncio
 import math
-import re
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, LiteralString
@@ -19,7 +18,6 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.access import Access, WriteGate
 from postseal.database.migrate import MISSING_GRANT, compare_grants, find_wrong_owner, has_current_schema
 from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Database, describe_error
-from postseal.database.session import LOGIN_REFUSED, SERVER_FULL
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
@@ -340,9 +338,9 @@ async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
 PROBE_DEADLINE_S = 3.0
 PROBE_CACHE_S = 1.0
 SPACE_EVERY_S = 60.0
-"""How often a ready process checks for a full volume, the audit log's sequence and the roles' logins.
+"""How often a ready process checks for a full volume, and the audit log's sequence.
 
-Many servers log each login and the first check's temporary file. The second check reads an index once per tenant.
+The first check writes a temporary file, which many servers log. The second reads an index once per tenant.
 """
 
 # Each role locks the tables that requests read or write. These modes conflict with no lock that a request takes.
@@ -408,9 +406,9 @@ ACTIVE_KEYS: LiteralString = "SELECT tenant, keyid FROM signing_keys WHERE state
 class Readiness:
     """Probes for faults that fail a kind of request for all tenants. At most one probe starts per second.
 
-    The probe commits to the write-ahead log on each pool, which detects a server in recovery, a full disk and an
-    unresponsive standby. It also checks table locks, grants, the write gate, key files, the commit queue and the
-    `logins`. Repeated failures of one kind of real request fail the probe too.
+    The probe commits to the write-ahead log on each pool, which detects a server in recovery, a full disk, an
+    unresponsive standby and a failed login. It also checks table locks, grants, the write gate, key files and the
+    commit queue. Repeated failures of one kind of real request fail the probe too.
     """
 
     def __init__(
@@ -421,9 +419,7 @@ class Readiness:
         clock: Callable[[], float],
         check_keys: Callable[[], Awaitable[None]] | None = None,
         admin: Database | None = None,
-        logins: Sequence[Database] = (),
     ) -> None:
-        self._logins = logins
         self._check_keys = check_keys
         self._admin = admin
         self._databases = databases
@@ -473,14 +469,13 @@ class Readiness:
             unconnected.add(database)
             await database.transact(on_connected, tenant=None, kind=check.__name__)
 
-        is_thorough = self._fault or self._clock() - self._had_space_s >= SPACE_EVERY_S
         try:
             async with asyncio.timeout(PROBE_DEADLINE_S):
                 await asyncio.gather(*(run(each, _probe_writes) for each in self._databases))
                 for database in self._databases[:1]:  # Every role can read the grants of all roles.
                     await run(database, _probe_grants)
                     await run(database, self._gate.check)
-                    if is_thorough:
+                    if self._fault or self._clock() - self._had_space_s >= SPACE_EVERY_S:
                         await run(database, _probe_space)
                         if self._admin is not None:
                             await run(self._admin, _probe_audit_ids)
@@ -498,22 +493,7 @@ class Readiness:
             return f"no commit within {PROBE_DEADLINE_S:g} s: check the database's load, locks, disk and standby"
         except psycopg.Error as error:
             return f"the database refuses to commit: {describe_error(error)}"
-        refusal = await _probe_logins(self._logins, unconnected) if is_thorough else None
-        return refusal or next(filter(None, (each.failing() for each in self._watched)), None)
-
-
-async def _probe_logins(logins: Sequence[Database], unconnected: set[Database]) -> str | None:
-    """Log in again, because open sessions outlast their passwords. A full or slow server does not count."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(PROBE_DEADLINE_S / 3):
-            for database in logins:
-                try:
-                    await (await database.connect_unpooled()).close()
-                except psycopg.Error as error:  # The message covers all hosts, and a standby may refuse the login.
-                    if re.search(LOGIN_REFUSED, str(error)) and not re.search(SERVER_FULL, str(error)):
-                        unconnected.add(database)
-                        return CANNOT_CONNECT
-    return None
+        return next(filter(None, (each.failing() for each in self._watched)), None)
 
 
 def _find_connect_failure(databases: set[Database]) -> str | None:
