@@ -170,6 +170,14 @@ def test_a_rebuilt_partial_index_counts_by_its_definition(site: Site) -> None:
         assert "WHERE state = 'active'" in fault(site)
 
 
+@pytest.mark.anyio
+async def test_quoted_identifiers_hide_no_unique_key(access: Access) -> None:
+    """With this setting, PostgreSQL prints an index's condition differently. The service then refused all events."""
+    async with await pool.connect(access.of(pool.Part.INGEST), prepare=False) as connection:
+        await connection.execute("SET quote_all_identifiers = on")
+        assert await migrate.find_unsafe_tables(connection) == []
+
+
 @pytest.mark.parametrize("relation", ["audit_events", "payloads", "queue_push"])
 def test_a_missing_file_fails_readiness_before_a_request_does(site: Site, relation: str) -> None:
     """A tablespace was not mounted."""

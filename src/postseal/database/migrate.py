@@ -430,11 +430,12 @@ def _describe_unlogged(kind: str, name: str) -> str:
 
 
 # Lists each unique index by its sorted columns and its condition, because a rebuilt index may have another name.
+# The condition loses its casts and the quotes of `quote_all_identifiers`, so that it reads as in the migration.
 UNIQUE_KEYS: LiteralString = """
 SELECT t.relname, concat_ws(' WHERE ', (
     SELECT string_agg(attname, ', ' ORDER BY attname) FROM pg_attribute
     WHERE attrelid = indrelid AND attnum = ANY (indkey[:indnkeyatts - 1])
-), replace(pg_get_expr(indpred, indrelid, true), '::text', '')), indisvalid
+), replace(replace(pg_get_expr(indpred, indrelid, true), '"', ''), '::text', '')), indisvalid
 FROM pg_index JOIN pg_class t ON t.oid = indrelid
 WHERE t.relnamespace = 'postseal'::regnamespace AND indisunique AND indexprs IS NULL
 """
@@ -451,8 +452,8 @@ def _parse_keys(text: str) -> dict[tuple[str, str], str]:
             key = ", ".join(sorted(columns.split(", ")))
             keys[table, key] = f"ALTER TABLE postseal.{table} ADD {kind} ({columns})"
     for index in re.finditer(r"CREATE UNIQUE INDEX .*? ON (\w+) \((.+?)\)([^;]*)", text):
-        key = ", ".join(sorted(index[2].split(", "))) + index[3]
-        keys[index[1], key] = index[0].replace(" ON ", " ON postseal.")
+        table, columns, where = index.groups()
+        keys[table, ", ".join(sorted(columns.split(", "))) + where] = index[0].replace(" ON ", " ON postseal.")
     return keys
 
 
