@@ -103,17 +103,23 @@ def write_private(file: Path, content: bytes) -> None:
 
 
 def replace_private(file: Path, content: bytes) -> None:
-    """Create or replace a file atomically, or the target of a link. Root follows no link of another user."""
+    """Create or replace a file atomically. A trusted link is followed, and any other link is replaced."""
     for _ in range(MAX_LINKS):
-        if sys.platform == "win32" or not file.is_symlink():
+        if not _is_trusted_link(file):
             break
-        if os.geteuid() or file.lstat().st_uid == file.parent.stat().st_uid == 0:
-            file = file.parent / file.readlink()
+        file = file.parent / file.readlink()
     unfinished = file.with_name(file.name + ".new")
     unfinished.unlink(missing_ok=True)
     write_private(unfinished, content)
     unfinished.replace(file)
     sync_folder(file.parent)
+
+
+def _is_trusted_link(file: Path) -> bool:
+    """Whether the link and its directory belong to this user or root. Another user could redirect a write."""
+    if sys.platform == "win32" or not file.is_symlink():
+        return False
+    return {file.lstat().st_uid, file.parent.stat().st_uid} <= {0, os.geteuid()}
 
 
 def rewrite_in_place(file: Path | int) -> None:

@@ -41,14 +41,15 @@ def test_a_key_that_is_swapped_for_a_link_changes_no_other_file(
     assert other.stat().st_mode & 0o777 == 0o640
 
 
+@pytest.mark.parametrize("user_id", [0, os.geteuid() + 1], ids=["root", "user"])
 @pytest.mark.parametrize("foreign", ["link", "."])
-def test_root_replaces_no_file_through_a_link_of_another_user(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, foreign: str
+def test_no_file_is_replaced_through_a_link_of_another_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, foreign: str, user_id: int
 ) -> None:
     (victim := tmp_path / "victim").write_bytes(b"original")
     (link := tmp_path / "link").symlink_to(victim)
     if os.geteuid() == 0:
         os.lchown(tmp_path / foreign, 12345, -1)
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(os, "geteuid", lambda: user_id)
     replace_private(link, b"new")
     assert (victim.read_bytes(), link.read_bytes()) == (b"original", b"new")
