@@ -92,6 +92,15 @@ print(send_large(5), device.sync().acknowledged, device.status().conditions)"""
         assert (set(problems), afterwards) == ({"disk_full True"}, "None 10 []")
 
 
+def test_a_nearly_exhausted_quota_is_reported(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the rest of the quota counted as a small disk with much room, so no alert fired."""
+    monkeypatch.setattr(system, "disk_bytes", lambda _: (100 << 30, 50 << 30))
+    monkeypatch.setattr(system, "probe_room", lambda *_: 2 << 20)
+    device._store._probe_again_s = 0
+    device._workers._reporter.send_if_due(threading.Event())
+    assert plane.query("SELECT max(disk_free_bytes) FROM presence WHERE tenant = %s")[0][0] in range(1, 2 << 20)
+
+
 @pytest.mark.parametrize("name", ["device.db", "device.db-wal"])
 def test_a_failed_write_deletes_no_acknowledged_event(home: Path, opened: Opened, name: str):
     with Device(home) as device:

@@ -163,9 +163,7 @@ class Reporter:
             for each in self._outbox.entries("rejected", limit=report.MAX_LISTED)
             if any(each.project == stream.project for stream in streams)  # A damaged name would fail the whole report.
         ]
-        spare_bytes = self._outbox.measure_spare_bytes()
-        is_false_alarm = self._store.disk_bytes()[0] / 10 <= spare_bytes < DISK_LOW_BYTES  # A small disk has room.
-        free_bytes = None if math.isinf(spare_bytes) or is_false_alarm else _clamp(spare_bytes, MAX_INTEGER)
+        free_bytes = self._measure_free_bytes()
         losses = (report.UNKNOWN_LOSS if each is None else each for each in list_losses(self._home.database))
         lost = _clamp(sum(losses), report.MAX_COUNT) or None
         document = DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes, lost)
@@ -174,6 +172,15 @@ class Reporter:
                 break
             document.outboxes.remove(idle)
         return document
+
+    def _measure_free_bytes(self) -> int | None:
+        """Return the spare space. Return None if it is unknown, or if it would raise a false alert for a small disk."""
+        spare_bytes = self._outbox.measure_spare_bytes()
+        with suppress(OSError):
+            total_bytes, _ = system.disk_bytes(self._home.root)  # A quota does not count, because its size is unknown.
+            if total_bytes / 10 <= spare_bytes < DISK_LOW_BYTES:
+                return None
+        return None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
 
     def _instance(self) -> str:
         """Return a value that changes whenever the home is in another boot or directory, or the file is damaged.

@@ -292,7 +292,7 @@ class Store:
 
         A quota counts only if it leaves less than about PROBE_BYTES beyond `needed_bytes`.
         """
-        total, free = self.disk_bytes(needed_bytes)
+        total, free = self._disk_bytes(needed_bytes)
         return free - min(reserve_bytes, total // 4) if total else math.inf
 
     def _hold_reserve(self) -> None:
@@ -312,7 +312,7 @@ class Store:
         """Return an error if most of the disk reserve is gone. New events never use the reserve."""
         return disk_full(self._file) if self.spare_bytes(RESERVE_BYTES // 2) < 0 else None
 
-    def disk_bytes(self, needed_bytes: int = 0) -> tuple[int, int]:
+    def _disk_bytes(self, needed_bytes: int = 0) -> tuple[int, int]:
         """Like `system.disk_bytes`, but a quota that is nearly reached counts as a small disk. The size may be 0.
 
         Waiting for a failed write would be too late, because a deletion also needs room.
@@ -365,7 +365,7 @@ class Store:
         With `has_floor`, the file keeps FLOOR_BYTES, or a quarter of a small disk.
         """
         floor_bytes = FLOOR_BYTES if has_floor else 0
-        floor_bytes = min(floor_bytes, self.disk_bytes()[0] // 4 or floor_bytes)
+        floor_bytes = min(floor_bytes, self._disk_bytes()[0] // 4 or floor_bytes)
         select = """
             SELECT auto_vacuum, min(freelist_count - ?, page_count - ?)
             FROM pragma_auto_vacuum, pragma_freelist_count, pragma_page_count"""

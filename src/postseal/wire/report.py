@@ -53,7 +53,8 @@ class OutboxReport(Struct, frozen=True, rename="camel"):
 class DeviceReport(Struct, frozen=True, rename="camel"):
     """A device's state. Each copy of a device has its own `instance`. A device never reuses an earlier value.
 
-    `diskFreeBytes` excludes the space that the device keeps for a repair of its outbox.
+    `diskFreeBytes` excludes the space that the device keeps for a repair of its outbox. It is null if it is unknown,
+    or below 100 MiB but at least a tenth of the disk.
     `lostEvents` is the most events that repairs have lost. It is 2147483647 if a repair could not count its loss.
     """
 
