@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 from effects import blockers, execute, new_public_key, trail
 
-from fleet import Device, enrol, payload_of
+from fleet import Device, as_owner, enrol, payload_of
 from postseal.database.access import Access
 from postseal.delivery.retirement import retire_device
 from postseal.errors import AdminError, Outcome, Reason, Receipt, Refused
+from postseal.fleet.health import WITHOUT_KEY
 from postseal.registry import keys
 from postseal.registry.devices import DeviceName
 from postseal.registry.keys import KeyName, KeysQuery, NewKey
@@ -152,6 +153,19 @@ async def test_key_limit_per_device_counts_only_keys_that_can_sign(
             await register(operator, "d1", new_public_key())
     execute(access, "UPDATE keys SET accept_until = now() - interval '1 second' WHERE state = 'retiring'")
     await register(operator, "d1", new_public_key())
+
+
+def test_a_device_with_many_keys_is_checked_for_a_usable_key_once(access: Access, device: Device) -> None:
+    """Each ended key repeated the check, which took time quadratic in the number of rotations."""
+    execute(
+        access,
+        "INSERT INTO keys (tenant, keyid, device, public_key, state, generation)"
+        " SELECT 'acme', lpad(n::text, 43, 'k'), 'd1', sha256(n::text::bytea), 'verify-only', n"
+        " FROM generate_series(2, 40) AS n",
+    )
+    execute(access, "UPDATE keys SET state = 'revoked' WHERE keyid = %s", device.keyid)
+    with as_owner(access) as owner:
+        assert owner.execute(WITHOUT_KEY, {"tenant": "acme"}).fetchall() == [("d1", None)]
 
 
 async def test_each_blocker_alone_prevents_removal(operator: Operator, access: Access, device: Device) -> None:

@@ -61,9 +61,10 @@ WHERE tenant = %(tenant)s AND cloned_at > now() - interval '1 day'
 REPORTS_BLOCKED: LiteralString = (
     "SELECT device, project FROM presence WHERE tenant = %(tenant)s AND blocked IS NOT NULL"
 )
+# The first key stands for its device. Otherwise the subquery would run for each of up to 1,000 keys.
 WITHOUT_KEY: LiteralString = """
 SELECT device, NULL FROM keys k
-WHERE tenant = %(tenant)s AND state <> 'active'
+WHERE tenant = %(tenant)s AND state <> 'active' AND generation = 1
   AND (SELECT bool_or(o.state = 'active' OR o.accept_until > now())
        FROM keys o WHERE o.tenant = k.tenant AND o.device = k.device) IS NOT TRUE
 """
