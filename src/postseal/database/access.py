@@ -91,7 +91,8 @@ class WriteGate:
     """Stops new events and deliveries while the disk is almost full, or the database could lose or duplicate them.
 
     The service calls `check` regularly. The outbox relay and commands call `refresh` before they write.
-    Other writes continue: a refused revocation leaves a key valid, and a refused settlement repeats a delivery.
+    Other writes continue. Refusing a revocation would leave a key valid, and refusing a settlement would repeat a
+    delivery.
     """
 
     def __init__(self, disk: Disk | None = None) -> None:

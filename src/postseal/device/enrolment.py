@@ -209,7 +209,8 @@ def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_devi
     for condition in home.conditions.current():
         is_own_project = condition.subject.rpartition(" ")[2] in projects
         is_lasting = condition.subject in LASTING_SUBJECTS or (condition.code in LASTING_CODES and is_own_project)
-        if not (is_same_device and is_lasting) or condition.code == KeyUnusable.code:  # The device has a new key.
+        is_key_fault = condition.code == KeyUnusable.code  # The enrolment has just used a working key.
+        if is_key_fault or not (is_same_device and is_lasting):
             home.conditions.clear(condition.subject)
 
 

@@ -397,8 +397,9 @@ class Receiver:
                 self._conditions.expire(condition.subject, unsettled_s)
             if prefix.startswith(("commands of", "failed command ")) and project not in unchecked:
                 overdue_s = unsettled_s if condition.code == "command_blocked" else RETRY_OVERDUE_S
-                if condition.code == "handler_failed" and condition.attempt:  # Twice the protocol's backoff.
-                    overdue_s = min(unsettled_s + 5 * 2 ** min(condition.attempt, 20), overdue_s)
+                if condition.code == "handler_failed" and condition.attempt:
+                    backoff_s = 5 * 2 ** min(condition.attempt - 1, 20)  # As the protocol specifies, without its cap.
+                    overdue_s = min(unsettled_s + 2 * backoff_s, RETRY_OVERDUE_S)
                 self._conditions.expire(condition.subject, overdue_s)
 
     def _claim(self, wait_s: int) -> Claim | None:

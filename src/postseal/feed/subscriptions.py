@@ -255,7 +255,7 @@ class CreatedSubscription(Subscription):
 
 
 async def describe_unknown_names(operator: Operator, found: Subscription) -> str | UnsetType:
-    """Return a warning if a filter may be mistyped. This is no error, because the name can be created later."""
+    """Return a warning if a filter names an unknown device or kind. Both can be created later, so this is no error."""
     conditions: list[str] = []
     if found.device and not await streams.find(operator.connection, operator.tenant, found.project, found.device):
         conditions.append(f"the project has the device {found.device!r}")

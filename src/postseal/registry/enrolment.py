@@ -270,7 +270,9 @@ async def add_key(
         known = await keys.find(connection, tenant, device, keyid)
         if known is None:
             if await keys.count(connection, tenant, device) >= MAX_KEYS:
-                raise Refused(Reason.CONFLICT, "the device has too many keys: an operator has to revoke some")
+                raise Refused(
+                    Reason.CONFLICT, "the device has too many keys: wait until old ones retire, or revoke them"
+                )
             if not await keys.start_retiring(connection, tenant, device, overlap_s=overlap_s, keyid=signer):
                 _refuse("the key that signed the request is not active")
             if not await keys.insert_if_new(connection, tenant, device, public_key):

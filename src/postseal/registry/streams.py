@@ -107,7 +107,7 @@ WHERE tenant = %s AND project = %s AND producer BETWEEN %s AND %s ORDER BY produ
 PAGE: LiteralString = COLUMNS + "WHERE tenant = %s AND project = %s AND producer > %s ORDER BY producer LIMIT %s"
 PAGE_OF_TENANT: LiteralString = f"""{COLUMNS}
 WHERE tenant = %(tenant)s AND (project, producer) > (split_part(%(after)s, ':', 1), split_part(%(after)s, ':', 2))
-  AND (%(allowed)s::text[] IS NULL OR project = ANY (%(allowed)s))
+  AND (%(projects)s::text[] IS NULL OR project = ANY (%(projects)s))
 ORDER BY project, producer LIMIT %(limit)s
 """
 
@@ -184,10 +184,9 @@ async def list_streams(operator: Operator, request: StreamQuery) -> StreamList:
     connection, tenant, after, limit = operator.connection, operator.tenant, request.after or "", request.limit
     if request.project:
         return describe_page(await page(connection, tenant, request.project, after=after, rows=limit), limit)
-    allowed = None if operator.projects is None else list(operator.projects)
-    cursor = await connection.execute(
-        PAGE_OF_TENANT, {"tenant": tenant, "after": after, "allowed": allowed, "limit": limit}
-    )
+    projects = None if operator.projects is None else list(operator.projects)
+    parameters = {"tenant": tenant, "after": after, "projects": projects, "limit": limit}
+    cursor = await connection.execute(PAGE_OF_TENANT, parameters)
     found = describe_page([stream_of(row) for row in await cursor.fetchall()], limit)
     return StreamList(found.items, found.next and f"{found.items[-1].project}:{found.next}")
 

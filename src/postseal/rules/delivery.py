@@ -188,7 +188,7 @@ def decide(
     Two results may come from a rate limit or from the payload: a 503 that `Flow` has marked with `is_rate_limit`, and a
     server error with `Retry-After`. They are refunded at most MAX_REFUNDED_RETRIES times, and their backoff grows.
     `failing_long` cannot end these refunds alone, because it stays false while other deliveries succeed.
-    `Flow` cannot mark the first 503s of a rate limit, so an early 503 is also refunded if it would end the delivery.
+    `Flow` needs several attempts to recognise a rate limit, so an early 503 is refunded if it would end the delivery.
     """
     if attempted.code is None:
         return Decision(Verdict.DELIVERED)

@@ -66,7 +66,7 @@ async def composed_worker(
 ) -> AsyncGenerator[Delivery]:
     """Build the relay and the worker without starting them. Raises StartupError.
 
-    A process that also runs the service passes the number of descriptors that it needs in all, and the service's gate.
+    If the process also runs the service, `files` is the number of descriptors for both, and `gate` is the service's.
     """
     clock = time.monotonic
     connections = max(
