@@ -15,7 +15,7 @@ from certificates import make_authority
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Device, background, batches, claims, client, http, receive, sender, sync, system
+from postseal.device import Device, background, batches, claims, client, http, sender, sync, system
 from postseal.http import device as web_device
 from postseal.limits import Rate
 from postseal.registry import enrolment
@@ -54,7 +54,6 @@ def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "UPLOAD_POLL_S", 600.0)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 600.0)
     monkeypatch.setattr(batches, "MAX_QUEUE_S", 600.0)
-    monkeypatch.setattr(receive, "SLOW_HANDLER_S", 600.0)
     monkeypatch.setattr(sync, "ROUND_S", 600.0)
     monkeypatch.setattr(sender, "LATER_EVENTS_S", 600.0)
     monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.002)

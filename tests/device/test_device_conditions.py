@@ -393,7 +393,7 @@ from postseal.device.handling import Watcher
 device = Device(home)
 def hang(_):
     device._home.conditions.report("sending", "home_unusable", "device.db is locked by process 2", "Stop it.")
-    Watcher(device._home)._report_hang("apollo", "a handler hangs", 60, Event())
+    Watcher(device._home)._report_hang("apollo", 60, Event())
 device.receive(hang)"""
     with subprocess.Popen(["unshare", "-r", "--pid", "--kill-child", *program(home, code)]) as container:
         try:

@@ -367,19 +367,3 @@ def test_a_download_that_works_later_ends_its_condition_without_a_handler(plane:
     set_url(device, plane.url)
     receiver.receive_built_in([], threading.Event())
     assert (faults, device.status().conditions) == ([], [])
-
-
-def test_a_handler_that_holds_up_other_projects_is_named_before_its_lease_ends(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-):
-    """Regression: the status was silent for a whole lease, and then mentioned only the handler's own project."""
-    monkeypatch.setattr("postseal.device.receive.SLOW_HANDLER_S", 0.01)
-    shown = list[str]()
-
-    def wait_for_log(_command: Command) -> None:
-        until(lambda: "handler of apollo" in caplog.text)
-        shown.extend(each.text for each in device.status().conditions)
-
-    plane.deliver("sensor")
-    assert (device.receive(wait_for_log).handled, codes(device)) == (1, [])
-    assert ["within 0.01 s, and holds up all projects. Use `connected()`" in text for text in shown] == [True]

@@ -64,14 +64,11 @@ class Watcher:
         self._crashed = {match[0]: match[2] for match in matches if match}
 
     @contextmanager
-    def watch(self, attempt: Attempt, lease_s: float, blocks_all_s: float | None) -> Generator[None]:
-        """Report a block that ends the process, outlasts the lease, or delays all projects for `blocks_all_s`."""
+    def watch(self, attempt: Attempt, lease_s: float) -> Generator[None]:
+        """Report a block that outlasts the lease, or that ends the process."""
         marker = self._home.root / f"handling.{attempt.attempt}.{attempt.delivery.hex}.{attempt.project}"
-        has_ended, limit_s = threading.Event(), min(lease_s, blocks_all_s or lease_s)
-        problem = f"commands wait for a handler of {attempt.project}: it has not returned within {limit_s:g} s"
-        if blocks_all_s:
-            problem += ", and holds up all projects. Use `connected()` or `--follow` to serve them in parallel"
-        timer = system.start_timer(limit_s, self._report_hang, attempt.project, problem, limit_s, has_ended)
+        has_ended = threading.Event()
+        timer = system.start_timer(lease_s, self._report_hang, attempt.project, lease_s, has_ended)
         try:
             self.running.add(attempt.project)
             stamp(marker, ahead_s=lease_s)
@@ -89,11 +86,12 @@ class Watcher:
             timer.cancel()
             timer.join()
 
-    def _report_hang(self, project: str, problem: str, limit_s: float, has_ended: threading.Event) -> None:
+    def _report_hang(self, project: str, lease_s: float, has_ended: threading.Event) -> None:
         subject = f"handling in {project}"
+        problem = f"commands wait for a handler of {project}: it has not returned within {lease_s:g} s"
         while not has_ended.is_set():
             self._conditions.report(subject, "handler_hangs", problem, _advise_restart(os.getpid()))
-            has_ended.wait(min(limit_s, HANG_REPORT_S))
+            has_ended.wait(min(lease_s, HANG_REPORT_S))
         self._conditions.clear(subject)
 
     def clear_crash(self, attempt: Attempt, *, is_ordered: bool) -> None:

@@ -55,7 +55,7 @@ MAX_CLAIM_SIZE: Final = 20
 MAX_NAMED_PROJECTS: Final = 200  # This many of the longest names fit into a claim of 16 KiB.
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
-SLOW_HANDLER_S: Final = 5.0  # How long handlers may delay other work, before `on_slow` or a condition follows.
+SLOW_HANDLER_S: Final = 5.0  # With `on_slow`, how long the handlers of one call may delay other work.
 CHECK_WAIT_S: Final = 3.0  # How long all stream checks of a receiver together may delay its commands.
 RETRY_PAUSE_S: Final = 2.0  # The shortest time between a project's failed request and its repeat.
 DOWNLOAD_POLL_S: Final = 5.0  # The time between claims during a download, which may need all of a slow link.
@@ -610,8 +610,6 @@ class Receiver:
         leases, report, has_started = self._secure_leases(claim), self._call.report, False
         report.projects.update(delivery.project for delivery in claim.items)
         self._check_streams(leases)
-        blocks_all = not (self._call.has_threads or self.on_slow) and len(self._outbox.streams()) > 1
-        blocks_all_s = SLOW_HANDLER_S if blocks_all else None
 
         def handle_all(leases: list[_Lease], settlements: list[Settlement]) -> None:
             nonlocal has_started
@@ -620,7 +618,7 @@ class Receiver:
                 with suppress(ResultsUnreadable):  # The handler has not started. The next claim checks again.
                     if not self._claims.stop.is_set() and not lease.is_late and self._has_room():
                         span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
-                        with self._watcher.watch(delivery, lease.duration_s, blocks_all_s), span:
+                        with self._watcher.watch(delivery, lease.duration_s), span:
                             verdict = self._handle(lease)
                             error = None if verdict in ("delivered", "release") else verdict
                             tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
