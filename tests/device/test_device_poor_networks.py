@@ -4,18 +4,21 @@ import errno
 import math
 import socket
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from itertools import cycle, pairwise
+from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from hostile import answer, between, listening, recording
-from plane import Plane, set_url
+from plane import Plane, pending, send, set_url
 
-from postseal.device import Device, Unreachable, background, client, http
-from postseal.device.batches import Pause
-from postseal.device.connection import Connection
+from postseal.device import Device, Unreachable, background, claims, client, http, sender
+from postseal.device.batches import Batcher, Pause
+from postseal.device.connection import Connection, TimedOut
 from postseal.device.home import STUCK_S
 from postseal.device.http import Backoff, HttpClient, Session
 from until import until
@@ -106,6 +109,77 @@ def test_timeouts_grow_while_a_gateway_queues_every_request(
         gateway.queue_s = 0
         assert all(succeeds(queued) for _ in range(2))
     assert [*gateway.timeouts_s[:3], gateway.timeouts_s[-1]] == [http.RESPONSE_TIMEOUT_S] * 4
+
+
+def hold(monkeypatch: pytest.MonkeyPatch, is_held: Callable[[str, bytes], bool], hold_s: float = 35) -> Gateway:
+    """Queue only the requests that `is_held` selects by path and body."""
+    gateway, exchange = Gateway(monkeypatch, 0), HttpClient._exchange
+
+    def select(self: HttpClient, method: str, url: str, path: str, body: bytes | None, *rest: Any) -> object:
+        gateway.queue_s = hold_s * is_held(path, body or b"")
+        return exchange(self, method, url, path, body, *rest)
+
+    monkeypatch.setattr(HttpClient, "_exchange", select)
+    return gateway
+
+
+@pytest.mark.parametrize("part", ["/batch", "/streams/"])
+def test_timeouts_grow_only_for_the_requests_that_a_gateway_holds(
+    device: Device, monkeypatch: pytest.MonkeyPatch, part: str
+):
+    """Regression: each quick response to another request reset the timeout."""
+    gateway = hold(monkeypatch, lambda path, _: part in path, 100)
+    send(device, 1)
+    for _ in range(5):
+        with suppress(Unreachable):
+            device.sync(retry_for_s=0)
+        assert all(succeeds(device._workers.down) for _ in range(2))
+        assert gateway.timeouts_s[-1] == http.RESPONSE_TIMEOUT_S
+    assert not pending(device)
+
+
+def test_the_timeout_grows_for_a_held_event_while_other_events_arrive(device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Pause, "restart", lambda _: None)
+    send(device, 0)
+    [held] = Batcher(device.outbox, "apollo").next()
+    hold(monkeypatch, lambda _, body: held.envelope in body)
+    monkeypatch.setattr(sender, "TIMEOUTS_S", -1.0)  # Each sync ends at its first loss.
+    for number in range(1, 12):
+        send(device, number)
+        with suppress(Unreachable):
+            device.sync(retry_for_s=0)
+    assert not pending(device)
+
+
+def test_a_command_whose_response_a_gateway_holds_arrives_in_its_first_attempt(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    gateway, exchange = Gateway(monkeypatch, 0), HttpClient._exchange
+    gateway.now_s = claims.uptime_s()
+
+    def scan(*arguments: Any) -> object:
+        if b'"envelope"' in (response := exchange(*arguments)).body and gateway.timeouts_s[-1] < 35:
+            raise TimedOut("timed out")
+        return response
+
+    monkeypatch.setattr(HttpClient, "_exchange", scan)
+    plane.deliver("sensor")
+    assert device.receive(print).handled == 1
+
+
+@pytest.mark.parametrize(("call", "part"), [("sync", "/"), ("sync", "/batch"), ("receive", "/")])
+def test_a_run_waits_longer_after_a_run_that_timed_out(
+    home: Path, monkeypatch: pytest.MonkeyPatch, call: str, part: str
+):
+    """Regression: each process started with 30 s, and gave up."""
+    hold(monkeypatch, lambda path, _: part in path)
+    arguments = {"handler": print} if call == "receive" else {"retry_for_s": 0}
+    with Device(home) as first:
+        send(first, 1)
+        with pytest.raises(Unreachable, match="timed out"):
+            getattr(first, call)(**arguments)
+    with Device(home) as second:
+        getattr(second, call)(**arguments)
 
 
 def test_the_time_between_requests_does_not_extend_the_timeout(plane: Plane, monkeypatch: pytest.MonkeyPatch):

@@ -30,7 +30,7 @@ import msgspec
 
 from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt
-from postseal.device.http import CLAIM_PATH, Backoff, HttpClient
+from postseal.device.http import CLAIM_PATH, EXTRA_TIMEOUTS_S, FIRST_EXTENDED_STEP, Backoff, HttpClient
 from postseal.device.identity import Renewer
 from postseal.device.responses import ForeignResponse, HiddenConflict, HiddenRefusal, RateLimited, Response, Throttled
 from postseal.device.system import uptime_s
@@ -255,6 +255,10 @@ class Claims:
         """Repeat the lost claim for one project. A failed download stays in `downloads` unless a retry is useless."""
         project, backoff, tries, until_s = download.first.project, Backoff(), 0, uptime_s() + BRIEF_FAULT_S
         while not self.stop.is_set():
+            # A gateway may hold only the responses with a command, and each timeout here costs the command an attempt.
+            # So a download gets more time, unless other downloads need their leases. On its own connection, that grows.
+            http.upload_s = EXTRA_TIMEOUTS_S[FIRST_EXTENDED_STEP] if len(self.downloads) == 1 else 0.0
+            http.flow = "" if http is self._http else project
             try:
                 claim = self._repeat(download.claim.request | {"only": [project]}, http)
             except Unreachable as error:
@@ -269,6 +273,8 @@ class Claims:
                 if self.is_hopeless(error, download.ends_s) or (_is_blocked(error) and not self._is_service_down(http)):
                     del self.downloads[project]
                 raise
+            finally:
+                http.upload_s = 0.0
             del self.downloads[project]
             return claim if claim.items else None
         return None

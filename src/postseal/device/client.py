@@ -180,8 +180,8 @@ class Device:
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
         """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled.
 
-        If requests time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
-        An attempt that gets no response times out within 40 s, or 4 minutes if all recent requests have timed out.
+        If batches time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
+        A request times out within 40 s. That grows to 70 s after a run that timed out, and to 4 minutes within a run.
         The call then waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
         If another sync is running, the call succeeds once these events are sent. It raises Busy if the other sync

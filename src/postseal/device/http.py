@@ -39,6 +39,7 @@ RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 # A gateway may queue requests, so each timeout in a row selects the next extension. The first three requests get none,
 # because they find another address, or an event that a firewall drops. The longest timeout is below `home.STUCK_S`.
 EXTRA_TIMEOUTS_S: Final = (0.0, 0.0, 0.0, 30.0, 90.0, 210.0)
+FIRST_EXTENDED_STEP: Final = 3
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 CLAIM_PATH: Final = "/v1/deliveries/claim"  # Only its response can be much longer than the request.
 SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any other response normally is.
@@ -161,7 +162,10 @@ class Session:
     contact_ms: int | None = None
     last_response: LastResponse = field(default_factory=LastResponse)
     refusals: Refusals = field(default_factory=Refusals)
-    timeout_step = 0  # An index into EXTRA_TIMEOUTS_S. A response within the usual timeout resets it.
+    # Indexes into EXTRA_TIMEOUTS_S. "" counts all requests. Each kind also has its own, because a gateway may hold only
+    # that kind. A response within the usual timeout resets the indexes that apply to its request.
+    timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
+    first_timeout_step = 0  # For a kind that this session has not sent yet.
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     _waits_for_limit = True
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
@@ -231,6 +235,7 @@ class HttpClient:
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
         self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
+        self.flow = ""  # Separates the timeouts of POST requests with the same path.
         self.on_activity: Callable[[], object] = lambda: None  # Called for each part of a response, and each timeout.
         self.may_skip_pause = False  # Whether the next request ignores `Refusals`.
         self.session, self.connection = session, Connection(group=session)
@@ -363,7 +368,7 @@ class HttpClient:
             self.session.refusals.require_no_pause()
         while True:
             self.connection.was_suspended = self.failover.should_repeat = False
-            timeout_step = self.session.timeout_step
+            steps = self._read_timeout_steps(method, path)
             try:
                 outcome = self._exchange(method, url, path, body, headers, wait_s)
             except Unreachable as error:
@@ -371,8 +376,9 @@ class HttpClient:
             self.may_skip_pause = not self.session.refusals.record(outcome)
             if isinstance(outcome, TimedOut) and self.may_repeat:
                 self.on_activity()
-                if self.session.timeout_step == timeout_step:  # Parallel requests count as one.
-                    self.session.timeout_step = min(timeout_step + 1, len(EXTRA_TIMEOUTS_S) - 1)
+                # Parallel requests count as one, so a step that has changed meanwhile stays as it is.
+                for kind, step in steps.items() & self._read_timeout_steps(method, path).items():
+                    self.session.timeout_steps[kind] = min(step + 1, len(EXTRA_TIMEOUTS_S) - 1)
             if _may_be_limit(outcome):
                 self._on_throttled()
             may_repeat = self.may_repeat and not self.connection.aborted.is_set()
@@ -387,12 +393,18 @@ class HttpClient:
             if not (may_repeat and self.failover.should_repeat and path != CLAIM_PATH):
                 return choose_outcome(outcomes)
 
+    def _read_timeout_steps(self, method: str, path: str) -> dict[str, int]:
+        """Return the steps that apply to a request. Consumers have none, and their paths are unbounded."""
+        kinds = ("", path if method == "GET" else f"{path} {self.flow}") if self.may_repeat else ()
+        return {kind: self.session.timeout_steps.get(kind, self.session.first_timeout_step) for kind in kinds}
+
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
         opened, target, raw, arriving_s = None, urlsplit(url), bytearray(), 0.0
         # A response without the nonce may be a proxy's endless stream, so only this many bytes postpone the deadline.
         credit_bytes = math.inf if path == CLAIM_PATH else len(body or b"") + SHORT_RESPONSE_BYTES
+        steps = self._read_timeout_steps(method, path)
         nonce = echo = uuid4().hex
         # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
         headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
@@ -403,7 +415,7 @@ class HttpClient:
             self.connection.preferred = self.session.last_response.working_address
             opened, requested_s = self.connection.open(url), system.uptime_s()
             usual_s = min(RESPONSE_TIMEOUT_S + wait_s + self.upload_s, self.max_timeout_s)
-            extra_s = EXTRA_TIMEOUTS_S[self.session.timeout_step]
+            extra_s = EXTRA_TIMEOUTS_S[max(steps.values(), default=0)]
             if sys.platform == "win32":  # See `Connection._open_socket`.
                 opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s + extra_s)
             with self.connection.deadline(usual_s + extra_s) as on_progress:
@@ -448,15 +460,11 @@ class HttpClient:
                 advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
                 raise RequestLost(problem, advice=advice, code="link_too_slow") from None
             raise network_error(target.hostname, error, is_connected=opened is not None) from None
-        self._record_wait(received_s - requested_s, usual_s, is_long_poll=wait_s > 0)
+        if received_s - requested_s < usual_s:
+            self.session.timeout_steps.update(dict.fromkeys(steps, 0))
+        self.latency_s = self.latency_s if wait_s else received_s - requested_s
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
         return self._on_response(method, replace(parsed, sent_s=sent_s), has_nonce="postseal-nonce" in response.headers)
-
-    def _record_wait(self, waited_s: float, usual_timeout_s: float, *, is_long_poll: bool) -> None:
-        if waited_s < usual_timeout_s:
-            self.session.timeout_step = 0
-        if not is_long_poll:
-            self.latency_s = waited_s
 
     def _on_response(self, method: str, response: Response, *, has_nonce: bool) -> Response:
         self._is_throttled = False

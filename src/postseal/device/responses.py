@@ -157,6 +157,7 @@ _STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
     503: (Throttled, _LIMITS_HINT),
 }
 _LOGIN_STATUSES: Final = (HTTPStatus.PROXY_AUTHENTICATION_REQUIRED, HTTPStatus.NETWORK_AUTHENTICATION_REQUIRED)
+_RETRY_STATUSES: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 _GENERAL_STATUSES: Final = (*range(300, 400), *_LOGIN_STATUSES, 502, 504)  # They rarely depend on the request.
 
 
@@ -191,8 +192,9 @@ def foreign_response(status: int) -> RequestLost:
 def advise_on_request(error: Unreachable, request: str) -> str:
     """Return the advice for a device's failed request. It names the request if a filter may have refused it."""
     status = error.status if isinstance(error, ForeignResponse) else 0
-    if status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
-        return f"{error.advice} Under a strict rate limit, use `--follow` or `connected()` instead of short runs."
+    if status in _RETRY_STATUSES or "timed out" in error.problem:
+        cause = "Under a strict rate limit" if status else "If responses take over a minute"
+        return f"{error.advice} {cause}, use `--follow` or `connected()` instead of short runs."
     return error.advice if status in _GENERAL_STATUSES else f"{error.advice} A proxy must allow {request}.".lstrip()
 
 

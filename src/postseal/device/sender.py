@@ -531,6 +531,7 @@ class Sender:
 
     def _post(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int]:
         """Return the verdicts and the service's time. A batch that was damaged in transit counts as lost."""
+        job.http.flow = f"{self.project} paused" if events[0].number in self.batcher.paused else self.project
         result = post_batch(job.http, events, self.batcher.upload_s(events))
         for event, verdict in zip(events, result[0], strict=True):
             if verdict.reason in UNVERIFIED and not self._outbox.is_damaged(event.number):

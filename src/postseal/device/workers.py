@@ -9,7 +9,7 @@ from typing import Final
 
 from postseal import tracing
 from postseal.device.home import Home, IdentityChanged
-from postseal.device.http import SLOW_UPKEEP_S, HttpClient
+from postseal.device.http import FIRST_EXTENDED_STEP, SLOW_UPKEEP_S, HttpClient
 from postseal.device.identity import KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
@@ -49,6 +49,8 @@ class Workers:
         with suppress(DeviceError):  # The first request reports it.
             identity = read_identity(store)
         self.session = session = StoredSession(store, keys, identity)
+        if any("timed out" in each.text for each in home.conditions.current()):  # A short run cannot learn this itself.
+            session.first_timeout_step = FIRST_EXTENDED_STEP
         connect = partial(HttpClient, session)
         if nats:
             from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
