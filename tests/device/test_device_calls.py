@@ -532,7 +532,7 @@ FOREIGN = "Content-Type: application/json"
     ("response", "message", "after_s"),
     [
         (answer("503 X", problem("unavailable", retryable=True), "Retry-After: 7"), "retry later: unavailable", 7),
-        (answer("503 X", problem("unavailable"), "Retry-After: 3600"), "retries automatically", 30),  # No nonce.
+        (answer("503 X", problem("unavailable"), "Retry-After: 3600"), "retries automatically", 30),
         (answer("503 X", problem("unavailable", detail="it has\n moved.")), r"unavailable \(it has moved\)\. ", None),
         (answer("429 X", problem("sync_rate_limited", retryable=True)), "retry later: sync_rate_limited", None),
         (answer("403 X", problem("stream_retired")), "refused the request: stream_retired", None),

@@ -854,28 +854,12 @@ Device(home).receive(lambda _: wait() if {step!r} == "handler" else age())"""
             other.kill()
 
 
-def test_a_pause_that_the_service_asks_for_is_no_missing_receiver(
-    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0)
-    monkeypatch.setattr(Receiver, "_claim", Mock(side_effect=Unreachable("too many requests", retry_after_s=1_800)))
-    make_overdue(plane)
-    with device.connected(print):
-        pass
-    for elapsed_s, subjects in ((1_000, {"receiving"}), (2_000, {"receiving", "receiver"})):
-        pass_time(home, monkeypatch, running_s=elapsed_s, wall_s=elapsed_s)
-        device.sync()
-        assert problems(device).keys() == subjects
-
-
-@pytest.mark.parametrize("ahead_s", [0, 1_800], ids=["same uptime", "pause"])
 def test_a_receiver_from_before_a_reboot_does_not_count(
-    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, ahead_s: int
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     """Regression: its stamp counted whenever the new boot's monotonic clock was near it."""
     monkeypatch.setattr("postseal.device.report.RECEIVE_PAUSE_S", 600)
-    device._workers.receiver.show_progress(ahead_s)
-    device._home.conditions.report("receiving", "refused", "too many requests")  # Process ids repeat after a reboot.
+    device._workers.receiver.show_progress()
     monkeypatch.setattr(system, "read_boot_id", lambda: "another boot")
     make_overdue(plane)
     os.utime(home / "receiving", (0, 0))

@@ -281,11 +281,10 @@ def test_an_enrolment_ends_the_pauses_of_sending_and_receiving(
 
 
 def test_backoff_grows_within_bounds():
-    """The backoff has jitter, honours Retry-After and never exceeds an hour."""
+    """The backoff has jitter and honours Retry-After."""
     first = [Backoff().pause_s(None) for _ in range(40)]
     assert 0 < min(first) < max(first) <= http.FIRST_PAUSE_S
     assert 7 < Backoff().pause_s(7.0) <= 7 + http.FIRST_PAUSE_S
-    assert Backoff().pause_s(float("inf")) <= 3600 + http.FIRST_PAUSE_S
 
 
 @pytest.mark.parametrize("jitter", [min, max])

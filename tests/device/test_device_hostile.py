@@ -3,7 +3,6 @@
 import json
 import logging
 import socket
-import time
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
@@ -265,19 +264,19 @@ def test_an_enrolment_does_not_believe_a_success_for_another_device(plane: Plane
             enrol(Home(tmp_path / "home"), url=url, **target)
 
 
-def test_status_names_the_end_of_a_long_pause(device: Device):
+@pytest.mark.parametrize(("status", "pause_s"), [(503, 30), (429, 30), (415, None)])
+def test_a_gateway_that_sets_retry_after_causes_no_long_pause(device: Device, status: int, pause_s: int | None):
+    """Regression: the echoed nonce made the device trust the header, and pause for an hour."""
+
     def refuse(request: bytes) -> bytes:
         [nonce] = [line for line in request.decode().splitlines() if line.startswith("Postseal-Nonce")]
-        return answer("503 X", problem("unavailable", retryable=True), "Retry-After: 3600", nonce)
+        return answer(f"{status} X", problem("unavailable", retryable=True), "Retry-After: 3600", nonce)
 
     with listening(between("", refuse)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
-        started_s = int(time.time())
         with pytest.raises(Unreachable) as caught:
             device.sync(retry_for_s=0)
-    ends = [time.strftime("%H:%M:%S UTC", time.gmtime(now + 3600)) for now in range(started_s, int(time.time()) + 1)]
-    [condition] = device.status().conditions
-    assert (caught.value.retry_after_s, any(end in condition.advice for end in ends)) == (3600, True)
+    assert (caught.value.code, caught.value.retry_after_s) == ("refused", pause_s)
 
 
 @pytest.mark.parametrize("path", [CLAIM, "/v1/device/keys"])

@@ -12,7 +12,6 @@ from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import read_identity
 from postseal.device.outbox import Outbox
 from postseal.device.receive import ReceiveReport
-from postseal.device.responses import MAX_RETRY_AFTER_S
 from postseal.device.store import Store
 from postseal.device.system import start_timer
 from postseal.device.workers import Workers, log_internal
@@ -191,9 +190,6 @@ class Background:
         started_s, had_backlog = time.monotonic(), self._has_backlog
         try:
             report = receive(handle, wait_s=0 if had_backlog else MAX_WAIT_S, stop=self.draining, in_threads=True)
-        except Unreachable as error:
-            self._workers().receiver.show_progress(min(error.retry_after_s or 0, MAX_RETRY_AFTER_S))
-            raise
         finally:
             self.served.set()
         self._has_backlog &= report.claimed > 0

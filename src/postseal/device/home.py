@@ -313,16 +313,16 @@ class Home:
             return time.time() - (self.root / activity).stat().st_mtime
         return 0.0
 
-    def show_receiving(self, ahead_s: float = 0) -> None:
-        """Show other processes that a receiver works, or that it resumes after a pause of `ahead_s`."""
+    def show_receiving(self) -> None:
+        """Show other processes that a receiver works."""
         # The monotonic clock restarts in each boot, so the file's size stores a hash of the boot id. It needs no space.
         with suppress(OSError), os.fdopen(open_private(self.polled), "wb") as opened:
             if os.fstat(opened.fileno()).st_size != (size := _hash_boot()):
                 opened.truncate(size)
-        stamp(self.polled, ahead_s)
+        stamp(self.polled)
 
     def read_polled_age_s(self) -> float:
-        """Return the age of a receiver's stamp. It is negative during a pause, and infinite if this boot has none."""
+        """Return the age of a receiver's stamp. It is infinite if this boot has none."""
         with suppress(OSError):
             if self.polled.stat().st_size == _hash_boot():
                 return read_stamp_age_s(self.polled)

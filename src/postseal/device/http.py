@@ -25,7 +25,6 @@ from postseal.device.failover import Failover, LastResponse, blames_address, cho
 from postseal.device.responses import (
     LONGEST_PAUSE_S,
     MAX_RESPONSE_BYTES,
-    MAX_RETRY_AFTER_S,
     ForeignResponse,
     HiddenRefusal,
     RateLimited,
@@ -85,7 +84,7 @@ class Backoff:
             self._started_s = now_s
         limit_s = min(max(self._pause_s, (now_s - self._started_s - FAILOVER_S) / 6), self.longest_s)
         self._pause_s = min(self._pause_s * 2, SHORT_PAUSE_S)
-        return limit_s * random.uniform(0.4, 1) + min(retry_after_s or 0.0, MAX_RETRY_AFTER_S)  # noqa: S311 - jitter
+        return limit_s * random.uniform(0.4, 1) + (retry_after_s or 0.0)  # noqa: S311 - jitter
 
     def pause_after(self, error: BaseException) -> float:
         """Return the next pause after this error."""
@@ -464,16 +463,14 @@ class HttpClient:
             self.session.timeout_steps.update(dict.fromkeys(steps, 0))
         self.latency_s = self.latency_s if wait_s else received_s - requested_s
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
-        return self._on_response(method, replace(parsed, sent_s=sent_s), has_nonce="postseal-nonce" in response.headers)
+        self._on_response(method, parsed)
+        return replace(parsed, sent_s=sent_s, on_foreign=self.leave_address)
 
-    def _on_response(self, method: str, response: Response, *, has_nonce: bool) -> Response:
+    def _on_response(self, method: str, response: Response) -> None:
         self._is_throttled = False
         self.session.refusals.clear()
         is_expected = (method, response.reason) == ("GET", Reason.METHOD_NOT_ALLOWED)  # `probe` GETs a POST route.
         self.failover.on_response("" if is_expected else response.reason)
-        limit_s = math.inf if has_nonce else LONGEST_PAUSE_S  # A proxy may have set `Retry-After`.
-        retry_after_s = response.retry_after_s and min(response.retry_after_s, limit_s)
-        return replace(response, retry_after_s=retry_after_s, on_foreign=self.leave_address)
 
     def leave_address(self, error: RequestLost) -> None:
         """Leave the address after a successful response whose body shows a fault. Only the caller can tell that."""

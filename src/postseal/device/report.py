@@ -21,7 +21,6 @@ from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import Identity, KeyStore, Renewer, read_identity
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.repair import list_losses, read_snapshot
-from postseal.device.responses import MAX_RETRY_AFTER_S
 from postseal.device.store import Locked, Store
 from postseal.errors import (
     DeviceError,
@@ -121,14 +120,11 @@ class Reporter:
             home.conditions.report("receiver", stuck.code, stuck.text, stuck.advice)  # That process cannot log it.
 
     def _has_receiver(self) -> bool:
-        """Whether a process has just received, pauses as the service has asked, or still holds the lock."""
+        """Whether a process has just received, or still holds the lock."""
         home = self._home
         age_s = home.read_polled_age_s()  # Unlike `idle_s`, this ignores a suspension and a step of the clock.
         has_just_received = 0 <= age_s < RECEIVE_PAUSE_S or 0 < home.idle_s("receiving") < RECEIVE_PAUSE_S
-        failure = home.conditions.get("receiving")
-        may_resume = failure is not None and (not failure.pid or system.is_running(failure.pid))
-        is_pausing = may_resume and -MAX_RETRY_AFTER_S <= age_s < 0
-        return has_just_received or is_pausing or home.is_locked("receiving")
+        return has_just_received or home.is_locked("receiving")
 
     def _find_fault(self) -> Fault | None:
         """Test whether the device could store an event. A stored condition alone can outlast its cause."""

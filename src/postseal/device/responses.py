@@ -6,7 +6,6 @@ service's response to that request changes anything.
 """
 
 import http.client
-import time
 import zlib
 from calendar import timegm
 from collections.abc import Callable, Iterable
@@ -24,7 +23,6 @@ from postseal.wire.envelope import MAX_INTEGER
 
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
 LONGEST_PAUSE_S: Final = 30.0
-MAX_RETRY_AFTER_S: Final = 3_600.0
 MAX_DETAIL_CHARS: Final = 200
 CHANGED_HEADERS: Final[dict[str, str]] = {  # The client always sends these headers correctly.
     Reason.SIGNATURE_INVALID: "Signature, Signature-Input or Content-Digest header",
@@ -87,10 +85,6 @@ class Response:
             if headers := CHANGED_HEADERS.get(self.reason):
                 remedy = f"look for a proxy that changes the request's body or removes its {headers}"
             advice = f"{RETRIES} {remedy}."
-            if (pause_s := min(self.retry_after_s or 0, MAX_RETRY_AFTER_S)) > LONGEST_PAUSE_S:
-                advice = (
-                    f"The pause lasts until {time.strftime('%T', time.gmtime(time.time() + pause_s))} UTC. {advice}"
-                )
             detail = f" ({printable(self.problem.detail).rstrip('.')})" if self.problem.detail else ""
             cause = self.reason + (detail if self.reason in (Reason.UNAVAILABLE, Reason.METHOD_NOT_ALLOWED) else "")
             raise Unreachable(f"the service {action}: {cause}", self.retry_after_s, advice, code="refused")
@@ -227,8 +221,9 @@ def parse(
             if problem.detail == UNKNOWN_PATH:
                 advice = "Check the URL, and look for a proxy that rewrites paths or requests an error page."
                 raise RequestLost("the service does not know the path", advice=advice, code="path_unknown")
-            seconds = headers.get("retry-after", "")
-            retry_after_s = float(seconds) if seconds.isascii() and seconds.isdigit() else None
+            # A proxy may have set the header. The service's own delays are shorter, and an early retry costs no permit.
+            seconds = headers.get("retry-after", "") if status in _RETRY_STATUSES else ""
+            retry_after_s = min(float(seconds), LONGEST_PAUSE_S) if seconds.isascii() and seconds.isdigit() else None
             return Response(problem, raw, retry_after_s, now_ms, report)
     raise foreign_response(status)
 
