@@ -273,6 +273,19 @@ def test_batches_shrink_only_if_the_link_is_slow(
         assert sizes[1] > sizes[0]
 
 
+def test_an_abandoned_attempt_keeps_the_error_of_its_project(plane: Plane, device: Device):
+    """Regression: the log said that sending works again, although a gateway still refused the project."""
+    send(device, 1)
+    with through(device, plane, lambda _: answer("403 X", b"<html>")), pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    device._workers.syncer.end_pauses()
+    project = device._workers.syncer._senders["apollo"]
+    job = sender.Job(device._workers.down, device._workers.renewer, [], 0.0)
+    job.stop.set()
+    project.send(job, 0.0, 1)
+    assert project.error
+
+
 def test_batches_shrink_after_an_upload_that_outlasts_the_timeout(device: Device):
     send(device, *range(1, 61))
     batcher = batches.Batcher(device.outbox, "apollo")

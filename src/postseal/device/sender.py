@@ -291,7 +291,8 @@ class Sender:
                 return
             try:
                 self._attempt(job, retry_for_s, newest)
-                self.pause = None
+                if not job.stop.is_set():  # An abandoned attempt does not show that the fault has ended.
+                    self.pause = None
             except Unreachable as error:
                 if not job.stop.is_set():
                     self.pause = Pause(error, self.pause.backoff if self.pause else Backoff())
