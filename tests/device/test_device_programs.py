@@ -238,6 +238,17 @@ os.killpg = refuse"""
     assert plane.states("sensor") == ["delivered"]
 
 
+@pytest.mark.parametrize("script", [b"#!/bin/sh\r\nexit 0\r\n", b"exit 0\n"], ids=["CRLF", "no interpreter"])
+def test_a_script_that_cannot_start_names_the_remedy(plane: Plane, home: Path, device: Device, script: bytes):
+    (file := home.parent / "handler").write_bytes(script)
+    file.chmod(0o700)
+    plane.deliver("sensor")
+    with receiving(home, "--exec", str(file)) as process:
+        process.communicate(timeout=WAIT_LIMIT_S)
+    [condition] = device.status().conditions
+    assert (condition.code, "LF line endings" in condition.advice) == ("handler_failed", True)
+
+
 def test_a_queue_of_quick_programs_does_not_hold_back_results(plane: Plane, home: Path):
     """Regression: the first upload came after up to 100 commands."""
     plane.deliver("sensor", 30)
