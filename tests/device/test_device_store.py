@@ -185,7 +185,8 @@ def test_missing_or_exposed_private_key_is_reported_and_nothing_is_stored(home: 
     with Device(home) as device:
         spoil(next((home / "keys").iterdir()))
         [condition] = device.status().conditions
-        assert (condition.code, "device invite --add-key" in condition.advice) == ("key_unusable", True)
+        remedy = "device rotate-key" if "chmod 600" in condition.text else "device invite --add-key"
+        assert (condition.code, remedy in condition.advice) == ("key_unusable", True)
         with pytest.raises(HomeUnusable, match="private key"):
             send(device, 1)
         assert device.status().streams[0].pending == 0

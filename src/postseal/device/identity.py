@@ -139,7 +139,8 @@ class KeyStore:
             if key.keyid != keyid:
                 raise ValueError("wrong key id")
         except NotPrivate as error:
-            raise KeyUnreadable(f"the private key {source} is not used: {error}") from None
+            advice = "Once the file is private, `postseal device rotate-key` replaces the key. It needs no new code."
+            raise KeyUnreadable(f"the private key {source} is not used: {error}", advice) from None
         except OSError as error:
             reraise_interrupt(error)
             advice = OWNER_ADVICE if isinstance(error, PermissionError) else None  # The key may be intact.
