@@ -572,6 +572,8 @@ WRONG = {
     "no way": (["init", "acme", "d1", "--url", "http://127.0.0.1:1", "--code", "c"], "the code is still valid"),
     "no TLS": (["init", "acme", "d1", "--url", "http://example.net", "--code", "c"], "must be https://"),
     "password": (["init", "acme", "d1", "--url", "https://me:secret@localhost:1", "--code", "c"], "without a login"),
+    "token": (["init", "acme", "d1", "--url", "https://localhost:1/?token=secret", "--code", "c"], "or query"),
+    "fragment": (["init", "acme", "d1", "--url", "https://localhost:1/#secret", "--code", "c"], "or query"),
 }
 
 

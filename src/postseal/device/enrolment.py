@@ -96,7 +96,7 @@ def enrol(
     if a restored service lacks the device.
     """
     if not is_allowed_url(url):
-        raise DeviceError("the service's URL must be https://… without a login (http:// is allowed only for localhost)")
+        raise DeviceError("the service's URL must be https://… without a login or query (http:// only for localhost)")
     home.create()
     with translate_disk_errors(home.root), closing(_open_store(home)) as store:
         is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code, restored=restored)

@@ -186,8 +186,8 @@ class Session:
 
         Parallel requests can take several turns. An outage or a filter looks the same, so one vain wait ends all waits.
         """
-        used_s = min(self.last_response.at_s, started_s + 2 * LIMIT_WAIT_S)
-        self._waits_for_limit &= time.monotonic() < used_s + LIMIT_WAIT_S
+        deadline_s = min(self.last_response.at_s + LIMIT_WAIT_S, started_s + 3 * LIMIT_WAIT_S)
+        self._waits_for_limit &= time.monotonic() < deadline_s
         return self._waits_for_limit
 
     def estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
@@ -403,7 +403,7 @@ class HttpClient:
         opened, target, raw, arriving_s = None, urlsplit(url), bytearray(), 0.0
         # A response without the nonce may be a proxy's endless stream, so only this many bytes postpone the deadline.
         credit_bytes = math.inf if path == CLAIM_PATH else len(body or b"") + SHORT_RESPONSE_BYTES
-        steps = self._read_timeout_steps(method, path)
+        extra_s = EXTRA_TIMEOUTS_S[max((steps := self._read_timeout_steps(method, path)).values(), default=0)]
         nonce = echo = uuid4().hex
         # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
         headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
@@ -414,7 +414,6 @@ class HttpClient:
             self.connection.preferred = self.session.last_response.working_address
             opened, requested_s = self.connection.open(url), system.uptime_s()
             usual_s = min(RESPONSE_TIMEOUT_S + wait_s + self.upload_s, self.max_timeout_s)
-            extra_s = EXTRA_TIMEOUTS_S[max(steps.values(), default=0)]
             if sys.platform == "win32":  # See `Connection._open_socket`.
                 opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s + extra_s)
             with self.connection.deadline(usual_s + extra_s) as on_progress:
@@ -459,18 +458,22 @@ class HttpClient:
                 advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
                 raise RequestLost(problem, advice=advice, code="link_too_slow") from None
             raise network_error(target.hostname, error, is_connected=opened is not None) from None
-        if received_s - requested_s < usual_s:
-            self.session.timeout_steps.update(dict.fromkeys(steps, 0))
-        self.latency_s = self.latency_s if wait_s else received_s - requested_s
+        self._record_wait(steps, received_s - requested_s, usual_s, is_long_poll=wait_s > 0)
         sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
-        self._on_response(method, parsed)
-        return replace(parsed, sent_s=sent_s, on_foreign=self.leave_address)
+        return self._on_response(method, replace(parsed, sent_s=sent_s))
 
-    def _on_response(self, method: str, response: Response) -> None:
+    def _record_wait(self, steps: dict[str, int], waited_s: float, usual_s: float, *, is_long_poll: bool) -> None:
+        if waited_s < usual_s:
+            self.session.timeout_steps.update(dict.fromkeys(steps, 0))
+        if not is_long_poll:
+            self.latency_s = waited_s
+
+    def _on_response(self, method: str, response: Response) -> Response:
         self._is_throttled = False
         self.session.refusals.clear()
         is_expected = (method, response.reason) == ("GET", Reason.METHOD_NOT_ALLOWED)  # `probe` GETs a POST route.
         self.failover.on_response("" if is_expected else response.reason)
+        return replace(response, on_foreign=self.leave_address)
 
     def leave_address(self, error: RequestLost) -> None:
         """Leave the address after a successful response whose body shows a fault. Only the caller can tell that."""
@@ -518,11 +521,11 @@ def _may_be_limit(outcome: object) -> bool:
 def is_allowed_url(url: str, *, allow_http: bool = False) -> bool:
     """Return whether a credential may be sent to `url`. Plain HTTP is always allowed to this machine.
 
-    The clients never send a login in the URL, and it would appear in their messages.
+    The clients never send the URL's login, query or fragment, and a secret there would appear in their messages.
     """
     with suppress(ValueError):
         parts = urlsplit(url)
         allow_http = allow_http or parts.hostname in ("localhost", "127.0.0.1", "::1")
-        if parts.hostname and parts.port != 0 and "@" not in parts.netloc:
+        if parts.hostname and parts.port != 0 and "@" not in parts.netloc and not {"?", "#"} & set(url):
             return parts.scheme == "https" or (parts.scheme == "http" and allow_http)
     return False
