@@ -369,4 +369,6 @@ def test_the_documented_example_works():
     assert is_accepted(canonical(sample() | {"data": found | {"passedBefore": ["south-2"]}}), kinds)
     assert not is_accepted(canonical(sample() | {"data": found | {"door": "north"}}), kinds)
     schema["properties"]["by"] = {"type": "string"}
-    assert refusal(schema, f"{name}.json") in PAGE
+    assert refusal(schema, f"{name}.json") == (
+        "kind schema acme.door-opened.json, at #/properties/by: a string needs maxLength or pattern"
+    )
