@@ -182,6 +182,17 @@ def test_a_run_waits_longer_after_a_run_that_timed_out(
         getattr(second, call)(**arguments)
 
 
+def test_an_outage_leaves_no_long_timeout_once_another_request_works(plane: Plane, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each kind of request then needed four minutes to leave a dead address."""
+    gateway = Gateway(monkeypatch, math.inf)
+    with closing(HttpClient(Session(plane.url))) as queued:
+        assert not any(succeeds(queued) for _ in range(8))
+        gateway.queue_s = 0
+        queued.get("/v1/keyset")
+        assert succeeds(queued)
+    assert gateway.timeouts_s[-3:] == [240, 240, 60]
+
+
 def test_the_time_between_requests_does_not_extend_the_timeout(plane: Plane, monkeypatch: pytest.MonkeyPatch):
     """Regression: after two timeouts that were an hour apart, the next request waited for four minutes."""
     gateway = Gateway(monkeypatch, math.inf)

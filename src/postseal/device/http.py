@@ -39,6 +39,7 @@ RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 # because they find another address, or an event that a firewall drops. The longest timeout is below `home.STUCK_S`.
 EXTRA_TIMEOUTS_S: Final = (0.0, 0.0, 0.0, 30.0, 90.0, 210.0)
 FIRST_EXTENDED_STEP: Final = 3
+ALL_KINDS: Final = ""  # The key of the step that all requests share.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
 CLAIM_PATH: Final = "/v1/deliveries/claim"  # Only its response can be much longer than the request.
 SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any other response normally is.
@@ -161,8 +162,8 @@ class Session:
     contact_ms: int | None = None
     last_response: LastResponse = field(default_factory=LastResponse)
     refusals: Refusals = field(default_factory=Refusals)
-    # Indexes into EXTRA_TIMEOUTS_S. "" counts all requests. Each kind also has its own, because a gateway may hold only
-    # that kind. A response within the usual timeout resets the indexes that apply to its request.
+    # A step is an index into EXTRA_TIMEOUTS_S. Each kind of request has its own, because a gateway may hold only that
+    # kind. A request uses the higher of its kind's step and the shared step. A quick response resets both.
     timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
     first_timeout_step = 0  # For a kind that this session has not sent yet.
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
@@ -180,6 +181,10 @@ class Session:
     def now_ms(self) -> int:
         """Estimate the service's time."""
         return time.time_ns() // 1_000_000
+
+    def read_timeout_step(self, kind: str) -> int:
+        """Return the index into EXTRA_TIMEOUTS_S for a kind of request."""
+        return self.timeout_steps.get(kind, self.first_timeout_step)
 
     def may_wait_for_limit(self, started_s: float) -> bool:
         """Whether a request may stay throttled for longer, because the session may just have used up the allowance.
@@ -375,9 +380,7 @@ class HttpClient:
             self.may_skip_pause = not self.session.refusals.record(outcome)
             if isinstance(outcome, TimedOut) and self.may_repeat:
                 self.on_activity()
-                # Parallel requests count as one, so a step that has changed meanwhile stays as it is.
-                for kind, step in steps.items() & self._read_timeout_steps(method, path).items():
-                    self.session.timeout_steps[kind] = min(step + 1, len(EXTRA_TIMEOUTS_S) - 1)
+                self._extend_timeouts(steps)
             if _may_be_limit(outcome):
                 self._on_throttled()
             may_repeat = self.may_repeat and not self.connection.aborted.is_set()
@@ -393,9 +396,19 @@ class HttpClient:
                 return choose_outcome(outcomes)
 
     def _read_timeout_steps(self, method: str, path: str) -> dict[str, int]:
-        """Return the steps that apply to a request. Consumers have none, and their paths are unbounded."""
-        kinds = ("", path if method == "GET" else f"{path} {self.flow}") if self.may_repeat else ()
-        return {kind: self.session.timeout_steps.get(kind, self.session.first_timeout_step) for kind in kinds}
+        """Return the steps that apply to a request, by kind."""
+        if not self.may_repeat:  # A consumer's timeouts do not grow, and its paths are unbounded.
+            return {}
+        own_kind = path if method == "GET" else f"{path} {self.flow}"
+        return {kind: self.session.read_timeout_step(kind) for kind in (ALL_KINDS, own_kind)}
+
+    def _extend_timeouts(self, steps: dict[str, int]) -> None:
+        """Raise the steps of a request that has timed out. Parallel requests count as one."""
+        # An outage raises only the shared step, which the first quick response resets for all kinds.
+        is_outage = steps[ALL_KINDS] >= FIRST_EXTENDED_STEP
+        for kind in [ALL_KINDS] if is_outage else steps:
+            if self.session.read_timeout_step(kind) == steps[kind]:
+                self.session.timeout_steps[kind] = min(steps[kind] + 1, len(EXTRA_TIMEOUTS_S) - 1)
 
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
@@ -403,7 +416,7 @@ class HttpClient:
         opened, target, raw, arriving_s = None, urlsplit(url), bytearray(), 0.0
         # A response without the nonce may be a proxy's endless stream, so only this many bytes postpone the deadline.
         credit_bytes = math.inf if path == CLAIM_PATH else len(body or b"") + SHORT_RESPONSE_BYTES
-        extra_s = EXTRA_TIMEOUTS_S[max((steps := self._read_timeout_steps(method, path)).values(), default=0)]
+        steps = self._read_timeout_steps(method, path)
         nonce = echo = uuid4().hex
         # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
         headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
@@ -414,6 +427,7 @@ class HttpClient:
             self.connection.preferred = self.session.last_response.working_address
             opened, requested_s = self.connection.open(url), system.uptime_s()
             usual_s = min(RESPONSE_TIMEOUT_S + wait_s + self.upload_s, self.max_timeout_s)
+            extra_s = EXTRA_TIMEOUTS_S[max(steps.values(), default=0)]
             if sys.platform == "win32":  # See `Connection._open_socket`.
                 opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s + extra_s)
             with self.connection.deadline(usual_s + extra_s) as on_progress:
@@ -459,8 +473,7 @@ class HttpClient:
                 raise RequestLost(problem, advice=advice, code="link_too_slow") from None
             raise network_error(target.hostname, error, is_connected=opened is not None) from None
         self._record_wait(steps, received_s - requested_s, usual_s, is_long_poll=wait_s > 0)
-        sent_s = self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s)
-        return self._on_response(method, replace(parsed, sent_s=sent_s))
+        return self._on_response(method, parsed, self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s))
 
     def _record_wait(self, steps: dict[str, int], waited_s: float, usual_s: float, *, is_long_poll: bool) -> None:
         if waited_s < usual_s:
@@ -468,12 +481,12 @@ class HttpClient:
         if not is_long_poll:
             self.latency_s = waited_s
 
-    def _on_response(self, method: str, response: Response) -> Response:
+    def _on_response(self, method: str, response: Response, sent_s: float) -> Response:
         self._is_throttled = False
         self.session.refusals.clear()
         is_expected = (method, response.reason) == ("GET", Reason.METHOD_NOT_ALLOWED)  # `probe` GETs a POST route.
         self.failover.on_response("" if is_expected else response.reason)
-        return replace(response, on_foreign=self.leave_address)
+        return replace(response, sent_s=sent_s, on_foreign=self.leave_address)
 
     def leave_address(self, error: RequestLost) -> None:
         """Leave the address after a successful response whose body shows a fault. Only the caller can tell that."""
