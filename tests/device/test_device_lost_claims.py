@@ -433,7 +433,9 @@ def test_a_blocked_command_leaves_the_status_a_lease_after_its_end(
     assert device.status().conditions == []
 
 
-@pytest.mark.parametrize(("wait_s", "expected"), [(0, ["receiving: host cannot be reached: timed out"]), (20, [])])
+@pytest.mark.parametrize(
+    ("wait_s", "expected"), [(0, ["receiving: host cannot be reached: the response timed out"]), (20, [])]
+)
 def test_only_a_short_claim_that_times_out_is_reported_before_its_recovery(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, wait_s: int, expected: list[str]
 ):

@@ -193,6 +193,17 @@ def test_an_outage_leaves_no_long_timeout_once_another_request_works(plane: Plan
     assert gateway.timeouts_s[-3:] == [240, 240, 60]
 
 
+def test_a_run_does_not_wait_longer_after_a_run_that_could_not_connect(home: Path, monkeypatch: pytest.MonkeyPatch):
+    gateway = Gateway(monkeypatch, 0)
+    with monkeypatch.context() as offline, Device(home) as first:
+        offline.setattr(Connection, "open", Mock(side_effect=TimeoutError))
+        with pytest.raises(Unreachable, match="timed out"):
+            first.receive(print)
+    with Device(home) as second:
+        second.sync()
+    assert set(gateway.timeouts_s) == {http.RESPONSE_TIMEOUT_S}
+
+
 def test_the_time_between_requests_does_not_extend_the_timeout(plane: Plane, monkeypatch: pytest.MonkeyPatch):
     """Regression: after two timeouts that were an hour apart, the next request waited for four minutes."""
     gateway = Gateway(monkeypatch, math.inf)

@@ -181,8 +181,9 @@ class Device:
         """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled.
 
         If batches time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
-        A request times out within 40 s. That grows to 70 s after a run that timed out, and to 4 minutes within a run.
-        The call then waits up to 50 s for a renewal or report.
+        A request times out within 40 s, or 70 s if `status` shows a response that timed out.
+        Repeated timeouts extend that to 4 minutes.
+        At its end, the call waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
         If another sync is running, the call succeeds once these events are sent. It raises Busy if the other sync
         sends none of them for `retry_for_s`, or for 30 s if that is longer.

@@ -18,7 +18,7 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from postseal.errors import RETRIES, UNKNOWN_PATH, Reason, RequestLost, Unreachable
+from postseal.errors import RESPONSE_TIMED_OUT, RETRIES, UNKNOWN_PATH, Reason, RequestLost, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
@@ -186,9 +186,11 @@ def foreign_response(status: int) -> RequestLost:
 def advise_on_request(error: Unreachable, request: str) -> str:
     """Return the advice for a device's failed request. It names the request if a filter may have refused it."""
     status = error.status if isinstance(error, ForeignResponse) else 0
-    if status in _RETRY_STATUSES or "timed out" in error.problem:
-        cause = "Under a strict rate limit" if status else "If responses take over a minute"
-        return f"{error.advice} {cause}, use `--follow` or `connected()` instead of short runs."
+    remedy = "use `--follow` or `connected()` instead of short runs"
+    if status in _RETRY_STATUSES:
+        return f"{error.advice} Under a strict rate limit, {remedy}."
+    if RESPONSE_TIMED_OUT in error.problem:
+        return f"{error.advice} If responses take over a minute, {remedy}."
     return error.advice if status in _GENERAL_STATUSES else f"{error.advice} A proxy must allow {request}.".lstrip()
 
 

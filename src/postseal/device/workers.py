@@ -21,7 +21,7 @@ from postseal.device.store import Store
 from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
 from postseal.device.trust import TrustedKeys
-from postseal.errors import DeviceError, NotEnrolled, Unreachable
+from postseal.errors import RESPONSE_TIMED_OUT, DeviceError, NotEnrolled, Unreachable
 from postseal.wire.report import ReportReceipt
 
 MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
@@ -49,7 +49,8 @@ class Workers:
         with suppress(DeviceError):  # The first request reports it.
             identity = read_identity(store)
         self.session = session = StoredSession(store, keys, identity)
-        if any("timed out" in each.text for each in home.conditions.current()):  # A short run cannot learn this itself.
+        # A short run ends before its timeouts can grow, so it continues from the previous run.
+        if any(RESPONSE_TIMED_OUT in each.text for each in home.conditions.current()):
             session.first_timeout_step = FIRST_EXTENDED_STEP
         connect = partial(HttpClient, session)
         if nats:
