@@ -3,6 +3,7 @@
 import errno
 import math
 import socket
+import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -16,12 +17,13 @@ import pytest
 from hostile import answer, between, listening, recording
 from plane import Plane, pending, send, set_url
 
-from postseal.device import Device, Unreachable, background, claims, client, http, sender
+from postseal.device import Device, HomeUnusable, Unreachable, background, claims, client, http, sender, workers
 from postseal.device.batches import Batcher, Pause
 from postseal.device.connection import Connection, TimedOut
 from postseal.device.home import STUCK_S
 from postseal.device.http import Backoff, HttpClient, Session
-from until import until
+from postseal.wire.report import REPORT_PATH
+from until import WAIT_LIMIT_S, until
 
 
 class Gateway:
@@ -202,6 +204,30 @@ def test_a_run_does_not_wait_longer_after_a_run_that_could_not_connect(home: Pat
     with Device(home) as second:
         second.sync()
     assert set(gateway.timeouts_s) == {http.RESPONSE_TIMEOUT_S}
+
+
+def test_closing_during_the_upkeep_stores_no_condition(home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: after a slow run that had succeeded, the status showed the aborted report as a network fault."""
+    is_reporting, is_closed, exchange = threading.Event(), threading.Event(), HttpClient._exchange
+
+    def hold_report(self: HttpClient, method: str, url: str, path: str, *rest: Any) -> object:
+        if path == REPORT_PATH:
+            is_reporting.set()
+            is_closed.wait(WAIT_LIMIT_S)
+        return exchange(self, method, url, path, *rest)
+
+    monkeypatch.setattr(HttpClient, "_exchange", hold_report)
+    monkeypatch.setattr(workers, "UPKEEP_WAIT_S", 0.0)
+    with Device(home) as device:
+        device.sync()
+        assert is_reporting.wait(WAIT_LIMIT_S)
+    is_closed.set()
+    upkeep = device._workers.upkeep.thread
+    assert upkeep
+    upkeep.join()
+    with pytest.raises(HomeUnusable, match="was closed"):
+        device.sync()
+    assert not Device.inspect(home).conditions
 
 
 def test_the_time_between_requests_does_not_extend_the_timeout(plane: Plane, monkeypatch: pytest.MonkeyPatch):

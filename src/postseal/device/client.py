@@ -128,6 +128,7 @@ class Device:
 
     def close(self) -> None:
         """Close files and connections. Pending events stay in the outbox."""
+        self._home.conditions.is_closed = True
         self._workers.close()
         self._store.close()
 

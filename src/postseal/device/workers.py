@@ -25,7 +25,7 @@ from postseal.errors import RESPONSE_TIMED_OUT, DeviceError, NotEnrolled, Unreac
 from postseal.wire.report import ReportReceipt
 
 MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
-UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
+UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's usual timeout, so that its failure is reported.
 
 
 class _NestedStop(threading.Event):
