@@ -230,6 +230,12 @@ def test_closing_during_the_upkeep_stores_no_condition(home: Path, monkeypatch: 
     assert not Device.inspect(home).conditions
 
 
+def test_a_device_whose_stored_url_has_a_query_still_sends(plane: Plane, device: Device):
+    set_url(device, f"{plane.url}/?token=old")
+    send(device, 1)
+    assert device.sync().acknowledged == 1
+
+
 def test_the_time_between_requests_does_not_extend_the_timeout(plane: Plane, monkeypatch: pytest.MonkeyPatch):
     """Regression: after two timeouts that were an hour apart, the next request waited for four minutes."""
     gateway = Gateway(monkeypatch, math.inf)

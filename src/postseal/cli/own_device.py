@@ -540,6 +540,7 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
             if error.errno not in (errno.ENOENT, errno.ENOEXEC):  # ENOENT can mean the script's interpreter.
                 raise
             advice = "A script needs LF line endings, and a first line such as `#!/bin/sh` with an installed program."
+            # The receiver reports the text and advice of this class, and lets the service retry the command.
             raise HomeUnusable(f"{program[0]} or its interpreter cannot start", advice, code="handler_failed") from None
         _programs.add(child.pid)
     try:

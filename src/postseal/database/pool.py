@@ -119,9 +119,9 @@ ROW_FAULTS = ("23", "P0", "XX")
 
 
 def is_persistent(error: psycopg.Error) -> bool:
-    """Whether no input can have caused an error.
+    """Whether the error is a fault of the database, which no input can cause.
 
-    That includes a violated constraint of the audit log, and a NOT NULL column that an administrator has added.
+    Besides SERVER_FAULTS, these are a violated constraint of the audit log, and an administrator's NOT NULL column.
     """
     if isinstance(error, psycopg.IntegrityError) and error.diag.table_name == "audit_events":
         return True
@@ -147,8 +147,9 @@ class Failures:
 
     def add(self, error: psycopg.Error, tenant: str | None) -> None:
         """Count a failure. ROW_FAULTS count only if the tenant changes, so one tenant cannot take a process offline."""
-        is_new_tenant = tenant not in (None, UNKNOWN_TENANT, self.tenant)
-        if is_persistent(error) or (is_new_tenant and (error.sqlstate or "").startswith(ROW_FAULTS)):
+        is_other_tenant = tenant not in (None, UNKNOWN_TENANT, self.tenant)
+        is_row_fault = (error.sqlstate or "").startswith(ROW_FAULTS)
+        if is_persistent(error) or (is_row_fault and is_other_tenant):
             self.count += 1
             self.last_s, self.error, self.tenant = asyncio.get_running_loop().time(), describe_error(error), tenant
 

@@ -256,9 +256,9 @@ class Claims:
         project, backoff, tries, until_s = download.first.project, Backoff(), 0, uptime_s() + BRIEF_FAULT_S
         while not self.stop.is_set():
             # A gateway may hold only the responses with a command, and each timeout here costs the command an attempt.
-            # So a download gets more time, unless other downloads need their leases. On its own connection, that grows.
+            # So a download gets more time, unless other downloads need their leases.
             http.upload_s = EXTRA_TIMEOUTS_S[FIRST_EXTENDED_STEP] if len(self.downloads) == 1 else 0.0
-            http.flow = "" if http is self._http else project
+            http.flow = "" if http is self._http else project  # Quick claims must not reset this download's timeout.
             try:
                 claim = self._repeat(download.claim.request | {"only": [project]}, http)
             except Unreachable as error:

@@ -254,7 +254,7 @@ class Home:
         self.attempts = self.root / "attempts"  # The key for each code that was tried since the last enrolment.
         self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.progress = self.root / "progress"  # A sync stamps this file at its start, and every few seconds.
-        self.polled = self.root / "polled"  # A receiver stamps this file as it works, or with the end of its pause.
+        self.polled = self.root / "polled"  # A receiver stamps this file as it works.
         self.waiting = self.root / "waiting"  # A sync stamps this file to ask another for the `syncing` lock.
         self.conditions = Conditions(self.root)
         self._gives_way_until_s = -math.inf

@@ -223,7 +223,7 @@ def parse(
             if problem.detail == UNKNOWN_PATH:
                 advice = "Check the URL, and look for a proxy that rewrites paths or requests an error page."
                 raise RequestLost("the service does not know the path", advice=advice, code="path_unknown")
-            # A proxy may have set the header. The service's own delays are shorter, and an early retry costs no permit.
+            # A proxy may have set the header, so the pause is limited. A retry that comes too early costs no permit.
             seconds = headers.get("retry-after", "") if status in _RETRY_STATUSES else ""
             retry_after_s = min(float(seconds), LONGEST_PAUSE_S) if seconds.isascii() and seconds.isdigit() else None
             return Response(problem, raw, retry_after_s, now_ms, report)

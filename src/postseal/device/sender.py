@@ -532,6 +532,7 @@ class Sender:
 
     def _post(self, job: Job, events: Sequence[PendingEvent]) -> tuple[list[Verdict], int]:
         """Return the verdicts and the service's time. A batch that was damaged in transit counts as lost."""
+        # A gateway may hold only the paused events, so quick responses to other events must not reset their timeout.
         job.http.flow = f"{self.project} paused" if events[0].number in self.batcher.paused else self.project
         result = post_batch(job.http, events, self.batcher.upload_s(events))
         for event, verdict in zip(events, result[0], strict=True):

@@ -306,7 +306,8 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
         return AttemptResult()
     date_s = _parse_date(headers.get("date", ""))
     receiver_now_s = now_s if date_s is None else date_s
-    # A wait pauses the whole destination, except after a 413. A 500 or another 4xx may concern only one delivery.
+    # A wait pauses the destination, so a 500 or another 4xx gets none: it may concern only one delivery.
+    # The wait of a 413 delays only its own delivery.
     may_wait = status in {403, 413, 429} or (code is Code.STATUS_5XX and status != HTTPStatus.INTERNAL_SERVER_ERROR)
     wait_s = _requested_wait_s(status, headers, receiver_now_s) if may_wait else None
     advice = None
