@@ -136,9 +136,28 @@ async def test_removed_key_is_omitted(signing: Signing, first: bytes) -> None:
     assert len(json.loads(raw)["signatures"]) == 1
 
 
+async def test_a_key_that_a_restore_has_lost_signs_the_set_but_is_not_trusted(signing: Signing, first: bytes) -> None:
+    lost, foreign = ed25519.generate(), ed25519.generate()
+    write_key(signing.folder, "acme", lost)
+    misplaced = write_key(signing.folder, "other", foreign).read_bytes()
+    (signing.folder / "acme" / "copy.pem").write_bytes(misplaced)
+    second = await signing.rotate()
+    await signing.do(keys.revoke_key, KeyName(keyid_of(first)))
+    raw = await signing.served()
+    assert verified(raw, lost).trusted() == trusting(second)
+    assert [each["keyid"] for each in json.loads(raw)["signatures"]] == [keyid_of(second), keyid_of(lost)]
+
+
+async def test_unregistered_files_do_not_displace_a_registered_key(signing: Signing, first: bytes) -> None:
+    for _ in range(keyset.MAX_SET_KEYS):
+        write_key(signing.folder, "acme", ed25519.generate())
+    assert verified(await signing.served(), first).trusted() == trusting(first)
+
+
 async def test_set_without_a_usable_key_is_unavailable(signing: Signing, first: bytes) -> None:
     path_of(signing.folder, "acme", keyid_of(first)).unlink()
     for tenant in ("acme", "nobody"):
+        write_key(signing.folder, tenant, ed25519.generate())
         with pytest.raises(Refused) as refused:
             await Keysets(signing.database, PemFolder(signing.folder)).of(tenant)
         assert refused.value.reason is Reason.SIGNING_UNAVAILABLE

@@ -13,7 +13,7 @@ which must be regular files and private to the service's user. A deleted key can
 import asyncio
 import os
 import time
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Container, Generator, Iterable
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -130,6 +130,15 @@ class PemFolder:
             with suppress(SigningFailed):
                 return bool(self._read(tenant, keyid))
         return False
+
+    def sign_with_others(self, tenant: str, keyids: Container[str], message: bytes) -> list[tuple[str, bytes]]:
+        """Return the id and the signature of each usable key of the tenant that is not in `keyids`."""
+        signatures: list[tuple[str, bytes]] = []
+        others = (file.stem for file in (self._folder / tenant).glob("*.pem") if file.stem not in keyids)
+        for keyid in islice(others, keyset.MAX_SET_KEYS):
+            with suppress(SigningFailed):
+                signatures.append((keyid, ed25519.sign_with(self._read(tenant, keyid), message)))
+        return signatures
 
     def _read(self, tenant: str, keyid: str) -> bytes:
         path = path_of(self._folder, tenant, keyid)
@@ -404,6 +413,10 @@ async def read_keyset(connection: Connection, tenant: str) -> Keyset:
     return Keyset(members, tenant, rows[0][0] if rows else 0)
 
 
+async def _list_keyids(connection: Connection, tenant: str) -> set[str]:
+    return {row[0] async for row in await connection.execute(SELECT, {"tenant": tenant})}
+
+
 class Keysets:
     """Signs and caches key sets. `database` is the pool of the delivery role.
 
@@ -427,7 +440,14 @@ class Keysets:
         signatures = [each for each in await asyncio.gather(*attempts) if each is not None]
         if not signatures:
             raise Refused(Reason.SIGNING_UNAVAILABLE, "none of the tenant's signing keys is available on this server")
-        signed = keyset.wrap(payload, signatures)
+        if isinstance(self._signer, PemFolder):
+            # After a restore, devices may trust only keys that the database has lost, so their files sign too.
+            # The set does not list these keys, so a stolen key gains no trust.
+            known = await self._database.transact(partial(_list_keyids, tenant=tenant), tenant=tenant)
+            signing = asyncio.to_thread(self._signer.sign_with_others, tenant, known, message)
+            with suppress(OSError):  # Includes the timeout.
+                signatures += await asyncio.wait_for(signing, SIGN_TIMEOUT_S)
+        signed = keyset.wrap(payload, signatures[: keyset.MAX_SET_KEYS])
         self._signed.put((tenant, current.version), signed)
         return signed
 
