@@ -13,6 +13,7 @@ from inspection import is_unused
 
 from fleet import as_owner, enrol
 from postseal.database.access import Access
+from postseal.errors import StartupError
 from postseal.recovery.backup import UNFINISHED, back_up, restore
 from until import until, waits_for_lock
 
@@ -63,7 +64,10 @@ def test_interrupted_restore_leaves_the_database_unused(
             assert process.wait(ENDED_S) in codes
             assert signal.SIGKILL in numbers or b"outcome is unknown" in process.communicate()[1]
     assert is_unused(target)
+    with pytest.raises(StartupError, match="Repeat `postseal restore`"):
+        target.check()
     assert restore(target, archive, "os:tester").report.rows["streams"] == 1
+    target.check()
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGTERM, 143)])

@@ -30,6 +30,7 @@ LOCK_TIMEOUT_MS = 5_000  # short, because requests queue behind a migration that
 INDEX_TIMEOUT_MS = 3_600_000  # long, because a concurrent index build blocks no request while it waits
 RESERVED_CONNECTIONS_VERSION = 160_000
 SET_OPTION_VERSION = 160_000
+RESTORE_MARKER = "postseal_unfinished_restore"  # an empty schema, because it must exist before the first migration
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +86,13 @@ def pending(connection: psycopg.Connection) -> list[Migration]:
 
 
 def require_current_schema(connection: psycopg.Connection) -> None:
-    """Raise StartupError unless the schema has this release's version."""
+    """Raise StartupError unless the schema has this release's version, and no restore is unfinished."""
     _require_utf8(connection)
+    if connection.execute("SELECT FROM pg_namespace WHERE nspname = %s", [RESTORE_MARKER]).rowcount:
+        raise StartupError(
+            "A restore into this database has not finished. Repeat `postseal restore`, unless it is still running. "
+            f"To use the database without the backup, run `DROP SCHEMA {RESTORE_MARKER}` as its owner."
+        )
     if pending(connection):
         raise StartupError("the database's schema is older than this release: run `postseal migrate`")
 

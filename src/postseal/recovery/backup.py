@@ -6,7 +6,8 @@
 The manifest includes its own SHA-256, which detects damage. It detects forgery only if the hash is kept elsewhere.
 
 A restore takes the schema from this release's migrations, so nothing in an archive is executed. One transaction loads
-and verifies all rows, so a restore that ends before its commit leaves the database unused.
+and verifies all rows, so a restore that ends before its commit leaves the database unused. The service then refuses
+to start, because that transaction also drops RESTORE_MARKER.
 
 Tables, their order and sequences come from the catalogue, so a new table needs no change here.
 """
@@ -35,7 +36,7 @@ from psycopg.abc import Buffer
 
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import try_lock
-from postseal.database.migrate import migrations, pending, schema_version
+from postseal.database.migrate import RESTORE_MARKER, migrations, pending, schema_version
 from postseal.database.pool import Part, connect
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
 from postseal.delivery.failover import begin_timeline
@@ -359,6 +360,8 @@ def restore(
     check_files(archive, manifest)
     require_unused(access)
     with reporting_slow_commit():
+        with connect_at_startup(access.owner) as connection:
+            connection.execute(f"CREATE SCHEMA IF NOT EXISTS {RESTORE_MARKER}")
         access.migrate()
     return run_until_signal(_load(access, archive, manifest, account, allow_violations=allow_violations))
 
@@ -423,6 +426,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
         with CommitWitness(connection) as witness:
             await connection.execute("BEGIN")
             await connection.execute(allow_long_work(LOCK_WAIT_MS))
+            await connection.execute(f"DROP SCHEMA IF EXISTS {RESTORE_MARKER}")
             await connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
             skipped = await _replace_tables(connection, archive, manifest)
             report = await run_checks(connection)
