@@ -16,7 +16,7 @@ from msgspec import Meta
 from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue, pending
-from postseal.delivery.commands import ExpiresIn, KindName, ReplaceKey, check_kind
+from postseal.delivery.commands import IF_LOST, ExpiresIn, KindName, ReplaceKey, check_kind
 from postseal.delivery.dead_letters import DISMISS_LISTED
 from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, check_data, operator_outbox, parse_data
 from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
@@ -228,7 +228,7 @@ ORDER BY r.stream LIMIT %(limit)s
 async def _find(connection: Connection, tenant: str, project: str, broadcast: str) -> tuple[Any, ...]:
     row = await (await connection.execute(FIND, [tenant, project, broadcast])).fetchone()
     if row is None:
-        raise Refused(Reason.NOT_FOUND, "the project has no such broadcast")
+        raise Refused(Reason.NOT_FOUND, f"the project has no such broadcast. {IF_LOST}")
     return row
 
 

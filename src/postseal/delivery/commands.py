@@ -38,6 +38,7 @@ from postseal.registry.operation import (
 from postseal.wire.payload import MAX_VALUE_BYTES
 
 PATH: Final = "/v1/admin/projects/{project}/commands"
+IF_LOST: Final = "If a failover or a restore has lost it, send it again with the same idempotency key."
 SEND_REASONS: Final = (
     Reason.PAYLOAD_INVALID,
     Reason.IDEMPOTENCY_CONFLICT,
@@ -181,7 +182,7 @@ async def _require(connection: Connection, tenant: str, project: str, command: s
     if rows := await _read(connection, tenant, project, [command]):
         return rows[0]
     advice = "see `postseal command list`. An intent becomes a command only when it is signed"
-    raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: {advice}")
+    raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: {advice}. {IF_LOST}")
 
 
 async def find_command(connection: Connection, tenant: str, project: str, command: str) -> Command:

@@ -261,7 +261,10 @@ class FeedReader:
         if ranges and self._selection != EVERYTHING:
             positions = ranges[-1].last_position - max(after, ranges[0].first_position - 1)
             self.permits += min(limit - 1, positions) / RANGES_PER_PERMIT
-        advice = "If the database was restored, read again from before the backup and skip the eventIds that you know."
+        advice = (
+            "If the database was restored, restart a subscription's reader, or set another reader back to before the "
+            "backup. Skip the eventIds that you know."
+        )
         if after > head:
             raise Refused(Reason.POSITION_LOST, f"The feed ends at position {head}, before {after}. {advice}")
         if check and ranges and ranges[0].first_position <= after and check != ranges[0].check:
