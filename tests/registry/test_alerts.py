@@ -512,6 +512,24 @@ async def test_alerts_for_a_deleted_destination_are_logged(watched: Watched, acc
     ]
 
 
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator'",
+        "UPDATE destination_health SET failing_since = now()",
+    ],
+)
+async def test_the_status_reports_a_destination_that_gets_no_alerts(watched: Watched, access: Access, fault: str):
+    for name in ("on-call", "other"):
+        new_destination(access, name)
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    for name, is_reported in (("other", False), ("on-call", True)):
+        streams = "SELECT stream FROM destinations WHERE destination = 'NAME'".replace("NAME", name)
+        watched.execute(f"{fault} WHERE stream IN ({streams})")
+        problem = (await alerts.show_alert_status(watched.operator, Request())).problem
+        assert ("disabled or failing" in str(problem)) is is_reported
+
+
 async def test_the_status_reports_alerts_that_cannot_be_signed(watched: Watched, access: Access, tmp_path: Path):
     new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)

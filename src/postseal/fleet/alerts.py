@@ -678,6 +678,11 @@ SELECT nullif(evaluated_at, '-infinity') AS evaluated_at, project, destination,
        || ', so those alerts are out of date: see `alerts_not_evaluated` in the log of `serve`' AS problem
 FROM alert_feeds WHERE tenant = %(tenant)s
 """
+FIND_FAILING: LiteralString = """
+SELECT FROM alert_feeds JOIN destinations USING (tenant, project, destination)
+     LEFT JOIN destination_health USING (tenant, stream)
+WHERE tenant = %(tenant)s AND (disabled_at IS NOT NULL OR failing_since IS NOT NULL)
+"""
 FIND_OVERDUE: LiteralString = """
 SELECT FROM alert_feeds f,
      LATERAL (SELECT * FROM alert_entries WHERE tenant = f.tenant AND position > f.pushed ORDER BY position LIMIT 1) e
@@ -692,6 +697,8 @@ async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
     status = next(iter(await operator.fetch(AlertStatus, SHOW_STATUS)), AlertStatus())
     if not all(webhook.exists for webhook in await operator.fetch(_Webhook, FIND_WEBHOOK)):
         status.problem = "the destination was deleted: choose another with `postseal alert webhook`"
+    elif await operator.execute(FIND_FAILING):
+        status.problem = "the destination is disabled or failing: see `postseal destination list`"
     elif await operator.execute(FIND_OVERDUE):
         status.problem = (
             "alerts have waited for over 5 minutes: check that a worker runs, that it has the file of the tenant's "
