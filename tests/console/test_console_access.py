@@ -328,6 +328,7 @@ def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant)
     assert visitor.get(tenant.base + "operations/health.show_device?device=!").status == 400
     query = "SELECT reason FROM audit_events WHERE tenant = %s AND outcome = 'refused' AND account = 'os:ada'"
     until(lambda: set(tenant.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
+    assert set(tenant.sql(query.replace("reason", "action"))) == {"retirement.retire_device", "request"}
 
 
 @pytest.mark.parametrize(("method", "has_tenant"), [("POST", True), ("POST", False), ("GET", True)])

@@ -138,18 +138,20 @@ def test_repeated_refusals_leave_two_audit_events(access: Access, folder: Path) 
         assert [publisher.send(delivery("nowhere")).status for _ in range(3)] == [404] * 3
         assert publisher.post(DELIVERIES, {"deliveries": batch}).status == 200
         assert publisher.post("/v1/projects/foreign/deliveries", delivery("nowhere")).status == 404
-        assert publisher.read("/v1/admin/projects").status == 403
+        for path in ("projects", "alerts"):
+            assert publisher.read(f"/v1/admin/{path}").status == 403
         for role in ("consumer", "operator"):
             assert publisher.post(DELIVERIES, delivery(), credential=publisher.credential(role)).status == 403
     with as_owner(access) as owner:
-        query = "SELECT reason, project, occurrences FROM audit_events WHERE tenant = %s AND action = 'request'"
+        query = "SELECT action, reason, project, occurrences FROM audit_events WHERE tenant = %s AND reason IS NOT NULL"
         assert Counter(owner.execute(query, [publisher.tenant])) == Counter(
             [
-                ("not_found", "apollo", 1),
-                ("not_found", "apollo", 5),
-                ("not_found", None, 1),
-                ("role_forbidden", None, 1),
-                *[("role_forbidden", "apollo", 1)] * 2,
+                ("request", "not_found", "apollo", 1),
+                ("request", "not_found", "apollo", 5),
+                ("request", "not_found", None, 1),
+                ("GET /v1/admin/projects", "role_forbidden", None, 1),
+                ("GET /v1/admin/alerts", "role_forbidden", None, 1),
+                *[("POST /v1/projects/{project}/deliveries", "role_forbidden", "apollo", 1)] * 2,
             ]
         )
 

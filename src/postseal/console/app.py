@@ -18,7 +18,7 @@ from starlette.datastructures import Headers
 from postseal.console import audit, deliveries, destinations, devices, events, forms, now, projects
 from postseal.console.rendering import redirect, render, static_files
 from postseal.console.sessions import LINK_PREFIX, Grant, Sessions, csrf_token
-from postseal.console.visit import NONE, Page, Visit
+from postseal.console.visit import NONE, Page, Visit, operations
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import POOL_WAIT_S, Shares
 from postseal.errors import Reason, Refusal, Refused, StartupError, Unavailable
@@ -154,7 +154,9 @@ class Console:
             # For a session of all tenants, audit under the tenant and project in the path, which `authorise` checked.
             if caller and not caller.tenant and visit and visit.project != NONE:
                 caller = replace(caller, tenant=visit.tenant, projects=frozenset([visit.project]))
-            self._refusals.audit(refusal, caller, request.peer, request.path.get("project"))
+            name = request.path.get("operation", "")
+            action = name if page.reason is Reason.ROLE_FORBIDDEN and name in operations() else "request"
+            self._refusals.audit(refusal, caller, request.peer, request.path.get("project"), action)
         response = render(page, visit) if isinstance(page, Page) else page
         if visit:
             self._charge(request, response.body)

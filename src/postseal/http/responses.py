@@ -215,10 +215,12 @@ class Refusals:
         self._audit = audit
         self._in_this_second: dict[Reason, int] = {}
 
-    def audit(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, project: str | None) -> None:
-        """Like `note`, and also record an audit event if the caller is authenticated."""
+    def audit(
+        self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, project: str | None, action: str = "request"
+    ) -> None:
+        """Like `note`, and also audit if the caller is authenticated. `action` must come from a fixed set."""
         if caller is not None:
-            self._audit.count(caller, refusal.reason, refusal.correlation_id, action="request", project=project)
+            self._audit.count(caller, refusal.reason, refusal.correlation_id, action=action, project=project)
         self.note(refusal, caller, peer)
 
     def note(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str) -> None:
