@@ -231,6 +231,14 @@ def test_unusable_value_does_not_repeat_the_command(device: Device, commands: Co
         assert (status.state, status.code, status.value) == ("succeeded", "value_invalid", None)
 
 
+def test_result_warns_only_of_a_missing_value(device: Device, commands: Commands, caplog: pytest.LogCaptureFixture):
+    for value in (None, {"a": float("nan")}):
+        command = send(commands)
+        device.receive(lambda _, value=value: value)
+        assert commands.result(command) is None
+        assert ("its value is missing (value_invalid)" in caplog.text) is (value is not None)
+
+
 def test_failing_command_holds_back_later_ones(plane: Plane, device: Device, commands: Commands):
     *_, last = (send(commands, number) for number in (1, 2, 3))
     seen: list[int] = []

@@ -12,7 +12,7 @@ from uuid import UUID, uuid4
 from msgspec import Raw, Struct, to_builtins
 from msgspec.json import encode
 
-from postseal.consumer.transport import Transport, cancellation, run_in_thread
+from postseal.consumer.transport import Transport, cancellation, log, run_in_thread
 from postseal.device.failover import LastResponse
 from postseal.errors import PATTERNS, PostsealError, Reason, Refused, Unavailable, require_seconds, require_type
 from postseal.wire.envelope import MAX_ENQUEUE_BYTES
@@ -164,7 +164,7 @@ class Commands:
     def call(
         self, device: str, kind: str, data: Data = None, *, wait_s: float = 30.0, **options: Unpack[CommandOptions]
     ) -> dict[str, Any] | None:
-        """Send a command and return the value of the device's handler. See `result` for the errors.
+        """Send a command and return the value of the device's handler. See `result` for errors and lost values.
 
         `wait_s` begins once the command is stored. Before that, `retry_for_s` limits the retries.
         """
@@ -203,9 +203,12 @@ class Commands:
         """Wait up to `wait_s` seconds, rounded up, and return the value of the device's handler.
 
         Retries during an outage can add `retry_for_s`. Raises CommandRejected, CommandFailed and CommandTimeout.
+        If the handler succeeded but its value is missing, logs a warning and returns None. `status` then has a `code`.
         """
         status = self.status(command, wait_s=wait_s)
         if status.state == "succeeded":
+            if status.code:  # An exception would invite the caller to repeat a command that has taken effect.
+                log.warning("postseal: command %s succeeded, but its value is missing (%s).", command, status.code)
             return status.value
         if status.state == "rejected":
             raise CommandRejected(status)
