@@ -90,7 +90,9 @@ def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, access
         failed = outbound("migrate", "--new-deployment-key")
         owner.execute("ALTER TABLE holds DISABLE ROW LEVEL SECURITY; DROP POLICY other ON holds")
     assert (failed.code, file.exists()) == (1, False)
-    assert "rotate-secret" in outbound("migrate", "--new-deployment-key").text
+    advice = outbound("migrate", "--new-deployment-key").text
+    assert "rotate-secret" in advice
+    assert "restart every" in advice  # A running process keeps the NATS key that it derived at its start.
     with as_owner(access) as owner:
         assert owner.execute("SELECT FROM platform_audit_events WHERE action = 'deployment-key.replace'").rowcount == 1
     assert outbound("destination", "rotate-secret", "acme", "apollo", "first", "--json").document

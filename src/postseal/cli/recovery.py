@@ -352,7 +352,7 @@ def migrate(
         echo(f"The new passwords are in {access.passfile}. Copy that file to any other machine that uses the database.")
     if new_deployment_key:
         echo(
-            f"The deployment key is now {key_file}. Copy it to the other machines, "
+            f"The deployment key is now {key_file}. Copy it to the other machines, restart every postseal process, "
             "then run `postseal destination rotate-secret` for each push destination "
             "and `postseal webhook rotate-secret` for each webhook."
         )
