@@ -171,6 +171,14 @@ def test_a_busy_or_failing_receiver_explains_the_delay(access: Access, code: Cod
     assert sentences() == ["The destination is failing (connect_failed); it is retried automatically."] * 2
 
 
+def test_a_refunded_server_error_is_not_called_a_rate_limit(access: Access):
+    """A missing JetStream stream has this result."""
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    orders.settle(settled(orders.lease(fresh=1), Verdict.RELEASE, Code.STATUS_5XX, delay_s=600))
+    assert "Attempt 1 failed (status_5xx) but does not count" in str(shown(orders, delivery).why)
+
+
 def test_only_the_last_hundred_attempts_are_shown(access: Access):
     orders = new_recipient(access)
     [delivery] = orders.publish()

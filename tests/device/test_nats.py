@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import msgspec
@@ -27,6 +27,7 @@ from nats.aio.msg import Msg
 from nats.errors import Error
 from nats.js.errors import NotFoundError
 from plane import Opened, Plane, running_plane, send
+from structlog.testing import capture_logs
 
 import fleet
 from ports import free_port
@@ -456,6 +457,7 @@ async def test_broker_that_forges_verdicts_loses_no_event(
     plane: Plane, device: Device, client: Client, key: ServiceKey, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(device_nats, "_log", log := Mock())
     send(device, 1)
     [event] = device.outbox.load([1])
     verdict = json.dumps({"outcome": "accepted", "eventIdentity": unwrap(event.envelope).identity.hex()})
@@ -471,6 +473,7 @@ async def test_broker_that_forges_verdicts_loses_no_event(
     await client.jetstream().update_stream(replace(config, subjects=["nothing"]))
     await asyncio.to_thread(device.sync)
     assert (forger.delivered, plane.numbers("sensor")) == (1, [1])
+    assert "the service did not reply" in str(log.warning.call_args)  # The broker itself did respond.
 
 
 async def test_leaving_connected_ends_the_wait_for_a_verdict(
@@ -562,6 +565,15 @@ async def test_sender_reports_failures_that_a_smaller_batch_may_avoid(broker: Br
         sender._timeout_s = 0.1
         failed = await sender.send(push("silent"))
         assert (failed.code, failed.ours) == (Code.SEND_TIMEOUT, True)
+
+
+async def test_sender_logs_a_missing_stream_once_for_each_tenant(broker: Broker):
+    async with configured_sender(Settings(nats_url=broker.url), 2) as sender:
+        with capture_logs() as logged:
+            for tenant in "aab":
+                await sender.send(push(tenant))
+    assert [(line["event"], line["tenant"]) for line in logged] == [("nats_publish_failed", each) for each in "ab"]
+    assert "no stream POSTSEAL_DELIVERIES_a" in logged[0]["advice"]
 
 
 async def test_sender_ignores_a_large_reply(broker: Broker, client: Client):

@@ -391,7 +391,7 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
             return Why(Wait.BACKING_OFF, f"Attempt {delivery.attempt} failed ({code}); {retry}")
         if last_code and delivery.destination_paused_until_ms is not None:
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({last_code}); {retry}")
-        if code in (Code.RATE_LIMITED, Code.STATUS_5XX):
+        if code == Code.RATE_LIMITED:
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({code}); {retry}")
         # This was a 401 with clock skew, or a 403 with Retry-After. A refunded attempt does not store its status.
         if code == Code.STATUS_4XX:

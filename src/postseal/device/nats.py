@@ -118,6 +118,6 @@ class NatsClient(HttpClient):
             while time.monotonic() < deadline_s:
                 with suppress(TimeoutError, CryptoError, ValueError):  # A forged reply is ignored.
                     return exchange.decrypt_reply((await replies.next_msg(POLL_S)).data)
-            raise TimeoutError
+            raise Unreachable("the service did not reply: check its log, the broker and the user's permissions")
         finally:
             await broker.close(client)

@@ -22,6 +22,7 @@ from postseal.client_tls import create_client_context
 from postseal.delivery.push.connections import Origin
 from postseal.delivery.push.http import HttpSender, PushRequest, http_sender
 from postseal.errors import StartupError
+from postseal.limits import Cache
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
 from postseal.tasks import SharedTask
@@ -83,6 +84,7 @@ class NatsSender:
         self._connections: dict[str, _Connection] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._failure: str | None = None
+        self._has_warned = Cache[tuple[str, str], bool](entries=1_000, ttl_s=600, clock=time.monotonic)
 
     async def __aenter__(self) -> Self:
         return self
@@ -101,11 +103,16 @@ class NatsSender:
         client = None
         try:
             async with asyncio.timeout(self._timeout_s), self._using(request.tenant) as client:
-                return await self._publish(client, request, target[1])
+                result = await self._publish(client, request, target[1])
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             advice = f"NATS cannot be used, because {broker.describe(error)}."
             code = Code.SEND_TIMEOUT if client and isinstance(error, TimeoutError) else Code.CONNECT_FAILED
-            return AttemptResult(code, ours=True, advice=advice)
+            result = AttemptResult(code, ours=True, advice=advice)
+        # `_connect` logs a failure to connect.
+        if client and result.advice and not self._has_warned.peek((request.tenant, result.advice)):
+            self._has_warned.put((request.tenant, result.advice), value=True)
+            _log.warning("nats_publish_failed", tenant=request.tenant, advice=result.advice)
+        return result
 
     @asynccontextmanager
     async def _using(self, tenant: str) -> AsyncGenerator["Client"]:
