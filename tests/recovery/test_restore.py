@@ -21,7 +21,7 @@ from databases import empty_database
 from fleet import as_owner, enrol
 from outgoing import insert_intent, new_destination
 from postseal.database.access import Access
-from postseal.database.migrate import Migration, migrations
+from postseal.database.migrate import RESTORE_MARKER, Migration, migrations
 from postseal.database.pool import Part
 from postseal.errors import ArchiveError
 from postseal.recovery import backup as module
@@ -148,6 +148,16 @@ def test_database_in_use_is_refused(taken: Path, access: Access, monkeypatch: py
         owner.execute("INSERT INTO tenants VALUES ('open')")
         with pytest.raises(ArchiveError, match="Stop the service"):
             restore(access, taken, "os:tester")
+
+
+def test_a_second_restore_names_the_running_one(taken: Path, access: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(module, "LOCK_WAIT_MS", 200)
+    with as_owner(access) as first:
+        first.execute(f"CREATE SCHEMA {RESTORE_MARKER}")
+        first.execute(f"BEGIN; DROP SCHEMA {RESTORE_MARKER}")
+        with pytest.raises(ArchiveError, match="Another restore"):
+            restore(access, taken, "os:tester")
+        first.execute("COMMIT")
 
 
 def test_restore_is_refused_while_a_service_is_connected(taken: Path, target: Access):
@@ -340,6 +350,16 @@ def test_an_archive_with_violations_needs_allow_violations(access: Access, incon
     assert contents(target)["streams"] == contents(access)["streams"]
     assert [event["violations"] for event in events(target, "database.restore")] == [4]
     assert asyncio.run(verify(target.owner)).counts == {"highest_wrong": 1}
+
+
+def test_a_failed_restore_is_neither_backed_up_nor_verified(inconsistent: Path, target: Access, tmp_path: Path):
+    """Regression: a scheduled job verified the empty database, and its backup could replace a good one."""
+    with pytest.raises(ArchiveError, match="violations"):
+        restore(target, inconsistent, "os:tester")
+    with pytest.raises(ArchiveError, match="Repeat `postseal restore`"):
+        back_up(target, tmp_path / "nightly")
+    [violation] = asyncio.run(verify(target.owner)).violations
+    assert "Repeat `postseal restore`" in str(violation)
 
 
 @pytest.mark.parametrize("cell", [0, 3])

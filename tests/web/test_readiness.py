@@ -772,6 +772,17 @@ def test_an_audit_sequence_that_is_behind_fails_readiness(site: Site, monkeypatc
 
 
 @pytest.mark.anyio
+async def test_a_service_is_not_ready_on_an_unfinished_restore(access: Access) -> None:
+    """Regression: a service that reconnected made the restore fail, and then served the empty database."""
+    async with running_service(Settings(), access) as service:
+        with as_owner(access) as owner:
+            owner.execute(f"CREATE SCHEMA {migrate.RESTORE_MARKER}")
+            with pytest.raises(Unavailable, match="Repeat `postseal restore`"):
+                await service.readiness.require()
+            owner.execute(f"DROP SCHEMA {migrate.RESTORE_MARKER}")
+
+
+@pytest.mark.anyio
 async def test_the_audit_probe_reads_no_tenant_after_its_time(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     """With many tenants and a cold cache, the probe would miss its deadline in every process."""
     device = enrol(access)

@@ -30,7 +30,13 @@ LOCK_TIMEOUT_MS = 5_000  # short, because requests queue behind a migration that
 INDEX_TIMEOUT_MS = 3_600_000  # long, because a concurrent index build blocks no request while it waits
 RESERVED_CONNECTIONS_VERSION = 160_000
 SET_OPTION_VERSION = 160_000
-RESTORE_MARKER = "postseal_unfinished_restore"  # an empty schema, because it must exist before the first migration
+# This empty schema exists until a restore commits. It is not a table, because it must precede the first migration.
+RESTORE_MARKER: LiteralString = "postseal_unfinished_restore"
+FIND_RESTORE_MARKER: LiteralString = f"SELECT WHERE to_regnamespace('{RESTORE_MARKER}') IS NOT NULL"
+RESTORE_UNFINISHED = (
+    "A restore into this database has not finished. Repeat `postseal restore`, unless it is still running. "
+    f"To abandon the restore, run `DROP SCHEMA {RESTORE_MARKER}` as the database's owner."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,13 +92,10 @@ def pending(connection: psycopg.Connection) -> list[Migration]:
 
 
 def require_current_schema(connection: psycopg.Connection) -> None:
-    """Raise StartupError unless the schema has this release's version, and no restore is unfinished."""
+    """Raise StartupError if a restore is unfinished, or if the schema does not have this release's version."""
     _require_utf8(connection)
-    if connection.execute("SELECT FROM pg_namespace WHERE nspname = %s", [RESTORE_MARKER]).rowcount:
-        raise StartupError(
-            "A restore into this database has not finished. Repeat `postseal restore`, unless it is still running. "
-            f"To use the database without the backup, run `DROP SCHEMA {RESTORE_MARKER}` as its owner."
-        )
+    if connection.execute(FIND_RESTORE_MARKER).rowcount:
+        raise StartupError(RESTORE_UNFINISHED)
     if pending(connection):
         raise StartupError("the database's schema is older than this release: run `postseal migrate`")
 

@@ -6,8 +6,8 @@
 The manifest includes its own SHA-256, which detects damage. It detects forgery only if the hash is kept elsewhere.
 
 A restore takes the schema from this release's migrations, so nothing in an archive is executed. One transaction loads
-and verifies all rows, so a restore that ends before its commit leaves the database unused. The service then refuses
-to start, because that transaction also drops RESTORE_MARKER.
+and verifies all rows, so a restore that ends before its commit leaves the database unused. RESTORE_MARKER then
+remains, so the service, `backup` and `verify` refuse the database.
 
 Tables, their order and sequences come from the catalogue, so a new table needs no change here.
 """
@@ -36,7 +36,14 @@ from psycopg.abc import Buffer
 
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import try_lock
-from postseal.database.migrate import RESTORE_MARKER, migrations, pending, schema_version
+from postseal.database.migrate import (
+    FIND_RESTORE_MARKER,
+    RESTORE_MARKER,
+    RESTORE_UNFINISHED,
+    migrations,
+    pending,
+    schema_version,
+)
 from postseal.database.pool import Part, connect
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
 from postseal.delivery.failover import begin_timeline
@@ -251,6 +258,8 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
                 connection.execute(allow_long_work(LOCK_WAIT_MS))  # The first SELECT takes the snapshot.
                 if connection.execute(TABLES).fetchall() != tables:
                     continue  # A migration added a table, which is not locked.
+                if connection.execute(FIND_RESTORE_MARKER).rowcount:
+                    raise ArchiveError(RESTORE_UNFINISHED)
                 pending(connection)
                 yield connection
                 return
@@ -426,7 +435,10 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
         with CommitWitness(connection) as witness:
             await connection.execute("BEGIN")
             await connection.execute(allow_long_work(LOCK_WAIT_MS))
-            await connection.execute(f"DROP SCHEMA IF EXISTS {RESTORE_MARKER}")
+            try:
+                await connection.execute(f"DROP SCHEMA IF EXISTS {RESTORE_MARKER}")
+            except errors.LockNotAvailable:
+                raise ArchiveError("Another restore into this database is running. Wait for its result.") from None
             await connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
             skipped = await _replace_tables(connection, archive, manifest)
             report = await run_checks(connection)

@@ -14,7 +14,14 @@ import psycopg
 from msgspec import Struct
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from postseal.database.migrate import compare_grants, find_unsafe_tables, find_wrong_owner, migrations
+from postseal.database.migrate import (
+    FIND_RESTORE_MARKER,
+    RESTORE_UNFINISHED,
+    compare_grants,
+    find_unsafe_tables,
+    find_wrong_owner,
+    migrations,
+)
 from postseal.database.pool import connect
 from postseal.database.session import first_line
 from postseal.database.transaction import Connection
@@ -123,6 +130,9 @@ async def run_checks(
 ) -> Report:
     """Run all checks in the caller's transaction, which must have the settings of `allow_long_work`."""
     report = Report(await _scalar(connection, "SELECT now()"), schema_version=0)
+    if (await connection.execute(FIND_RESTORE_MARKER)).rowcount:
+        report.add(Violation(Invariant.SCHEMA, detail=RESTORE_UNFINISHED))
+        return report
     if detail := await find_wrong_owner(connection):
         report.add(Violation(Invariant.SCHEMA, detail=detail))
         return report

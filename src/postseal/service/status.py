@@ -16,7 +16,14 @@ from psycopg.rows import dict_row
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access, WriteGate
-from postseal.database.migrate import MISSING_GRANT, compare_grants, find_wrong_owner, has_current_schema
+from postseal.database.migrate import (
+    FIND_RESTORE_MARKER,
+    MISSING_GRANT,
+    RESTORE_UNFINISHED,
+    compare_grants,
+    find_wrong_owner,
+    has_current_schema,
+)
 from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
@@ -522,6 +529,8 @@ async def _probe_audit_ids(connection: Connection) -> None:
 
 
 async def _probe_grants(connection: Connection) -> None:
+    if (await connection.execute(FIND_RESTORE_MARKER)).rowcount:
+        raise Unavailable(RESTORE_UNFINISHED)
     if problem := await find_wrong_owner(connection):
         raise Unavailable(problem)
     if await has_current_schema(connection) and any(MISSING_GRANT in each for each in await compare_grants(connection)):
