@@ -331,6 +331,15 @@ def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant)
     assert set(tenant.sql(query.replace("reason", "action"))) == {"retirement.retire_device", "request"}
 
 
+def test_another_site_cannot_choose_the_action_of_an_audit_event(site: ConsoleSite, tenant: Tenant):
+    """Regression: the log blamed the operator for each operation that a foreign page named, without a rate limit."""
+    visitor = site.sign_in(site.link(tenant.name))
+    assert visitor.post(tenant.base + RETIRE, "https://evil.example").status == 403
+    query = "SELECT action FROM audit_events WHERE tenant = %s AND reason = 'role_forbidden'"
+    until(lambda: tenant.sql(query))
+    assert tenant.sql(query) == ["request"]
+
+
 @pytest.mark.parametrize(("method", "has_tenant"), [("POST", True), ("POST", False), ("GET", True)])
 def test_invalid_chunks_are_audited(site: ConsoleSite, tenant: Tenant, method: str, has_tenant: bool):
     cookie = site.sign_in(site.link(tenant.name if has_tenant else None)).cookie

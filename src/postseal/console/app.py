@@ -154,7 +154,8 @@ class Console:
             # For a session of all tenants, audit under the tenant and project in the path, which `authorise` checked.
             if caller and not caller.tenant and visit and visit.project != NONE:
                 caller = replace(caller, tenant=visit.tenant, projects=frozenset([visit.project]))
-            name = request.path.get("operation", "")
+            # Without a visit, the form may come from another site. That site must not choose the audited action.
+            name = request.path.get("operation", "") if visit else ""
             action = name if page.reason is Reason.ROLE_FORBIDDEN and name in operations() else "request"
             self._refusals.audit(refusal, caller, request.peer, request.path.get("project"), action)
         response = render(page, visit) if isinstance(page, Page) else page
