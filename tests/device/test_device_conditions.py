@@ -718,6 +718,16 @@ def test_a_crash_in_the_handler_is_a_condition_at_once(plane: Plane, home: Path,
     assert list(problems(device).values()) == ["handler_died"]
 
 
+def test_the_status_of_a_closed_device_does_not_lose_a_crash(plane: Plane, home: Path, device: Device):
+    """Regression: the status removed the crash's marker, but stored no condition."""
+    plane.deliver("sensor")
+    run_program(home, "Device(home).receive(lambda _: os._exit(9))", exit_code=9)
+    with Device(home) as closed:
+        pass
+    closed.status()
+    assert list(problems(device).values()) == ["handler_died"]
+
+
 @pytest.mark.parametrize("ending", ["received", "postponed"])
 def test_commands_that_nobody_receives_are_a_condition(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, ending: str

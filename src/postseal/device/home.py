@@ -530,13 +530,14 @@ class Conditions:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self.logged: dict[str, Condition] = {}  # This process's own conditions, which a full disk cannot shorten.
-        self.is_closed = False  # Closing a Device aborts its requests. Their errors are no faults of the device.
+        self.is_closed = False  # Whether the Device was closed.
 
     def report(
         self, subject: str, code: str, text: str, advice: str = "", *, delivery: str = "", attempt: int = 0
     ) -> None:
         """Store and log a condition. It keeps its start time while its code stays the same. Never raises."""
-        if self.is_closed:
+        # Closing aborts requests, whose errors are not faults. A crash is stored, because its marker is then removed.
+        if self.is_closed and code != "handler_died":
             return
         previous = self.get(subject)
         since_ms = previous.since_ms if previous and previous.code == code else None
