@@ -516,13 +516,14 @@ async def test_alerts_for_a_deleted_destination_are_logged(watched: Watched, acc
     "fault",
     [
         "UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator'",
-        "UPDATE destination_health SET failing_since = now()",
+        "UPDATE destinations SET highest = 1",
     ],
 )
 async def test_the_status_reports_a_destination_that_gets_no_alerts(watched: Watched, access: Access, fault: str):
     for name in ("on-call", "other"):
         new_destination(access, name)
     await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    watched.execute("UPDATE destination_health SET failing_since = now()")  # This counts only if a delivery is left.
     for name, is_reported in (("other", False), ("on-call", True)):
         streams = "SELECT stream FROM destinations WHERE destination = 'NAME'".replace("NAME", name)
         watched.execute(f"{fault} WHERE stream IN ({streams})")

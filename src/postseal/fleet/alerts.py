@@ -678,11 +678,11 @@ SELECT nullif(evaluated_at, '-infinity') AS evaluated_at, project, destination,
        || ', so those alerts are out of date: see `alerts_not_evaluated` in the log of `serve`' AS problem
 FROM alert_feeds WHERE tenant = %(tenant)s
 """
-FIND_FAILING: LiteralString = """
-SELECT FROM alert_feeds JOIN destinations USING (tenant, project, destination)
-     LEFT JOIN destination_health USING (tenant, stream)
-WHERE tenant = %(tenant)s AND (disabled_at IS NOT NULL OR failing_since IS NOT NULL)
-"""
+FIND_FAILING: LiteralString = f"""
+SELECT {PUSH_DESTINATIONS}
+  AND (d.project, d.destination) = (SELECT project, destination FROM alert_feeds WHERE tenant = %(tenant)s)
+  AND (d.disabled_at IS NOT NULL OR {FAILING})
+"""  # noqa: S608 - joins constants
 FIND_OVERDUE: LiteralString = """
 SELECT FROM alert_feeds f,
      LATERAL (SELECT * FROM alert_entries WHERE tenant = f.tenant AND position > f.pushed ORDER BY position LIMIT 1) e
