@@ -734,9 +734,9 @@ def test_concurrent_status_requests_share_a_transaction(commands: Commands, monk
 @pytest.mark.usefixtures("device")
 def test_a_lost_broadcast_or_command_says_to_send_it_again(commands: Commands):
     lost = msgspec.structs.replace(commands.send_all("heartbeat", beat(1)), broadcast=str(uuid4()))
-    with pytest.raises(Refused, match="a restore has lost it, send it again"):
+    with pytest.raises(Refused, match="or a restore, send it again"):
         commands.results(lost)
-    with pytest.raises(Refused, match="a restore has lost it, send it again"):
+    with pytest.raises(Refused, match="or a restore, send it again"):
         commands.status(lost.broadcast)
 
 

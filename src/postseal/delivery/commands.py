@@ -38,7 +38,7 @@ from postseal.registry.operation import (
 from postseal.wire.payload import MAX_VALUE_BYTES
 
 PATH: Final = "/v1/admin/projects/{project}/commands"
-IF_LOST: Final = "If a failover or a restore has lost it, send it again with the same idempotency key."
+IF_LOST: Final = "If it was lost in a failover or a restore, send it again with the same idempotency key."
 SEND_REASONS: Final = (
     Reason.PAYLOAD_INVALID,
     Reason.IDEMPOTENCY_CONFLICT,

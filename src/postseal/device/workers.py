@@ -49,7 +49,7 @@ class Workers:
         with suppress(DeviceError):  # The first request reports it.
             identity = read_identity(store)
         self.session = session = StoredSession(store, keys, identity)
-        # A short run ends before its timeouts can grow, so it continues from the previous run.
+        # A short run ends before its timeouts can grow. So they start longer if the previous run timed out.
         if any(RESPONSE_TIMED_OUT in each.text for each in home.conditions.current()):
             session.first_timeout_step = FIRST_EXTENDED_STEP
         connect = partial(HttpClient, session)

@@ -262,7 +262,7 @@ class FeedReader:
             positions = ranges[-1].last_position - max(after, ranges[0].first_position - 1)
             self.permits += min(limit - 1, positions) / RANGES_PER_PERMIT
         advice = (
-            "If the database was restored, restart a subscription's reader, or set another reader back to before the "
+            "If the database was restored, restart the reader. Without a subscription, read again from before the "
             "backup. Skip the eventIds that you know."
         )
         if after > head:

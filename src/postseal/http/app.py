@@ -183,7 +183,8 @@ class App:
         caller = request.caller or self._authenticator.peek(request.credential)
         if isinstance(error, RateLimited) and error.audited:
             self.refusals.note(refusal, caller, request.peer)
-        elif refused.reason is Reason.ROLE_FORBIDDEN:  # Only a handler raises this, so the method and the route exist.
+        elif refused.reason is Reason.ROLE_FORBIDDEN:
+            # Only a route's handler raises this reason, so the action is never the caller's own text.
             action = f"{request.scope['method']} {request.route or request.scope['raw_path'].decode()}"
             self.refusals.audit(refusal, caller, request.peer, request.path.get("project"), action)
         else:

@@ -131,10 +131,10 @@ class PemFolder:
                 return bool(self._read(tenant, keyid))
         return False
 
-    def sign_with_others(self, tenant: str, keyids: Container[str], message: bytes) -> list[tuple[str, bytes]]:
-        """Return the id and the signature of each usable key of the tenant that is not in `keyids`."""
+    def sign_with_unregistered(self, tenant: str, known: Container[str], message: bytes) -> list[tuple[str, bytes]]:
+        """Sign with the tenant's key files whose ids are not in `known`. Return (key id, signature) pairs."""
         signatures: list[tuple[str, bytes]] = []
-        others = (file.stem for file in (self._folder / tenant).glob("*.pem") if file.stem not in keyids)
+        others = (file.stem for file in (self._folder / tenant).glob("*.pem") if file.stem not in known)
         for keyid in islice(others, keyset.MAX_SET_KEYS):
             with suppress(SigningFailed):
                 signatures.append((keyid, ed25519.sign_with(self._read(tenant, keyid), message)))
@@ -442,12 +442,12 @@ class Keysets:
             raise Refused(Reason.SIGNING_UNAVAILABLE, "none of the tenant's signing keys is available on this server")
         if isinstance(self._signer, PemFolder):
             # After a restore, devices may trust only keys that the database has lost, so their files sign too.
-            # The set does not list these keys, so a stolen key gains no trust.
+            # The set does not list these keys, because they may have been revoked after the backup.
             known = await self._database.transact(partial(_list_keyids, tenant=tenant), tenant=tenant)
-            signing = asyncio.to_thread(self._signer.sign_with_others, tenant, known, message)
+            signing = asyncio.to_thread(self._signer.sign_with_unregistered, tenant, known, message)
             with suppress(OSError):  # Includes the timeout.
                 signatures += await asyncio.wait_for(signing, SIGN_TIMEOUT_S)
-        signed = keyset.wrap(payload, signatures[: keyset.MAX_SET_KEYS])
+        signed = keyset.wrap(payload, signatures[: keyset.MAX_SET_KEYS])  # The registered keys come first.
         self._signed.put((tenant, current.version), signed)
         return signed
 

@@ -108,7 +108,7 @@ class NatsSender:
             advice = f"NATS cannot be used, because {broker.describe(error)}."
             code = Code.SEND_TIMEOUT if client and isinstance(error, TimeoutError) else Code.CONNECT_FAILED
             result = AttemptResult(code, ours=True, advice=advice)
-        # `_connect` logs a failure to connect.
+        # Without a client, `_connect` has already logged the failure.
         if client and result.advice and not self._has_warned.peek((request.tenant, result.advice)):
             self._has_warned.put((request.tenant, result.advice), value=True)
             _log.warning("nats_publish_failed", tenant=request.tenant, advice=result.advice)
