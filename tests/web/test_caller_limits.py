@@ -57,10 +57,10 @@ class Broadcaster(NamedTuple):
     path: str
     credential: str
 
-    def send(self, key: str) -> Answer:
-        """Broadcast 10 KB to 100 devices."""
+    def send(self, key: str, devices: int = 100) -> Answer:
+        """Broadcast 10 KB to each device."""
         data = {"kind": "jobs.run", "script": "x" * 10_000}
-        body = {"kind": "jobs.run", "data": data, "devices": [f"d{number}" for number in range(100)]}
+        body = {"kind": "jobs.run", "data": data, "devices": [f"d{number}" for number in range(devices)]}
         fields = {"idempotencyKey": key} if "admin" in self.path else {}
         return self.publisher.post(self.path, body | fields, credential=self.credential, idempotency_key=key)
 
@@ -271,6 +271,15 @@ def test_the_copies_of_a_broadcast_delay_only_the_next_broadcast_in_proportion(b
     publisher, path, credential = broadcaster
     assert publisher.read(f"{path}/{sent}", credential=credential).status == 200
     assert publisher.order(f"{path}/{sent}/cancel", credential=credential).status == 200
+
+
+def test_new_credentials_share_the_debt_of_broadcasts_of_a_similar_size(broadcaster: Broadcaster) -> None:
+    role = "operator" if "admin" in broadcaster.path else "sender"
+    statuses = [
+        broadcaster._replace(credential=broadcaster.publisher.credential(role)).send(str(uuid4()), devices).status
+        for devices in (100, 100, 30, 30, 30)
+    ]
+    assert statuses == [202, 429, 202, 202, 429]
 
 
 def test_only_one_of_concurrent_large_broadcasts_is_accepted(

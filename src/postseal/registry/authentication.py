@@ -189,13 +189,23 @@ class Authenticator:
     def charge_copies(self, caller: VerifiedIdentity, permits: int) -> Callable[[], None]:
         """Charge for a broadcast's copies, and return a function that refunds them. Raises RateLimited in debt.
 
-        The debt has no cap, so it has its own bucket. The caller can still follow and cancel its broadcasts.
+        The debt has no cap, so it has its own buckets. The caller can still follow and cancel its broadcasts.
+        The tenant pays too, because an operator can create credentials. Its broadcasts of up to one burst have a
+        separate bucket, so that they never wait for the long debt of another caller.
         """
-        key = caller_key(caller)
-        if not (quota := self._copies.take(key, 0)).granted:
-            raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id(), COPIES_LIMITED)
-        self._copies.take(key, permits, within_s=math.inf)
-        return lambda: self._copies.refund(key, permits)
+        size = "large" if permits > self._copies.rate.burst else "small"
+        keys = caller_key(caller), f"{caller.tenant}/{size}"
+        for key in keys:
+            if not (quota := self._copies.take(key, 0)).granted:
+                raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id(), COPIES_LIMITED)
+        for key in keys:
+            self._copies.take(key, permits, within_s=math.inf)
+
+        def refund() -> None:
+            for key in keys:
+                self._copies.refund(key, permits)
+
+        return refund
 
     def charge_caller(self, caller: VerifiedIdentity, permits: float) -> None:
         """Charge cost that was not known in advance. A negative balance refuses the next calls."""
