@@ -236,7 +236,9 @@ H2C = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: A
         b"GET /health\0z HTTP/1.1\r\n\r\n",
         b"CONNECT a:1 HTTP/1.1\r\nhost: a:1\r\n\r\n",
         b"GET http://a HTTP/1.1\r\nhost: a\r\n\r\n",
-        b"GET http://a:99999/ HTTP/1.1\r\nhost: a\r\n\r\n",
+        get("http://a/metrics"),  # Caddy sends this for `x:http://a/metrics`, which matches none of its rules.
+        get("/metrics#a"),
+        get("*"),
         HEAD + b"content-length: " + b"0" * 4300 + b"2\r\n\r\n{}",  # More digits than `int` accepts.
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",

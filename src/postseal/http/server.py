@@ -398,8 +398,8 @@ class _Framing:
         line, length = _REQUEST_LINE.match(head), _CONTENT_LENGTH.search(head)
         if line is None:
             raise InvalidRequest("The request line is not valid HTTP/1.0 or HTTP/1.1.")
-        if not httptools.parse_url(line[2]).path:  # uvicorn would refuse the request in plain text.
-            raise InvalidRequest("The URL has no path. Send a path that begins with a slash.")
+        if not line[2].startswith(b"/") or b"#" in line[2]:  # A proxy's access rules could see another path.
+            raise InvalidRequest("The request target is not a path. Begin it with a slash, and omit any fragment.")
         if line[2].partition(b"?")[0].count(b"%") > MAX_PATH_ESCAPES:
             raise InvalidRequest("The path has percent signs. Send it without escapes.")
         # A proxy could interpret these requests differently (RFC 9112).
