@@ -27,6 +27,7 @@ from postseal.registry import authentication
 from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
+from postseal.wire.report import FAULT_PATH, REPORT_PATH
 from until import until
 
 
@@ -372,3 +373,13 @@ def test_a_read_is_cancelled_when_its_caller_leaves(
         until(lambda: bool(reads))
         leaving.send(bytes(sent))  # Unread input must not hide the disconnect.
     until(lambda: any(read.cancelled() for read in reads))
+
+
+def test_unsigned_faults_do_not_use_up_signed_reports(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thief with only the credential could keep the device from reporting."""
+    monkeypatch.setattr("postseal.http.device.REPORT_RATE", Rate(per_s=0.001, burst=1))
+    with running_site(access, Settings()) as site:
+        send = partial(request, "POST", credential=site.device.token.reveal(), content_type="application/json")
+        assert [site.ask(send(FAULT_PATH, b'{"code":"disk_full"}')).status for _ in range(2)] == [200, 429]
+        report = b'{"clientVersion":"1","instance":"a","outboxes":[]}'
+        assert site.ask(send(REPORT_PATH, report, **site.device.sign(REPORT_PATH, report))).status == 200

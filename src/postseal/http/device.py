@@ -27,7 +27,7 @@ from postseal.http.routing import (
 )
 from postseal.limits import Rate, RateLimiter
 from postseal.registry import enrolment
-from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
+from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key
 from postseal.registry.devices import code_hash
 from postseal.registry.kinds import read_kind_names
 from postseal.registry.operation import Id, milliseconds
@@ -319,7 +319,8 @@ class DeviceEndpoints:
 
     async def report_fault(self, request: ApiRequest[Nothing, FaultReport]) -> Nothing:
         """Mark the device as blocked until its next report. A device without a usable key can make this request."""
-        self._take_permit(request.caller, self._report_limiter)
+        # A stolen credential is enough for this request, so it must not take the permits of signed reports.
+        self._take_permit(request.caller, self._report_limiter, caller_key(request.caller))
         self._service.inbox.require_writable()
         await self._service.presence.store_fault(request.caller, request.body.code)
         return Nothing()
@@ -339,8 +340,8 @@ class DeviceEndpoints:
             await self._service.authenticator.charge(request.peer)
             raise
 
-    def _take_permit(self, caller: VerifiedIdentity, limiter: RateLimiter | None = None) -> None:
-        quota = (limiter or self._limiter).take(f"{caller.tenant}/{caller.device}")
+    def _take_permit(self, caller: VerifiedIdentity, limiter: RateLimiter | None = None, key: str = "") -> None:
+        quota = (limiter or self._limiter).take(key or f"{caller.tenant}/{caller.device}")
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
 
