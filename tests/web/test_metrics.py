@@ -301,6 +301,15 @@ def test_each_refusal_is_logged_without_secrets(fresh: Site) -> None:
     assert not any(secret[36:] in json.dumps(events) for secret in (token, stranger))
 
 
+def test_a_failed_authentication_logs_only_the_id_of_a_well_formed_credential(fresh: Site) -> None:
+    with capture_logs() as events:
+        for secret in ("s" * 43, "s" * 42):
+            assert fresh.ask(post(f"ps_{'0' * 32}_{secret}", b"{}")).status == 401
+    ids = [event["credential_id"] for event in events if event["event"] == "refused"]
+    assert ids == ["00000000-0000-0000-0000-000000000000", None]
+    assert "sss" not in json.dumps(events)
+
+
 def test_refusal_log_is_rate_limited_per_reason(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(responses, "LOG_LINES_PER_S", LOG_LINES_PER_S)
     began_s = time.monotonic()

@@ -181,8 +181,8 @@ class App:
         refusal = Refusal(refused.reason, correlation_id, refused.detail)
         tracing.describe(reason=refused.reason, correlation_id=correlation.text(correlation_id))
         caller = request.caller or self._authenticator.peek(request.credential)
-        if isinstance(error, RateLimited) and error.audited:
-            self.refusals.note(refusal, caller, request.peer)
+        if caller is None or (isinstance(error, RateLimited) and error.audited):
+            self.refusals.note(refusal, caller, request.peer, request.credential)
         elif refused.reason is Reason.ROLE_FORBIDDEN:
             # Only a route's handler raises this reason, so the action is never the caller's own text.
             action = f"{request.scope['method']} {request.route or request.scope['raw_path'].decode()}"

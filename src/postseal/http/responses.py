@@ -23,6 +23,7 @@ from postseal.ingest.receive import RefusalAudit
 from postseal.limits import Quota
 from postseal.metrics import Metrics
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
+from postseal.wire.identity import parse_credential
 
 Header = tuple[bytes, bytes]
 
@@ -223,8 +224,11 @@ class Refusals:
             self._audit.count(caller, refusal.reason, refusal.correlation_id, action=action, project=project)
         self.note(refusal, caller, peer)
 
-    def note(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str) -> None:
-        """Count and log a refusal. `caller` is None if the request is not authenticated."""
+    def note(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, credential: str | None = None) -> None:
+        """Count and log a refusal. `caller` is None if the request is not authenticated.
+
+        Only the id of a well-formed `credential` is logged. The id is public, and the client may have invented it.
+        """
         reason = refusal.reason
         self._metrics.refusals[reason].inc()
         before = self._in_this_second.get(reason, 0)
@@ -232,12 +236,17 @@ class Refusals:
             asyncio.get_running_loop().call_later(1, self._log_suppressed, reason)
         self._in_this_second[reason] = before + 1
         if before < LOG_LINES_PER_S:
+            try:
+                credential_id = str(parse_credential(credential or "").credential_id)
+            except ValueError:
+                credential_id = None
             _log.info(
                 "refused",
                 reason=reason.value,
                 correlation_id=correlation.text(refusal.correlation_id),
                 tenant=caller.tenant if caller else None,
                 device=caller.device if caller else None,
+                credential_id=credential_id,
                 event_identity=refusal.event_identity.hex() if refusal.event_identity else None,
                 peer=peer,
             )
