@@ -29,6 +29,8 @@ ON_DEVICE = {
 
 # Matches the password or token in an argument that is a URL, up to its last @. A `{` before it indicates JSON.
 LOGIN = r"(?s)[^:{]*(?:://[^:/@]*)?((://|:).+@)"
+# Matches the host, path and query of a web URL. A receiver's URL can have a token after the host.
+URL_PATH = r"(?is)[^:{]*https?://(?:.*@)?(([^/?]+[/?]).+)"
 
 
 class SecretFilter:
@@ -38,13 +40,18 @@ class SecretFilter:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        matches = (re.match(LOGIN, form) for word in sys.argv for form in (word, repr(word)))
-        self._logins = {match[1]: f"{match[2]}***@" for match in matches if match}
+        forms = [form for word in sorted(sys.argv, key=len, reverse=True) for form in (word, repr(word)[1:-1])]
+        self._masks = {
+            match[1]: match[2] + mask
+            for pattern, mask in ((LOGIN, "***@"), (URL_PATH, "***"))
+            for form in forms
+            if (match := re.match(pattern, form))
+        }
 
     def write(self, text: str) -> int:
         """Write `text` with its secrets masked."""
-        for login, masked in self._logins.items():
-            text = text.replace(login, masked)
+        for secret, masked in self._masks.items():
+            text = text.replace(secret, masked)
         return self._stream.write(re.sub(SENSITIVE, r"\1\2\3\4***", text))
 
     def __getattr__(self, name: str) -> Any:
