@@ -115,6 +115,16 @@ def test_a_ban_on_temporary_files_does_not_fail_readiness(access: Access) -> Non
         until(lambda: not fault(site))
 
 
+def test_a_ban_on_do_blocks_does_not_fail_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status, "SPACE_EVERY_S", 0.0)
+    with as_owner(site.access) as owner:
+        owner.execute("RESET ROLE; REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+        try:
+            assert not fault(site)
+        finally:
+            owner.execute("GRANT USAGE ON LANGUAGE plpgsql TO PUBLIC")
+
+
 def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -> None:
     """A newer schema may lack a listed grant or key, and must not take the old processes out of service."""
     with as_owner(site.access) as owner:

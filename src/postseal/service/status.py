@@ -507,17 +507,23 @@ def _find_connect_failure(databases: set[Database]) -> str | None:
     return next(filter(None, (each.connect_failure for each in databases)), None)
 
 
+async def _run_block(connection: Connection, block: LiteralString) -> None:
+    """Run a DO block if the role may. Requests work without that privilege."""
+    if (await connection.execute("SELECT WHERE has_language_privilege('plpgsql', 'USAGE')")).rowcount:
+        await connection.execute(block)
+
+
 async def _probe_writes(connection: Connection) -> None:
     await connection.execute(WRITE_AHEAD)
     try:
-        await connection.execute(LOCK_TABLES)
+        await _run_block(connection, LOCK_TABLES)
     except psycopg.errors.LockNotAvailable:
         raise Unavailable("a table, index or sequence is locked: look for its holder in pg_locks") from None
 
 
 async def _probe_space(connection: Connection) -> None:
     try:
-        await connection.execute(WRITE_TEMPORARY_FILE)
+        await _run_block(connection, WRITE_TEMPORARY_FILE)
     except psycopg.errors.DiskFull:
         raise Unavailable(VOLUME_FULL) from None
 
