@@ -123,6 +123,21 @@ def test_a_copy_is_terminated_only_when_it_stops(access: Access):
         assert [event["backend"] for event in logs] == [client.info.backend_pid]
 
 
+def test_a_working_session_is_left_alone_without_track_activities(access: Access):
+    """Regression: the session's state never changed, so it counted as frozen."""
+    untracked = replace(access, owner=f"{access.owner} options='-c track_activities=off'")
+    reaper = Reaper(untracked, LOG)
+    with closing(psycopg.connect(untracked.owner)) as client, capture_logs() as logs:
+        for minute in range(3):
+            client.execute("SELECT 1")
+            until(lambda: wait_event(access, client) == "disabled/ClientRead")
+            check(reaper, untracked, 60 * minute)
+        client.commit()
+    assert [(line["event"], line["why"]) for line in logs] == [
+        ("database_sessions_unchecked", "track_activities is off")
+    ]
+
+
 def test_a_backend_that_survives_its_termination_is_reported_once(access: Access):
     reaper = Reaper(access, LOG)
     with closing(psycopg.connect(access.owner)) as client, capture_logs() as logs:

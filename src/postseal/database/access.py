@@ -212,7 +212,7 @@ WHERE l.locktype = 'virtualxid' AND l.granted AND a.datname = current_database()
 # `position` stays the same. That value changes with each statement and each row of a COPY, so a long backup is safe.
 # The statements of the service's roles are short, so their age is enough and needs no earlier check. Only `recover`
 # runs long scans as such a role. People and other programs use the owner's login too, so the owner's sessions count
-# only if they have our application name.
+# only if they have our application name. Without `track_activities`, a session is 'disabled' and shows no progress.
 TERMINATE_FROZEN: LiteralString = """
 SELECT a.pid, position,
        CASE WHEN position = ANY (%(frozen)s::text[])
@@ -222,7 +222,7 @@ SELECT a.pid, position,
 FROM pg_stat_activity a LEFT JOIN pg_stat_progress_copy c USING (pid),
      concat_ws(' ', a.pid, a.state_change, c.bytes_processed) AS position
 WHERE a.datname = current_database() AND a.usename = session_user
-  AND a.state <> 'idle' AND a.wait_event IN ('ClientRead', 'ClientWrite')
+  AND a.state NOT IN ('idle', 'disabled') AND a.wait_event IN ('ClientRead', 'ClientWrite')
   AND (%(is_service)s OR a.application_name = current_setting('application_name'))
 """
 
@@ -263,6 +263,7 @@ class Reaper:
         self._log = log
         self._transactions: set[tuple[str, str]] | None = None
         self._why_unchecked: dict[str, str] = {}
+        self._is_tracked = True
         self._waiting_since_s: dict[str, float] = {}
         self._terminated_s: dict[str, float] = {}  # Infinite once the session is reported as stuck.
 
@@ -300,6 +301,11 @@ class Reaper:
             parameters = {"prefix": self._access.prefix, "max_locks": MAX_LOCKS_PER_LOGIN}
             for pid, role, why, _ in await _fetch(connection, TERMINATE_APPLICATIONS, parameters):
                 self._log.warning("database_session_terminated", role=role, backend=pid, why=why)
+        [[is_tracked]] = await _fetch(connection, "SELECT current_setting('track_activities')::boolean", {})
+        if self._is_tracked and not is_tracked:
+            advice = "Turn it on in PostgreSQL. Until then, a frozen process may keep its locks."
+            self._log.warning("database_sessions_unchecked", why="track_activities is off", advice=advice)
+        self._is_tracked = is_tracked
         transactions = set(await _fetch(connection, TRANSACTIONS, {}))
         lasting = transactions if self._transactions is None else transactions & self._transactions
         self._transactions = transactions
