@@ -189,6 +189,23 @@ async def test_signing_that_uses_up_the_lease_is_a_failure_and_shrinks_the_batch
     assert (positions(receiver), (await project.status()).failing_since_ms) == ([[1]], None)
 
 
+@pytest.mark.parametrize("step", ["FeedReader.read", "Targets.get"])
+async def test_a_database_fault_is_not_a_failure_of_the_webhook(
+    project: Project, monkeypatch: pytest.MonkeyPatch, step: str
+):
+    """Regression: the webhook backed off, got smaller batches and was logged as failing."""
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        with monkeypatch.context() as patch:
+            patch.setattr(f"postseal.feed.pusher.{step}", Mock(side_effect=Unavailable()))
+            with pytest.raises(Unavailable):
+                await project.pusher.once()
+        status = await project.status()
+        assert (status.failures, status.failing_since_ms) == (0, None)
+        assert await project.pusher.once() == 1
+    assert positions(receiver) == [[1, 2, 3]]
+
+
 async def test_cloudevents_of_one_device(project: Project):
     project.device = enrol(project.access, "wanted")
     async with receiving(NO_CONTENT) as receiver:
