@@ -71,6 +71,13 @@ async def test_a_frozen_worker_is_fenced_after_another_takes_over(access: Access
     assert set(receiver.answered.values()) == {2}
 
 
+async def test_a_worker_logs_that_its_clock_is_wrong(setting: Setting, monkeypatch: pytest.MonkeyPatch):
+    (setting.folder / "sitecustomize.py").write_text("import time; time.time = lambda real=time.time: real() + 600")
+    monkeypatch.setenv("PYTHONPATH", str(setting.folder))
+    async with setting.worker() as worker:
+        await logged(worker, "clocks_differ")
+
+
 async def test_a_kill_while_sending_causes_redelivery_with_the_same_id(
     access: Access, setting: Setting, receiver: Receiver
 ):

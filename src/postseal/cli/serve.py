@@ -106,6 +106,7 @@ def worker(
     once: Annotated[bool, Option("--once", help="Process one batch of one tenant and exit.")] = False,
 ) -> None:
     """Sign intents and send deliveries until stopped."""
+    from postseal.delivery.failover import watched_database
     from postseal.delivery.worker import Counts
     from postseal.registry.counters import saving
     from postseal.service.worker import composed_worker, running_worker, worker_files
@@ -126,6 +127,7 @@ def worker(
             async with (
                 running_worker(settings, access) as delivery,
                 saving(delivery.database, delivery.worker.outcomes),
+                watched_database(delivery.database, delivery.outbox.gate, lease_s=settings.lease_s),
             ):
                 collect_rarely()
                 _announce(session, {"delivering": True}, "worker started")
