@@ -572,7 +572,7 @@ async def test_sender_logs_a_missing_stream_once_for_each_tenant(broker: Broker)
         with capture_logs() as logged:
             for tenant in "aab":
                 await sender.send(push(tenant))
-    assert [(line["event"], line["tenant"]) for line in logged] == [("nats_publish_failed", each) for each in "ab"]
+    assert [(line["event"], line["tenant"]) for line in logged] == [("attempt_failed", each) for each in "ab"]
     assert "no stream POSTSEAL_DELIVERIES_a" in logged[0]["advice"]
 
 

@@ -36,7 +36,7 @@ from postseal.delivery.push import connections, http
 from postseal.delivery.push.connections import _ResponseReader
 from postseal.delivery.push.http import MAX_RETRY_AFTER_S, PushRequest, classify_error
 from postseal.delivery.push.secrets import Verifier, for_receiver
-from postseal.rules.delivery import AttemptResult, Backoff, Code, decide
+from postseal.rules.delivery import MAX_REFUNDED_RETRIES, AttemptResult, Backoff, Code, Verdict, decide
 from postseal.rules.flow import Flow
 from until import LoopClock
 
@@ -188,6 +188,32 @@ async def test_clock_skew_is_reported_and_never_used_for_signing(skew_s: int):
     assert [int(request.headers["webhook-timestamp"]) for request in receiver.requests] == [NOW_S]
     assert (result.code, result.advice is None) == (Code.STATUS_4XX, skew_s == 2)
     assert result.ours == (skew_s != 2)
+
+
+@pytest.mark.parametrize("status", [400, 403, 422])
+def test_a_refusal_with_another_clock_is_refunded_a_limited_number_of_times(status: int):
+    """Regression: a worker with a wrong clock turned deliveries into dead letters."""
+
+    def settle(skew_s: int, attempt: int) -> tuple[Verdict, bool]:
+        result = http.classify_response(status, {"date": date(skew_s)}, NOW_S)
+        decision = decide(result, attempt=attempt, attempt_limit=1, backoff=Backoff(), random=0)
+        return decision.verdict, decision.is_refunded
+
+    assert settle(600, 1) == settle(-600, MAX_REFUNDED_RETRIES) == (Verdict.RETRY, True)
+    assert settle(120, 1) == settle(600, MAX_REFUNDED_RETRIES + 1) == (Verdict.DEAD, False)
+
+
+async def test_each_cause_of_a_tls_failure_is_logged_once(monkeypatch: pytest.MonkeyPatch):
+    error = ssl.SSLCertVerificationError()
+    monkeypatch.setattr(http.HttpSender, "_exchange", Mock(side_effect=error))
+    async with local_sender() as sender:
+        with capture_logs() as logged:
+            for error.verify_code in (10, 62, 10, 62):
+                await sender.send(to("https://hush.example/"))
+    assert [(line["event"], line["code"]) for line in logged] == [("attempt_failed", "tls_failed")] * 2
+    assert "has expired" in logged[0]["advice"]
+    assert "another host" in logged[1]["advice"]
+    assert "hush" not in str(logged)
 
 
 async def test_a_certificate_from_the_future_costs_no_attempt():

@@ -46,7 +46,9 @@ async def test_each_tenant_has_its_own_connection_within_the_limit(monkeypatch: 
             await may_end.wait()
         return client
 
-    monkeypatch.setattr(broker, "connect", AsyncMock(side_effect=lambda *_, **_options: Mock(close=AsyncMock())))
+    monkeypatch.setattr(
+        broker, "connect", AsyncMock(side_effect=lambda *_, **_options: Mock(close=AsyncMock(), advice=None))
+    )
     async with configured_sender(Settings(nats_url="nats://127.0.0.1"), 2) as sender:
         monkeypatch.setattr(sender, "_publish", publish)
         slow = asyncio.create_task(sender.send(to("nats:orders", tenant="a", body=b"slow")))

@@ -111,6 +111,7 @@ class AttemptResult(Struct, frozen=True):
     ours: bool = False  # the failure is on our side, so the attempt does not count
     advice: str | None = None  # cause and fix for operators; may contain addresses, so never show it to tenants
     status: int | None = None  # the HTTP status of a failure
+    is_skewed: bool = False  # the receiver's clock differs from ours by enough to explain its refusal
 
     @property
     def delivered(self) -> bool:
@@ -185,8 +186,8 @@ def decide(
     Throttling and failures on our side pause the whole destination, so they do not count and get the shortest delay.
     After three days of failures (`failing_long`) they do count, unless the failure is certainly on our side.
 
-    Two results may come from a rate limit or from the payload: a 503 that `Flow` has marked with `is_rate_limit`, and a
-    server error with `Retry-After`. They are refunded at most MAX_REFUNDED_RETRIES times, and their backoff grows.
+    Three results may or may not come from the payload: a 503 with `is_rate_limit`, a server error with `Retry-After`,
+    and a refusal with `is_skewed`. They are refunded at most MAX_REFUNDED_RETRIES times, and their backoff grows.
     `failing_long` cannot end these refunds alone, because it stays false while other deliveries succeed.
     `Flow` needs several attempts to recognise a rate limit, so an early 503 is refunded if it would end the delivery.
     """
@@ -200,7 +201,8 @@ def decide(
         return Decision(Verdict.RELEASE, attempted.code, delay_s)
     is_early_503 = attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and attempt - schedule_attempt <= MIN_503_RETRIES
     may_be_limit = is_rate_limit or attempted.throttled or (is_early_503 and attempt >= attempt_limit)
-    is_refunded = may_be_limit and not failing_long and attempt - schedule_attempt <= MAX_REFUNDED_RETRIES
+    may_refund = not failing_long and attempt - schedule_attempt <= MAX_REFUNDED_RETRIES
+    is_refunded = may_refund and (may_be_limit or attempted.is_skewed)
     if attempted.code in (Code.REJECTED, Code.INVALID) or (attempt >= attempt_limit and not is_refunded):
         return Decision(Verdict.DEAD, attempted.code)
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)

@@ -151,7 +151,7 @@ class HttpSender:
         self._allow_http, self._proxy_resolves = allow_http, proxy_resolves
         self._timeout_s, self._now = timeout_s, now
         self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
-        self._has_warned = Cache[str, bool](entries=1_000, ttl_s=3600, clock=time.monotonic)
+        self._has_warned = Cache[tuple[str, str], bool](entries=1_000, ttl_s=600, clock=time.monotonic)
         self._receiver_order, self._proxy_order = AddressOrder(), AddressOrder()
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
@@ -177,7 +177,17 @@ class HttpSender:
         except ValueError as error:
             return _blocked(Code.ADDRESS_REFUSED, str(error))
         attempt = _Attempt(await request.sign(self._now()), origin._replace(tenant=request.tenant), host, path)
-        return await (self._test(attempt) if request.is_test else self._attempt(attempt))
+        result = await (self._test(attempt) if request.is_test else self._attempt(attempt))
+        if result.code in (Code.TLS_FAILED, Code.STATUS_4XX):  # Other advice may name the host.
+            self.log_advice(request, result)
+        return result
+
+    def log_advice(self, request: PushRequest, result: AttemptResult) -> None:
+        """Log each cause once per tenant in ten minutes. Numbers are ignored, because a receiver can vary them."""
+        if result.advice and not self._has_warned.peek(key := (request.tenant, re.sub("[0-9]", "", result.advice))):
+            self._has_warned.put(key, value=True)
+            names = {"tenant": request.tenant, "project": request.project, "destination": request.destination}
+            _log.warning("attempt_failed", **names, code=result.code, advice=result.advice)
 
     async def _test(self, attempt: _Attempt) -> AttemptResult:
         """After a failure, start at each further address in turn."""
@@ -279,13 +289,8 @@ class HttpSender:
         response = await connection.request(head.encode() + request.body)
         if is_relayed:
             connections.check_proxy_response(response, connection.origin, host)
-        result = classify_response(response.status, response.headers, self._now())
         self._record(attempt, response.status)
-        if result.advice and not self._has_warned.peek(request.tenant):  # Receivers must not flood the log.
-            self._has_warned.put(request.tenant, value=True)
-            receiver = f"{request.tenant}/{request.project}/{request.destination}"
-            _log.warning("receivers_clock_differs", receiver=receiver, advice=result.advice)
-        return result
+        return classify_response(response.status, response.headers, self._now())
 
 
 @lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
@@ -310,16 +315,17 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
     # The wait of a 413 delays only its own delivery.
     may_wait = status in {403, 413, 429} or (code is Code.STATUS_5XX and status != HTTPStatus.INTERNAL_SERVER_ERROR)
     wait_s = _requested_wait_s(status, headers, receiver_now_s) if may_wait else None
-    advice = None
-    if status in {400, 401, 403, 422} and wait_s is None and abs(receiver_now_s - now_s) >= MAX_CLOCK_SKEW_S:
+    advice, skew_s = None, abs(receiver_now_s - now_s)
+    if status in {400, 401, 403, 422} and wait_s is None and skew_s >= MAX_CLOCK_SKEW_S:
         # Never sign again with the receiver's time: an attacker could name a time and replay the request then.
         minutes = round((receiver_now_s - now_s) / 60)
         direction = "ahead of" if minutes > 0 else "behind"
         advice = f"The receiver's clock is {abs(minutes)} minutes {direction} this machine's. Synchronise both."
-    # The wrong clock may be ours. Only 401 counts: `ours` pauses the destination, and other statuses can concern a
-    # single delivery.
-    ours = status == HTTPStatus.UNAUTHORIZED and abs(receiver_now_s - now_s) >= TOLERANCE_S
-    return AttemptResult(code, wait_s, ours=ours, advice=advice, status=status)
+    # The wrong clock may be ours. Only 401 is `ours`, which pauses the destination, because the other statuses can
+    # concern a single delivery.
+    is_skewed = advice is not None and skew_s >= TOLERANCE_S
+    ours = is_skewed and status == HTTPStatus.UNAUTHORIZED
+    return AttemptResult(code, wait_s, ours=ours, advice=advice, status=status, is_skewed=is_skewed)
 
 
 def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:

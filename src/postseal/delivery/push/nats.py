@@ -22,7 +22,6 @@ from postseal.client_tls import create_client_context
 from postseal.delivery.push.connections import Origin
 from postseal.delivery.push.http import HttpSender, PushRequest, http_sender
 from postseal.errors import StartupError
-from postseal.limits import Cache
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
 from postseal.tasks import SharedTask
@@ -84,7 +83,6 @@ class NatsSender:
         self._connections: dict[str, _Connection] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._failure: str | None = None
-        self._has_warned = Cache[tuple[str, str], bool](entries=1_000, ttl_s=600, clock=time.monotonic)
 
     async def __aenter__(self) -> Self:
         return self
@@ -108,10 +106,8 @@ class NatsSender:
             advice = f"NATS cannot be used, because {broker.describe(error)}."
             code = Code.SEND_TIMEOUT if client and isinstance(error, TimeoutError) else Code.CONNECT_FAILED
             result = AttemptResult(code, ours=True, advice=advice)
-        # Without a client, `_connect` has already logged the failure.
-        if client and result.advice and not self._has_warned.peek((request.tenant, result.advice)):
-            self._has_warned.put((request.tenant, result.advice), value=True)
-            _log.warning("nats_publish_failed", tenant=request.tenant, advice=result.advice)
+        if client:  # Otherwise `_connect` has already logged the failure.
+            self._http.log_advice(request, result)
         return result
 
     @asynccontextmanager
