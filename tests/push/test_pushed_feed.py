@@ -189,21 +189,17 @@ async def test_signing_that_uses_up_the_lease_is_a_failure_and_shrinks_the_batch
     assert (positions(receiver), (await project.status()).failing_since_ms) == ([[1]], None)
 
 
-@pytest.mark.parametrize("step", ["FeedReader.read", "Targets.get"])
-async def test_a_database_fault_is_not_a_failure_of_the_webhook(
-    project: Project, monkeypatch: pytest.MonkeyPatch, step: str
+async def test_a_webhook_whose_feed_cannot_be_read_backs_off_and_shows_as_failing(
+    project: Project, monkeypatch: pytest.MonkeyPatch
 ):
-    """Regression: the webhook backed off, got smaller batches and was logged as failing."""
+    """Regression: the pusher repeated the read at each poll, and the webhook was neither failing nor overdue."""
+    monkeypatch.setattr(pusher.FeedReader, "read", Mock(side_effect=Unavailable()))
     async with receiving(NO_CONTENT) as receiver:
         await project.create(receiver)
-        with monkeypatch.context() as patch:
-            patch.setattr(f"postseal.feed.pusher.{step}", Mock(side_effect=Unavailable()))
-            with pytest.raises(Unavailable):
-                await project.pusher.once()
+        await project.pusher.once()
         status = await project.status()
-        assert (status.failures, status.failing_since_ms) == (0, None)
-        assert await project.pusher.once() == 1
-    assert positions(receiver) == [[1, 2, 3]]
+    assert (status.failures, status.last_code) == (1, "sender_failed")
+    assert status.failing_since_ms
 
 
 async def test_cloudevents_of_one_device(project: Project):

@@ -229,9 +229,6 @@ class Pusher:
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):
                     await self._database.transact(release_lease, tenant=tenant)
             raise
-        except Unavailable:  # A fault of the database is not a failure of the webhook.
-            await self._end_lease(release_lease, tenant, lease_ends_s)
-            raise
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             reached, result = lease.position, AttemptResult(Code.SENDER_FAILED)
@@ -240,15 +237,12 @@ class Pusher:
         record = partial(settle, lease=lease, result=result, items=len(positions), reached=reached)
         pause_ends_s = asyncio.get_running_loop().time() + min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
         is_failing = await self._end_lease(record, tenant, max(lease_ends_s, pause_ends_s))
-        self._report(lease, result, is_failing=is_failing)
-        return True
-
-    def _report(self, lease: WebhookLease, result: AttemptResult, *, is_failing: bool | None) -> None:
-        path = f"{lease.tenant}/{lease.project}/subscription/{lease.subscription}"
+        path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
         if is_failing not in (None, lease.was_failing):
             self._reports.add("failing" if is_failing else "recovered", path, result.code)
         elif result.throttled and is_failing is False:
             self._reports.add("paused", path, result.code)
+        return True
 
     async def _end_lease(self, work: Callable[[Connection], Awaitable[T]], tenant: str, until_s: float) -> T:
         """Retry `work` until `until_s`. Giving up would leave the webhook leased, and forget a `Retry-After`."""
