@@ -314,8 +314,8 @@ def test_json_in_an_argument_is_not_taken_for_a_login() -> None:
 
 
 def test_a_large_argument_does_not_delay_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: the search for logins took quadratic time, which would be hours for this argument."""
-    monkeypatch.setattr("sys.argv", ["postseal", "a:" * 2_000_000])
+    """Regression: the search for secrets took quadratic time, which would be hours for these arguments."""
+    monkeypatch.setattr("sys.argv", ["postseal", "a:" * 2_000_000, "http://" + "a@" * 1_000_000])
     assert SecretFilter(io.StringIO()).write("text") == 4
 
 

@@ -30,7 +30,7 @@ ON_DEVICE = {
 # Matches the password or token in an argument that is a URL, up to its last @. A `{` before it indicates JSON.
 LOGIN = r"(?s)[^:{]*(?:://[^:/@]*)?((://|:).+@)"
 # Matches the host, path and query of a web URL. A receiver's URL can have a token after the host.
-URL_PATH = r"(?is)[^:{]*https?://(?:.*@)?(([^/?]+[/?]).+)"
+URL_PATH = r"(?is)[^:{]*https?://(?:.*@)?(([^/?@]+[/?]).+)"
 
 
 class SecretFilter:
@@ -40,7 +40,8 @@ class SecretFilter:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        forms = [form for word in sorted(sys.argv, key=len, reverse=True) for form in (word, repr(word)[1:-1])]
+        words = sorted(sys.argv, key=len, reverse=True)  # Masking a short URL first could expose a longer URL's end.
+        forms = [form for word in words for form in (word, repr(word)[1:-1])]  # An error may escape the argument.
         self._masks = {
             match[1]: match[2] + mask
             for pattern, mask in ((LOGIN, "***@"), (URL_PATH, "***"))
