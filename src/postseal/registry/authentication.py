@@ -57,7 +57,7 @@ CALL_PERMITS = 5
 BYTES_PER_PERMIT = 4096
 """Bytes of request or response body that cost one more permit."""
 OPERATOR_LIMITED = "too many requests: an operator's requests also count by their duration, so send fewer at once"
-COPIES_LIMITED = "earlier broadcasts had too much data for too many devices: retry later. Other calls still work"
+COPIES_LIMITED = "the tenant's earlier broadcasts had too much data in total: retry later. Other calls still work"
 
 
 class Role(StrEnum):
@@ -190,8 +190,8 @@ class Authenticator:
         """Charge for a broadcast's copies, and return a function that refunds them. Raises RateLimited in debt.
 
         The debt has no cap, so it has its own buckets. The caller can still follow and cancel its broadcasts.
-        The tenant pays too, because an operator can create credentials. Its broadcasts of up to one burst have a
-        separate bucket, so that they never wait for the long debt of another caller.
+        The tenant pays too, because an operator can create credentials. The tenant has one bucket for small broadcasts
+        and one for large ones, so that a small broadcast never waits for another caller's large debt.
         """
         size = "large" if permits > self._copies.rate.burst else "small"
         keys = caller_key(caller), f"{caller.tenant}/{size}"
