@@ -186,8 +186,8 @@ def decide(
     Throttling and failures on our side pause the whole destination, so they do not count and get the shortest delay.
     After three days of failures (`failing_long`) they do count, unless the failure is certainly on our side.
 
-    Three results may or may not come from the payload: a 503 with `is_rate_limit`, a server error with `Retry-After`,
-    and a refusal with `is_skewed`. They are refunded at most MAX_REFUNDED_RETRIES times, and their backoff grows.
+    Three results have an uncertain cause: a 503 with `is_rate_limit`, a server error with `Retry-After`, and a refusal
+    with `is_skewed`. The payload may be at fault, so their backoff grows and refunds end after MAX_REFUNDED_RETRIES.
     `failing_long` cannot end these refunds alone, because it stays false while other deliveries succeed.
     `Flow` needs several attempts to recognise a rate limit, so an early 503 is refunded if it would end the delivery.
     """

@@ -183,8 +183,10 @@ class HttpSender:
         return result
 
     def log_advice(self, request: PushRequest, result: AttemptResult) -> None:
-        """Log each cause once per tenant in ten minutes. Numbers are ignored, because a receiver can vary them."""
-        if result.advice and not self._has_warned.peek(key := (request.tenant, re.sub("[0-9]", "", result.advice))):
+        """Log each cause of failure at most once per tenant in ten minutes."""
+        cause = re.sub("[0-9]", "", result.advice or "")  # A receiver could vary the numbers to flood the log.
+        key = request.tenant, cause
+        if cause and not self._has_warned.peek(key):
             self._has_warned.put(key, value=True)
             names = {"tenant": request.tenant, "project": request.project, "destination": request.destination}
             _log.warning("attempt_failed", **names, code=result.code, advice=result.advice)
