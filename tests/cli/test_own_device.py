@@ -542,7 +542,7 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
     device("send", "heartbeat", HEARTBEAT)
     assert device("sync", "--retry-for", 0).why == (
         "postseal: 127.0.0.1 cannot be reached: Connection refused; pending here: 1."
-        " Sync again. If this persists, check this machine's network.\n"
+        " Sync again. If this persists, check this machine's network, and look for a gateway's rate limit.\n"
     )
 
 

@@ -157,9 +157,9 @@ def test_a_rate_limit_that_lets_every_fourth_request_pass_does_not_shrink_batche
         (BATCH, 429, "use `--follow` or `connected()` instead of short runs."),
         (BATCH, 502, "unchanged."),
         (b"GET /v1/projects", 403, "allow GET /v1/projects/*/streams/sensor."),
-        (b"GET /v1/projects", 302, "between this machine and the service."),
+        (b"GET /v1/projects", 302, "--code CODE`."),
         (b"GET /v1/projects", 511, "between this machine and the service."),
-        (b"GET /v1/projects", 407, "the login into HTTPS_PROXY."),
+        (b"GET /v1/projects", 407, "only Basic logins."),
     ],
 )
 def test_advice_names_the_request_only_if_a_filter_is_likely(
@@ -365,6 +365,8 @@ def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
         [condition] = device.status().conditions
         assert condition.code == "request_too_large"
         assert "limit for request bodies" in condition.advice
+        assert "readers get none of the project's later events" in condition.advice
+        assert "rejects this event after about an hour" in condition.advice
         with device.connected():  # it is not waited for
             for number in range(30, 33):
                 send(device, number)

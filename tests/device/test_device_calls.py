@@ -709,7 +709,7 @@ def test_tls_is_verified_before_anything_is_sent(
 ):
     authority, requests = make_authority(tmp_path), list[bytes]()
     with calling(recording(requests, answer("200 OK", b"{}")), authority.serving(name)) as client:
-        with pytest.raises(Unreachable, match=r"certificate is not valid.*SSL_CERT_FILE"):
+        with pytest.raises(Unreachable, match=r"certificate is not valid.*SSL_CERT_FILE to a PEM file"):
             client.get("/")
         assert requests == []
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
@@ -786,7 +786,7 @@ def test_a_session_pauses_while_a_proxy_refuses_the_login(two_addresses: SSLCont
         monkeypatch.setenv("https_proxy", f"user:old@127.0.0.1:{proxy}")
         for logins in (3, 4):
             for _ in range(10):
-                with pytest.raises(Unreachable, match=r"status 407.*USER:PASS") as raised:
+                with pytest.raises(Unreachable, match=r"status 407.*USER:PASS.*only Basic") as raised:
                     client.get("/")
                 assert raised.value.code == "proxy_failed"
             assert len(requests) == logins
@@ -839,12 +839,25 @@ def test_proxy_gets_the_host_in_the_form_of_http(monkeypatch: pytest.MonkeyPatch
     [
         (answer("504 X", problem("conflict", status=409)), "gateway"),
         (answer("404 X", problem("not_found", status=404, detail=UNKNOWN_PATH)), "error page"),
-        (answer("403 X", b"<html>"), "allow list"),
+        (answer("403 X", b"<html>"), "allow list.*rate limit"),
+        (answer("400 X", b"<html>"), "client certificate"),
+        (answer("308 X", b"<html>"), "redirect.*init --url"),
+        (answer("407 X", b"<html>"), "only Basic"),
+        (answer("504 X", b"<html>"), "read timeout"),
     ],
 )
 def test_a_proxys_error_page_leaves_the_outcome_unknown(response: bytes, advice: str):
     with calling(responding(response)) as client, pytest.raises(RequestLost, match=advice):
         client.post("/v1/credentials", {})
+
+
+def test_a_closed_connection_may_be_a_rate_limit():
+    def close(connection: socket.socket) -> None:
+        read_request(connection)
+        connection.shutdown(socket.SHUT_RDWR)
+
+    with calling(close) as client, pytest.raises(RequestLost, match="rate limit"):
+        client.get("/")
 
 
 @pytest.mark.parametrize("date", ["Thu Jan  1 00:01:00 1970", "Thu, 01 Jan 1970 00:01:00 -0000"])

@@ -323,7 +323,11 @@ class Batcher:
     def _suspect(self, event: PendingEvent, elapsed_s: float, error: RequestLost) -> None:
         if isinstance(error, TooLarge):
             problem = f"{error.problem}, and the event has {len(event.envelope):,} bytes"
-            self.failure = error = TooLarge(problem, advice=error.advice, code=error.code)
+            advice = (
+                f"{error.advice} Meanwhile, readers get none of the project's later events."
+                " If later events reach the service, the device rejects this event after about an hour."
+            )
+            self.failure = error = TooLarge(problem, advice=advice, code=error.code)
         else:
             advice = error.advice + self._advise_on_size(len(event.envelope), is_slow=elapsed_s >= FAST_BATCH_S)
             self.failure = error = RequestLost(error.problem, error.retry_after_s, advice, code=error.code)

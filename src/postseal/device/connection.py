@@ -437,7 +437,10 @@ class Connection:
                 sock.sendall("\r\n".join([*request, "", ""]).encode())
                 response.begin()
                 if response.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
-                    remedy = "put a valid login into HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT"
+                    remedy = (
+                        "put a valid login into HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT."
+                        " This client supports only Basic logins"
+                    )
                     problem = f"the proxy {proxy.hostname} cannot be used: it demands a login (status 407)"
                     raise _proxy_error(problem, remedy, LoginRefused)
                 if response.status != HTTPStatus.OK:
@@ -515,10 +518,12 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
     elif isinstance(error, TimeoutError) and is_connected:
         advice = f"{RETRIES} {remedy}, and look for a firewall that stalls connections."
         return TimedOut(f"{host} cannot be reached: {RESPONSE_TIMED_OUT}", advice=advice)
+    elif isinstance(error, ConnectionError | ssl.SSLEOFError):
+        remedy += ", and look for a gateway's rate limit"
     elif isinstance(error, ssl.SSLCertVerificationError):
         remedy = advise_on_cert_file() or (
             "check the host name in the URL, this machine's clock, and whether the network has a login page."
-            " For a private CA or a proxy that inspects TLS, set SSL_CERT_FILE to a file with its CA certificate."
+            " For a private CA or a proxy that inspects TLS, set SSL_CERT_FILE to a PEM file with its CA certificate."
             " Otherwise ask an operator to check the service's certificate"
         )
     elif (reason := getattr(error, "reason", "")) == "TLSV13_ALERT_CERTIFICATE_REQUIRED":

@@ -138,17 +138,27 @@ class HiddenConflict(HiddenRefusal):
 
 
 _LIMITS_HINT: Final = " Check the gateway's limits for requests and connections per address."
+_REDIRECT_HINT: Final = (
+    " The response is a redirect, which this client does not follow. If the service has moved, use its new URL."
+    " On a device, run `postseal device init --url URL --code CODE`."
+)
 _STATUS_HINTS: Final[dict[int, tuple[type[ForeignResponse], str]]] = {
+    **dict.fromkeys((301, 302, 303, 307, 308), (ForeignResponse, _REDIRECT_HINT)),
+    400: (ForeignResponse, " The gateway may demand a client certificate, which this client cannot send."),
     401: (
         HiddenRefusal,
         " The gateway demands its own login, or hides that the credential is revoked or no longer valid.",
     ),
-    403: (HiddenRefusal, " Check that its allow list has this machine's address. A proxy may also hide a refusal."),
+    403: (HiddenRefusal, " Check its allow list and its rate limit for this machine. A proxy may also hide a refusal."),
     404: (HiddenRefusal, ""),
-    407: (ForeignResponse, " A proxy demands a login. Put its URL and the login into HTTPS_PROXY."),
+    407: (
+        ForeignResponse,
+        " A proxy demands a login. Put its URL and the login into HTTPS_PROXY. This client supports only Basic logins.",
+    ),
     409: (HiddenConflict, ""),
     429: (RateLimited, _LIMITS_HINT),
     503: (Throttled, _LIMITS_HINT),
+    504: (ForeignResponse, " The proxy's read timeout may also be too short for a long poll."),
 }
 _LOGIN_STATUSES: Final = (HTTPStatus.PROXY_AUTHENTICATION_REQUIRED, HTTPStatus.NETWORK_AUTHENTICATION_REQUIRED)
 _RETRY_STATUSES: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
