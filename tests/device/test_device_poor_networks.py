@@ -14,7 +14,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from hostile import answer, between, listening, recording
+from hostile import answer, between, forward, listening, problem, recording
 from plane import Plane, pending, send, set_url
 
 from postseal.device import Device, HomeUnusable, Unreachable, background, claims, client, http, sender, workers
@@ -62,13 +62,14 @@ def test_an_outage_right_after_a_response_gets_only_the_usual_repeats(device: De
     assert sum(b"/outage" in each for each in requests) <= 1 + http.THROTTLED_REPEATS
 
 
+@pytest.mark.parametrize("status", [503, 403, None], ids=["503", "403", "closed"])
 def test_a_single_receive_waits_for_the_allowance_that_it_has_used_up(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int | None
 ):
     """Regression: each run spent the allowance on the key set, and then gave up on the claim."""
     monkeypatch.setattr(http, "LIMIT_WAIT_S", 3_600.0)
     monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.0)
-    responses = cycle([None, *[answer("503 X", b"<html>")] * 2 * http.THROTTLED_REPEATS])
+    responses = cycle([None, *[answer(f"{status} X", b"<html>") if status else b""] * 2 * http.THROTTLED_REPEATS])
     plane.deliver("sensor")
     with listening(between(plane.url, lambda _: next(responses))) as port:
         set_url(device, f"http://127.0.0.1:{port}")
@@ -76,15 +77,58 @@ def test_a_single_receive_waits_for_the_allowance_that_it_has_used_up(
     assert (plane.states("sensor"), plane.cursor("sensor")) == (["delivered"], (1, 1))
 
 
-def test_a_session_waits_for_a_limit_only_after_a_response_and_only_once_in_vain(monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("repeat", ["arrives", "is refused", "cannot connect"])
+def test_a_claim_that_is_repeated_after_it_arrived_costs_no_attempt(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, repeat: str
+):
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 3_600.0)
+    faults, handled, open_socket = ["is lost", repeat], list[object](), Connection._open_socket
+
+    def connect(self: Connection, host: str, port: int) -> socket.socket:
+        if faults == ["cannot connect"]:
+            raise ConnectionRefusedError(faults.pop())
+        return open_socket(self, host, port)
+
+    def disturb(request: bytes) -> bytes | None:
+        fault = faults.pop(0) if faults and b"/claim" in request else ""
+        if fault == "is lost":
+            return forward(plane.url, request)[:0]
+        return answer("429 X", problem("sync_rate_limited", retryable=True)) if fault == "is refused" else None
+
+    monkeypatch.setattr(Connection, "_open_socket", connect)
+    plane.deliver("sensor")
+    with listening(between(plane.url, disturb)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with suppress(Unreachable):
+            device.receive(handled.append)
+        device.receive(handled.append)
+    assert (len(handled), plane.query("SELECT attempt FROM settlements WHERE tenant = %s")) == (1, [(1,)])
+
+
+def test_a_batch_waits_for_its_turn_although_refusals_have_paused_the_session(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the refused checks of other projects ended the wait, so each run only checked one stream."""
+    for name, value in (("LIMIT_WAIT_S", 3_600.0), ("REFUSAL_PAUSE_S", 3_600.0), ("FIRST_PAUSE_S", 0.0)):
+        monkeypatch.setattr(http, name, value)
+    responses = cycle([None, *[answer("503 X", b"<html>")] * (http.REFUSALS_BEFORE_PAUSE + 1)])
+    send(device, 1)
+    with listening(between(plane.url, lambda each: next(responses) if b"/device/" not in each else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.sync(retry_for_s=0).acknowledged == 1
+
+
+def test_a_session_waits_for_a_limit_only_after_a_response_and_rarely_in_vain(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(http, "LIMIT_WAIT_S", 12.0)
-    monkeypatch.setattr(http, "time", SimpleNamespace(monotonic=lambda: 100.0))
+    monkeypatch.setattr(http, "time", clock := Mock(monotonic=Mock(return_value=100.0)))
     assert not Session().may_wait_for_limit(99)
-    for vain in ((80, 99), (99, 50)):  # No recent response, and a request that others keep overtaking.
+    # No recent response, a wait in vain, and a request that others keep overtaking.
+    for last, is_vain in (((80, 99), False), ((80, 81), True), ((99, 50), True)):
         session, waits = Session(), list[bool]()
-        for session.last_response.at_s, started_s in ((90, 90), vain, (99, 99)):
+        for session.last_response.at_s, started_s in ((90, 90), last, (99, 99), (999, 999)):
+            clock.monotonic.return_value = max(started_s, 100.0)
             waits.append(session.may_wait_for_limit(started_s))
-        assert waits == [True, False, False]
+        assert waits == [True, False, not is_vain, True]
 
 
 def test_empty_claims_leave_a_rate_limit_to_the_upload(device: Device, monkeypatch: pytest.MonkeyPatch):

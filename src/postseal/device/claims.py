@@ -122,7 +122,7 @@ class Claims:
 
     def claim(self, projects: dict[str, list[str]], wait_s: int) -> Claim | None:
         """Claim with the `skip` or `only` in `projects`. Return None if the service treats the claim as a repeat."""
-        request, started_s = self._to_repeat or self._describe_claim(), uptime_s()
+        request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
         try:
             self.poll_ends_s = started_s + wait_s
             if self._to_repeat:
@@ -140,8 +140,8 @@ class Claims:
                 if is_early or uptime_s() - started_s > self.lease_s:  # A suspension may have outlasted the leases.
                     self.lost = _SentClaim(request, started_s)
                 return None
-            if response.reason == Reason.UNAVAILABLE:  # The claim may have committed.
-                self.lost = _SentClaim(request, started_s)
+            if response.reason == Reason.UNAVAILABLE or (response.problem and self._http.failed_s > failed_s):
+                self.lost = _SentClaim(request, started_s)  # The claim or an earlier try may have committed.
             claim = _read_claim(response, str(request["token"]))
         except RequestLost as error:
             was_throttled, self._was_throttled = self._was_throttled, isinstance(error, Throttled)

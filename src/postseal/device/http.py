@@ -47,6 +47,7 @@ CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
 LIMIT_WAIT_S: Final = 12.0  # Outlasts a limit of 6 requests a minute. See `Session.may_wait_for_limit`.
+NO_WAITS_S: Final = 120.0  # Long enough to split a batch and find the event that a filter refuses.
 LIMIT_STATUSES: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
 # A gateway gives these statuses after it has admitted the request. It may have replaced the service's refusal.
 ADMITTED_STATUSES: Final = (401, 404, 409, 502, 504)
@@ -167,7 +168,7 @@ class Session:
     timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
     first_timeout_step = 0  # For a kind that this session has not sent yet.
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
-    _waits_for_limit = True
+    _vain_wait_s = -math.inf
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
 
@@ -189,11 +190,12 @@ class Session:
     def may_wait_for_limit(self, started_s: float) -> bool:
         """Whether a request may stay throttled for longer, because the session may just have used up the allowance.
 
-        Parallel requests can take several turns. An outage or a filter looks the same, so one vain wait ends all waits.
+        Parallel requests can take several turns. An outage or a filter looks the same, so a vain wait suspends waits.
         """
         deadline_s = min(self.last_response.at_s + LIMIT_WAIT_S, started_s + 3 * LIMIT_WAIT_S)
-        self._waits_for_limit &= time.monotonic() < deadline_s
-        return self._waits_for_limit
+        if started_s < deadline_s <= time.monotonic() and started_s > self._vain_wait_s + NO_WAITS_S:
+            self._vain_wait_s = deadline_s
+        return time.monotonic() < deadline_s and started_s > self._vain_wait_s + NO_WAITS_S
 
     def estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
         """Return when a response was sent. A suspended process reads it much later.
@@ -247,6 +249,7 @@ class HttpClient:
         self._lock = threading.Lock()
         self._is_long_poll = self._is_throttled = False
         self._started_s = 0.0  # The start of the latest request.
+        self._answered_s = -math.inf
         _clients[self] = None
 
     def close(self) -> None:
@@ -338,9 +341,11 @@ class HttpClient:
         """Repeat a throttled request, because a flow that started again would fail at the same request.
 
         If the previous request stayed throttled, the cause is probably an outage, and this request is sent only once.
+        A limit may also close the connection or give another status, so those failures are repeated after a response.
         """
         backoff, repeats, may_repeat = Backoff(), 0, self.may_repeat and not self._is_throttled
-        headers = {"User-Agent": self.user_agent, **headers}
+        headers, was_answered = {"User-Agent": self.user_agent, **headers}, self._answered_s > self.failed_s
+        lost: Unreachable | None = None
         exchange = partial(self._try_addresses, method, url, path, body, headers, wait_s)
         with self._lock:
             try:
@@ -352,12 +357,17 @@ class HttpClient:
                     except Unreachable as error:
                         # Until the service has responded, a failing proxy is more likely down than at its limit.
                         is_down = error.code == "proxy_failed" and self.session.last_response.at_s == -math.inf
-                        if is_down or not (may_repeat and _may_be_limit(error)):
+                        if is_down or not (may_repeat and (_may_be_limit(error) or _may_hide_limit(error))):
+                            if lost and not isinstance(error, RequestLost):
+                                raise lost from None  # The caller must learn that the request may have arrived.
                             raise
-                        repeats += 1
+                        repeats, lost = repeats + 1, lost if _may_be_limit(error) else error
                         is_late = repeats > THROTTLED_REPEATS or time.monotonic() - self._started_s > REPEATS_S
-                        is_late = is_late and not self.session.may_wait_for_limit(self._started_s)
-                        if is_late or self.session.refusals.is_paused or aborted.wait(backoff.pause_s(None)):
+                        may_wait = self.session.may_wait_for_limit(self._started_s)
+                        is_late = (is_late or not _may_be_limit(error)) and not may_wait
+                        self.may_skip_pause |= may_wait and was_answered  # A flow that has begun gets the next turn.
+                        is_paused = self.session.refusals.is_paused and not self.may_skip_pause
+                        if is_late or is_paused or aborted.wait(backoff.pause_s(None)):
                             raise
             finally:
                 self._is_long_poll = False
@@ -482,7 +492,7 @@ class HttpClient:
             self.latency_s = waited_s
 
     def _on_response(self, method: str, response: Response, sent_s: float) -> Response:
-        self._is_throttled = False
+        self._is_throttled, self._answered_s = False, time.monotonic()
         self.session.refusals.clear()
         is_expected = (method, response.reason) == ("GET", Reason.METHOD_NOT_ALLOWED)  # `probe` GETs a POST route.
         self.failover.on_response("" if is_expected else response.reason)
@@ -529,6 +539,13 @@ system.register_at_fork(after_in_child=HttpClient.after_fork)
 def _may_be_limit(outcome: object) -> bool:
     """Whether the request counts as throttled. A proxy at its connection limit may refuse a tunnel in any way."""
     return isinstance(outcome, Throttled) or getattr(outcome, "code", "") == "proxy_failed"
+
+
+def _may_hide_limit(error: Unreachable) -> bool:
+    """Whether a gateway may have refused the request, or closed its connection, because of a rate limit."""
+    if isinstance(error, ForeignResponse):
+        return error.status not in ADMITTED_STATUSES
+    return type(error) is RequestLost and error.code == Unreachable.code
 
 
 def is_allowed_url(url: str, *, allow_http: bool = False) -> bool:
