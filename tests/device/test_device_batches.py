@@ -154,7 +154,7 @@ def test_a_rate_limit_that_lets_every_fourth_request_pass_does_not_shrink_batche
     ("call", "status", "ending"),
     [
         (BATCH, 403, "allow POST /v1/envelopes/batch with the content type application/x-ndjson."),
-        (BATCH, 429, "use `--follow` or `connected()` instead of short runs."),
+        (BATCH, 429, "raise `--retry-for`, or use `--follow` or `connected()` instead of short runs."),
         (BATCH, 502, "unchanged."),
         (b"GET /v1/projects", 403, "allow GET /v1/projects/*/streams/sensor."),
         (b"GET /v1/projects", 302, "--code CODE`."),

@@ -19,9 +19,10 @@ from plane import Plane, pending, send, set_url
 
 from postseal.device import Device, HomeUnusable, Unreachable, background, claims, client, http, sender, workers
 from postseal.device.batches import Batcher, Pause
-from postseal.device.connection import Connection, TimedOut
+from postseal.device.connection import Connection, LoginRefused, TimedOut
 from postseal.device.home import STUCK_S
 from postseal.device.http import Backoff, HttpClient, Session
+from postseal.device.responses import foreign_response
 from postseal.wire.report import REPORT_PATH
 from until import WAIT_LIMIT_S, until
 
@@ -77,7 +78,7 @@ def test_a_single_receive_waits_for_the_allowance_that_it_has_used_up(
     assert (plane.states("sensor"), plane.cursor("sensor")) == (["delivered"], (1, 1))
 
 
-@pytest.mark.parametrize("repeat", ["arrives", "is refused", "cannot connect"])
+@pytest.mark.parametrize("repeat", ["arrives", "is refused", "cannot connect", "gets no tunnel"])
 def test_a_claim_that_is_repeated_after_it_arrived_costs_no_attempt(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, repeat: str
 ):
@@ -87,6 +88,9 @@ def test_a_claim_that_is_repeated_after_it_arrived_costs_no_attempt(
     def connect(self: Connection, host: str, port: int) -> socket.socket:
         if faults == ["cannot connect"]:
             raise ConnectionRefusedError(faults.pop())
+        if faults == ["gets no tunnel"]:
+            monkeypatch.setattr(http, "LIMIT_WAIT_S", 0.0)
+            raise Unreachable("the proxy cannot be used", code="proxy_failed")
         return open_socket(self, host, port)
 
     def disturb(request: bytes) -> bytes | None:
@@ -101,8 +105,40 @@ def test_a_claim_that_is_repeated_after_it_arrived_costs_no_attempt(
         set_url(device, f"http://127.0.0.1:{port}")
         with suppress(Unreachable):
             device.receive(handled.append)
+        faults.clear()
         device.receive(handled.append)
     assert (len(handled), plane.query("SELECT attempt FROM settlements WHERE tenant = %s")) == (1, [(1,)])
+
+
+@pytest.mark.parametrize("response", [answer("403 X", b"<html>"), b""], ids=["403", "closed"])
+def test_a_filtered_event_does_not_wait_for_a_limit(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, response: bytes
+):
+    """Regression: the wait counted as a timeout, and a run with a time limit ended before it sent other events."""
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 3_600.0)
+    responses = [response] * 20
+    send(device, 1)
+    script = between(plane.url, lambda each: responses.pop() if responses and b"/envelopes" in each else None)
+    with listening(script) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            device.sync(retry_for_s=0)
+
+
+@pytest.mark.parametrize("refuse", [lambda: LoginRefused("407", code="proxy_failed"), lambda: foreign_response(407)])
+def test_a_refused_proxy_login_does_not_wait_for_a_limit(
+    plane: Plane, monkeypatch: pytest.MonkeyPatch, refuse: Callable[[], Unreachable]
+):
+    """Regression: after a change of the proxy's password, the repeats could lock the account."""
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 3_600.0)
+    monkeypatch.setattr(http, "REFUSAL_PAUSE_S", 3_600.0)
+    with closing(HttpClient(Session(plane.url))) as answered:
+        answered.get("/v1/keys")
+        answered.session.last_response.at_s = time.monotonic()
+        refusals = [refuse() for _ in range(http.LOGINS_BEFORE_PAUSE)]
+        monkeypatch.setattr(Connection, "open", Mock(side_effect=refusals))
+        with pytest.raises(Unreachable, match="407"):
+            answered.get("/v1/keys")
 
 
 def test_a_batch_waits_for_its_turn_although_refusals_have_paused_the_session(

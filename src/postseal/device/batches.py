@@ -11,7 +11,7 @@ import msgspec
 from postseal.device.connection import MIN_BYTES_PER_S
 from postseal.device.database import Unrepairable
 from postseal.device.events import PendingEvent
-from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
+from postseal.device.http import BATCH_PATH, RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import (
     ForeignResponse,
@@ -69,13 +69,13 @@ class Verdict(msgspec.Struct, frozen=True, rename="camel"):
 
 def post_batch(http: HttpClient, events: Sequence[PendingEvent], upload_s: float) -> tuple[list[Verdict], int]:
     """Return the verdicts and the service's time. Raises Unreachable and NotEnrolled."""
-    path, media_type = "/v1/envelopes/batch", "application/x-ndjson"
+    path, media_type = BATCH_PATH, "application/x-ndjson"
     body = b"\n".join(event.envelope for event in events)
     http.upload_s, http.connection.link_s = upload_s, 0.0  # A batch through NATS measures nothing.
     try:
         response = http.send(path, body, media_type)
     except ForeignResponse as error:
-        advice = advise_on_request(error, f"POST {path} with the content type {media_type}")
+        advice = advise_on_request(error, f"POST {path} with the content type {media_type}", is_sync=True)
         raise type(error)(error.status, advice) from None
     finally:
         http.upload_s = 0.0

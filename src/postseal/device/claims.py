@@ -141,7 +141,7 @@ class Claims:
                     self.lost = _SentClaim(request, started_s)
                 return None
             if response.reason == Reason.UNAVAILABLE or (response.problem and self._http.failed_s > failed_s):
-                self.lost = _SentClaim(request, started_s)  # The claim or an earlier try may have committed.
+                self.lost = _SentClaim(request, started_s)  # This try or an earlier try may have committed.
             claim = _read_claim(response, str(request["token"]))
         except RequestLost as error:
             was_throttled, self._was_throttled = self._was_throttled, isinstance(error, Throttled)

@@ -41,13 +41,14 @@ EXTRA_TIMEOUTS_S: Final = (0.0, 0.0, 0.0, 30.0, 90.0, 210.0)
 FIRST_EXTENDED_STEP: Final = 3
 ALL_KINDS: Final = ""  # The key of the step that all requests share.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
+BATCH_PATH: Final = "/v1/envelopes/batch"
 CLAIM_PATH: Final = "/v1/deliveries/claim"  # Only its response can be much longer than the request.
 SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any other response normally is.
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
 LIMIT_WAIT_S: Final = 12.0  # Outlasts a limit of 6 requests a minute. See `Session.may_wait_for_limit`.
-NO_WAITS_S: Final = 120.0  # Long enough to split a batch and find the event that a filter refuses.
+NO_WAITS_S: Final = 120.0  # After a wait fails, no request waits for this long, so a filter causes few delays.
 LIMIT_STATUSES: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
 # A gateway gives these statuses after it has admitted the request. It may have replaced the service's refusal.
 ADMITTED_STATUSES: Final = (401, 404, 409, 502, 504)
@@ -168,6 +169,7 @@ class Session:
     timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
     first_timeout_step = 0  # For a kind that this session has not sent yet.
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
+    has_hidden_limit = False  # Whether a repeat got through after a refusal or a closed connection.
     _vain_wait_s = -math.inf
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
@@ -190,7 +192,8 @@ class Session:
     def may_wait_for_limit(self, started_s: float) -> bool:
         """Whether a request may stay throttled for longer, because the session may just have used up the allowance.
 
-        Parallel requests can take several turns. An outage or a filter looks the same, so a vain wait suspends waits.
+        Parallel requests may use the next allowance, so each response extends the wait.
+        An outage or a filter looks like a rate limit. If a wait fails, the session does not wait for NO_WAITS_S.
         """
         deadline_s = min(self.last_response.at_s + LIMIT_WAIT_S, started_s + 3 * LIMIT_WAIT_S)
         if started_s < deadline_s <= time.monotonic() and started_s > self._vain_wait_s + NO_WAITS_S:
@@ -341,10 +344,12 @@ class HttpClient:
         """Repeat a throttled request, because a flow that started again would fail at the same request.
 
         If the previous request stayed throttled, the cause is probably an outage, and this request is sent only once.
-        A limit may also close the connection or give another status, so those failures are repeated after a response.
+        Shortly after a response, a closed connection or another status may also be a rate limit: see `_may_hide_limit`.
         """
         backoff, repeats, may_repeat = Backoff(), 0, self.may_repeat and not self._is_throttled
         headers, was_answered = {"User-Agent": self.user_agent, **headers}, self._answered_s > self.failed_s
+        # Without a sign of a limit, a filter is more likely, and the sender must split the batch at once.
+        may_be_hidden = path != BATCH_PATH or self.session.has_hidden_limit
         lost: Unreachable | None = None
         exchange = partial(self._try_addresses, method, url, path, body, headers, wait_s)
         with self._lock:
@@ -353,22 +358,29 @@ class HttpClient:
                 self._is_long_poll, self._started_s = wait_s > 0, time.monotonic()
                 while True:
                     try:
-                        return exchange()
+                        response = exchange()
                     except Unreachable as error:
                         # Until the service has responded, a failing proxy is more likely down than at its limit.
                         is_down = error.code == "proxy_failed" and self.session.last_response.at_s == -math.inf
-                        if is_down or not (may_repeat and (_may_be_limit(error) or _may_hide_limit(error))):
-                            if lost and not isinstance(error, RequestLost):
-                                raise lost from None  # The caller must learn that the request may have arrived.
+                        may_be_limit = _may_be_limit(error) or (may_be_hidden and _may_hide_limit(error))
+                        if is_down or not (may_repeat and may_be_limit):
                             raise
                         repeats, lost = repeats + 1, lost if _may_be_limit(error) else error
                         is_late = repeats > THROTTLED_REPEATS or time.monotonic() - self._started_s > REPEATS_S
                         may_wait = self.session.may_wait_for_limit(self._started_s)
                         is_late = (is_late or not _may_be_limit(error)) and not may_wait
-                        self.may_skip_pause |= may_wait and was_answered  # A flow that has begun gets the next turn.
+                        # A flow that has begun continues during the pause, unless failed logins could lock an account.
+                        self.may_skip_pause |= may_wait and was_answered and not isinstance(error, LoginRefused)
                         is_paused = self.session.refusals.is_paused and not self.may_skip_pause
                         if is_late or is_paused or aborted.wait(backoff.pause_s(None)):
                             raise
+                    else:
+                        self.session.has_hidden_limit |= lost is not None
+                        return response
+            except Unreachable as error:
+                if lost and not isinstance(error, RequestLost):
+                    raise lost from None  # The caller must learn that an earlier try may have arrived.
+                raise
             finally:
                 self._is_long_poll = False
 
@@ -544,7 +556,7 @@ def _may_be_limit(outcome: object) -> bool:
 def _may_hide_limit(error: Unreachable) -> bool:
     """Whether a gateway may have refused the request, or closed its connection, because of a rate limit."""
     if isinstance(error, ForeignResponse):
-        return error.status not in ADMITTED_STATUSES
+        return error.status not in (*ADMITTED_STATUSES, HTTPStatus.PROXY_AUTHENTICATION_REQUIRED)
     return type(error) is RequestLost and error.code == Unreachable.code
 
 

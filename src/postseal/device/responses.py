@@ -193,10 +193,12 @@ def foreign_response(status: int) -> RequestLost:
     return failure(status, advice + hint)
 
 
-def advise_on_request(error: Unreachable, request: str) -> str:
+def advise_on_request(error: Unreachable, request: str, *, is_sync: bool = False) -> str:
     """Return the advice for a device's failed request. It names the request if a filter may have refused it."""
     status = error.status if isinstance(error, ForeignResponse) else 0
     remedy = "use `--follow` or `connected()` instead of short runs"
+    if is_sync:  # Only `postseal device sync` has this option.
+        remedy = f"raise `--retry-for`, or {remedy}"
     if status in _RETRY_STATUSES:
         return f"{error.advice} Under a strict rate limit, {remedy}."
     if RESPONSE_TIMED_OUT in error.problem:

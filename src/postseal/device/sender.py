@@ -440,7 +440,8 @@ class Sender:
         except RequestLost as error:
             problem = f"events wait until the stream check succeeds, because it detects restores: {error.problem}"
             path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
-            raise RequestLost(problem, None, advise_on_request(error, f"GET {path}"), code=error.code) from None
+            advice = advise_on_request(error, f"GET {path}", is_sync=True)
+            raise RequestLost(problem, None, advice, code=error.code) from None
         self.is_retired = bool(remote and remote.retired)
         if remote is None or remote.highest > max(stream.next - 1, remote.replay_floor):
             self._outbox.block(project, Reason.SEQUENCE_CONFLICT if remote else Reason.ROUTE_MISMATCH)
