@@ -458,6 +458,7 @@ async def test_broker_that_forges_verdicts_loses_no_event(
 ):
     monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 0.5)
     monkeypatch.setattr(device_nats, "_log", log := Mock())
+    monkeypatch.setattr(inbound, "ensure_consumer", AsyncMock())  # The service would repair the stream, and reply.
     send(device, 1)
     [event] = device.outbox.load([1])
     verdict = json.dumps({"outcome": "accepted", "eventIdentity": unwrap(event.envelope).identity.hex()})
