@@ -170,7 +170,7 @@ class Session:
     first_timeout_step = 0  # For a kind that this session has not sent yet.
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     has_hidden_limit = False  # Whether a repeat got through after a refusal or a closed connection.
-    _vain_wait_s = -math.inf
+    _wait_failed_s = -math.inf  # When a wait for a limit last failed.
     _date_offset_s = -math.inf  # From `system.uptime_s` to the `Date` of responses.
     _last_offset_s = math.inf  # The smallest offset that fits the latest response.
 
@@ -196,9 +196,9 @@ class Session:
         An outage or a filter looks like a rate limit. If a wait fails, the session does not wait for NO_WAITS_S.
         """
         deadline_s = min(self.last_response.at_s + LIMIT_WAIT_S, started_s + 3 * LIMIT_WAIT_S)
-        if started_s < deadline_s <= time.monotonic() and started_s > self._vain_wait_s + NO_WAITS_S:
-            self._vain_wait_s = deadline_s
-        return time.monotonic() < deadline_s and started_s > self._vain_wait_s + NO_WAITS_S
+        if started_s < deadline_s <= time.monotonic() and started_s > self._wait_failed_s + NO_WAITS_S:
+            self._wait_failed_s = deadline_s
+        return time.monotonic() < deadline_s and started_s > self._wait_failed_s + NO_WAITS_S
 
     def estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
         """Return when a response was sent. A suspended process reads it much later.
@@ -366,13 +366,9 @@ class HttpClient:
                         if is_down or not (may_repeat and may_be_limit):
                             raise
                         repeats, lost = repeats + 1, lost if _may_be_limit(error) else error
-                        is_late = repeats > THROTTLED_REPEATS or time.monotonic() - self._started_s > REPEATS_S
-                        may_wait = self.session.may_wait_for_limit(self._started_s)
-                        is_late = (is_late or not _may_be_limit(error)) and not may_wait
-                        # A flow that has begun continues during the pause, unless failed logins could lock an account.
-                        self.may_skip_pause |= may_wait and was_answered and not isinstance(error, LoginRefused)
-                        is_paused = self.session.refusals.is_paused and not self.may_skip_pause
-                        if is_late or is_paused or aborted.wait(backoff.pause_s(None)):
+                        if not self._allow_repeat(error, repeats, was_answered=was_answered):
+                            raise
+                        if aborted.wait(backoff.pause_s(None)):
                             raise
                     else:
                         self.session.has_hidden_limit |= lost is not None
@@ -383,6 +379,15 @@ class HttpClient:
                 raise
             finally:
                 self._is_long_poll = False
+
+    def _allow_repeat(self, error: Unreachable, repeats: int, *, was_answered: bool) -> bool:
+        """Decide whether to repeat a request that a rate limit may have refused."""
+        if self.session.may_wait_for_limit(self._started_s):
+            # A flow that has begun continues during the pause, unless failed logins could lock an account.
+            self.may_skip_pause |= was_answered and not isinstance(error, LoginRefused)
+        elif not _may_be_limit(error) or repeats > THROTTLED_REPEATS or time.monotonic() - self._started_s > REPEATS_S:
+            return False
+        return self.may_skip_pause or not self.session.refusals.is_paused
 
     def _try_addresses(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
