@@ -570,15 +570,12 @@ async def test_frequent_503s_cost_no_attempts(access: Access, database: Database
     assert sql(access, "SELECT attempt, attempt_limit, schedule_attempt FROM queue") == [(4, 6, 0)]
 
 
-@pytest.mark.parametrize(("limit", "retries"), [(1, 7), (3, 7), (10, 9)])
-async def test_the_attempt_limit_applies_to_503s_once_a_rate_limit_had_time_to_show(
-    access: Access, database: Database, limit: int, retries: int
-):
-    """A rate limit's first 503s must not end a delivery, and an outage must not prolong it by three days."""
-    make_destination(access, queued=1, limit=limit)
+async def test_the_attempt_limit_applies_while_every_response_is_503(access: Access, database: Database):
+    """An outage counted as a rate limit, so the delivery outlived its limit by three days."""
+    make_destination(access, queued=1, limit=3)
     clock = StillClock()
     one = batch_worker(database, answering(AttemptResult(Code.STATUS_5XX, status=503)), clock=clock)
-    for expected in [Counts(claimed=1, retried=1)] * retries + [Counts(claimed=1, dead=1)]:
+    for expected in (Counts(claimed=1, retried=1), Counts(claimed=1, retried=1), Counts(claimed=1, dead=1)):
         assert await run_batch(one) == expected
         make_all_due(access)
         clock.now_s += 1.5

@@ -141,7 +141,6 @@ FIRST_PAUSE_S = 1.0
 ORDERED_RETRY_S = 0.5
 MAX_RETRY_AFTER_S = 3600.0
 MAX_REFUNDED_RETRIES = 80  # about three days of backoff
-MIN_503_RETRIES = 7  # about ten minutes of backoff, in which `Flow` can recognise a rate limit
 
 
 class Backoff(Struct, frozen=True):
@@ -189,7 +188,6 @@ def decide(
     Three results have an uncertain cause: a 503 with `is_rate_limit`, a server error with `Retry-After`, and a refusal
     with `is_skewed`. The payload may be at fault, so their backoff grows and refunds end after MAX_REFUNDED_RETRIES.
     `failing_long` cannot end these refunds alone, because it stays false while other deliveries succeed.
-    `Flow` needs several attempts to recognise a rate limit, so an early 503 is refunded if it would end the delivery.
     """
     if attempted.code is None:
         return Decision(Verdict.DELIVERED)
@@ -199,8 +197,7 @@ def decide(
         if is_ordered and attempted.throttled:  # Later deliveries wait for this one, so do not outlast the pause.
             delay_s = min(delay_s, FIRST_PAUSE_S)
         return Decision(Verdict.RELEASE, attempted.code, delay_s)
-    is_early_503 = attempted.status == HTTPStatus.SERVICE_UNAVAILABLE and attempt - schedule_attempt <= MIN_503_RETRIES
-    may_be_limit = is_rate_limit or attempted.throttled or (is_early_503 and attempt >= attempt_limit)
+    may_be_limit = is_rate_limit or attempted.throttled
     may_refund = not failing_long and attempt - schedule_attempt <= MAX_REFUNDED_RETRIES
     is_refunded = may_refund and (may_be_limit or attempted.is_skewed)
     if attempted.code in (Code.REJECTED, Code.INVALID) or (attempt >= attempt_limit and not is_refunded):
