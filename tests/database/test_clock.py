@@ -7,10 +7,10 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from orders import empty, new_recipient, settled, transact
 from structlog.testing import capture_logs
 
 from fleet import as_owner
+from orders import empty, new_recipient, settled, transact
 from postseal.database import clock
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Database, Part

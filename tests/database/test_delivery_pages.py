@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from orders import Recipient as Destination
-from orders import database_time, empty, new_recipient, settled, transact
 from test_plans_outbound import rows_read
 
+from orders import Recipient as Destination
+from orders import database_time, empty, new_recipient, settled, transact
 from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection

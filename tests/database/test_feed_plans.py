@@ -3,9 +3,9 @@
 import re
 
 import pytest
-from orders import transact
 
 from fleet import as_owner
+from orders import transact
 from postseal.database.access import Access
 from postseal.database.exchange import Statement
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS, Connection

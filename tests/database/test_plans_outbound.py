@@ -8,10 +8,10 @@ import re
 from typing import Any, LiteralString
 
 import pytest
-from orders import Recipient, new_recipient
 from test_plans import Plan, collect, columns_of
 
 from fleet import as_owner
+from orders import Recipient, new_recipient
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
 from postseal.delivery import commands, pull

@@ -12,12 +12,6 @@ from postseal.settings import Settings
 
 
 @pytest.fixture
-def anyio_backend() -> str:
-    """Let tests run on asyncio, which psycopg needs."""
-    return "asyncio"
-
-
-@pytest.fixture
 def device(access: Access) -> Device:
     """An enrolled device."""
     return enrol(access)

@@ -11,12 +11,6 @@ from postseal.settings import Settings
 
 
 @pytest.fixture
-def anyio_backend() -> str:
-    """Psycopg needs asyncio."""
-    return "asyncio"
-
-
-@pytest.fixture
 async def database(access: Access) -> AsyncIterator[Database]:
     """The database, accessed with the admin role."""
     async with Database(access.of(Part.ADMIN), prepare=True) as database:

@@ -1,0 +1,873 @@
+"""A webhook gets every event of its subscription in order, whatever the receiver and the pushers do."""
+
+import asyncio
+import itertools
+import json
+import os
+import re
+import sys
+import time
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+from uuid import uuid4
+
+import pytest
+from msgspec.structs import replace
+from receivers import NO_CONTENT, Receiver, Script, close_after, delayed, hang, receiving, response
+from standardwebhooks import Webhook
+from structlog.testing import capture_logs
+
+from fleet import Device, as_owner, enrol
+from outgoing import audited
+from postseal.database.access import Access
+from postseal.database.pool import Database
+from postseal.delivery.schedule import MIN_SCAN_GAP_S
+from postseal.errors import AdminError, Refused, Unavailable
+from postseal.feed import pusher, subscriptions, webhooks
+from postseal.feed.events import PAGE_BYTES
+from postseal.feed.pusher import DueWebhook, Pusher, choose
+from postseal.fleet import alerts
+from postseal.registry.operation import Operation, Operator
+from postseal.rules.delivery import AttemptResult, Code
+from postseal.service.compose import Service, running_service
+from postseal.service.status import read_backlog
+from postseal.service.worker import composed_worker, running_worker
+from postseal.settings import Settings
+from turns import record_turns
+from until import LoopClock, until_async
+
+pytestmark = pytest.mark.anyio
+
+PASS_TIME = """
+UPDATE webhooks SET retry_at = retry_at - d, leased_until = leased_until - d, claimed_at = claimed_at - d,
+                    failing_since = failing_since - d, too_large_at = too_large_at - d
+FROM make_interval(secs => %s) AS d
+"""
+WAITS_FOR_LOCK = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+
+
+@dataclass
+class Project:
+    """A service and a pusher, with one device and the subscription billing."""
+
+    access: Access
+    service: Service
+    pusher: Pusher
+    device: Device
+
+    async def send(self, *sequences: int) -> None:
+        """Ingest events."""
+        for sequence in sequences:
+            await self.service.inbox.receive(self.device.inbound(self.device.envelope(sequence)))
+
+    async def run(self, operation: Operation[Any, Any], **fields: Any) -> Any:
+        """Run an operation on the subscription."""
+        operator = Operator(self.service.admin, self.service.settings, "ada", self.device.tenant)
+        name = {"subscription": "billing"} if "subscription" in operation.fields else {}
+        return await operation(operator, operation.request_type("apollo", **name, **fields))
+
+    async def create(self, receiver: Receiver, **fields: Any) -> str:
+        """Create the webhook and return its secret."""
+        return (await self.run(webhooks.create_webhook, url=receiver.url, **fields)).secrets[0].receiver
+
+    async def status(self) -> webhooks.Webhook:
+        """Return the webhook's lag and health."""
+        return (await self.run(webhooks.list_webhooks)).items[0]
+
+    async def drain(self) -> None:
+        """Push until nothing is due."""
+        while await self.pusher.once():
+            pass
+
+    def pass_time(self, seconds: float) -> None:
+        """Move the stored times as if the database's clock had advanced."""
+        with as_owner(self.access) as owner:
+            owner.execute(PASS_TIME, [seconds])
+
+
+@pytest.fixture
+async def project(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Project]:
+    """A project whose feed has three events."""
+    monkeypatch.setattr(pusher, "QUICK_S", 3600.0)  # A busy machine must not make a push count as slow.
+    local = {"allowed_cidrs": ("127.0.0.0/8",), "allow_http": True}
+    settings = Settings(data_dir=str(tmp_path), send_timeout_s=100, stop_grace_s=0, poll_s=0.05, **local)
+    async with running_service(settings, access) as service, composed_worker(settings, access) as delivery:
+        project = Project(access, service, delivery.pusher, enrol(access))
+        await project.send(1, 2, 3)
+        yield project
+
+
+def positions(receiver: Receiver) -> list[list[int]]:
+    return [[item["position"] for item in json.loads(request.body)["items"]] for request in receiver.requests]
+
+
+def ids(receiver: Receiver) -> set[str]:
+    return {request.headers["webhook-id"] for request in receiver.requests}
+
+
+async def test_the_documented_receiver_gets_ordered_batches_under_both_secrets(project: Project):
+    page, example = (Path(__file__).parents[3] / "docs/webhooks.md").read_text(), dict[str, Any]()
+    exec(re.findall("```python(.*?)```", page, re.DOTALL)[0], example)  # noqa: S102
+    async with receiving(NO_CONTENT) as receiver:
+        old = await project.create(receiver, max_items=2)
+        [new] = (await project.run(webhooks.rotate_webhook_secret)).secrets
+        await asyncio.gather(project.drain(), project.drain(), project.drain())
+    assert positions(receiver) == [[1, 2], [3]]
+    with as_owner(project.access) as db:
+        db.execute("CREATE TABLE events (device text, event_id text, kind text, PRIMARY KEY (device, event_id))")
+        for request in receiver.requests:
+            assert request.headers["content-type"] == "application/json"
+            for secret in (old, new.receiver):
+                example["receive"](request.headers, request.body, secret, db)
+        assert db.execute("SELECT kind FROM events").fetchall() == [("heartbeat",)] * 3
+
+
+@pytest.mark.parametrize("overlap_s", [0, 3600, None])
+async def test_the_next_batch_has_the_new_secret(project: Project, overlap_s: int | None):
+    """After a rotation, only the cached secret signed for five more seconds."""
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        await project.drain()
+        if overlap_s is None:
+            await project.run(webhooks.delete_webhook)
+            secret = await project.create(receiver)
+        else:
+            secret = (await project.run(webhooks.rotate_webhook_secret, overlap_s=overlap_s)).secrets[0].receiver
+        await project.send(4)
+        await project.drain()
+    request = receiver.requests[-1]
+    Webhook(secret).verify(request.body, request.headers)
+    assert len(request.headers["webhook-signature"].split()) == (2 if overlap_s else 1)
+
+
+async def test_waiting_for_the_tenants_turn_counts_against_no_webhook(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        await project.run(webhooks.rotate_webhook_secret)
+        turns = record_turns(monkeypatch)
+        monkeypatch.setattr(pusher, "time", SimpleNamespace(time=time.time, monotonic=lambda: 60 * len(turns)))
+        assert await project.pusher.once() == 1
+        assert turns == [project.device.tenant] * 3  # before the encoding and each signature
+    assert (positions(receiver), project.pusher.totals) == ([[1, 2, 3]], {"delivered": 1})
+    with as_owner(project.access) as owner:
+        assert owner.execute("SELECT slowness FROM webhooks").fetchall() == [(0,)]
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("does_signing_end", [True, False])
+async def test_signing_that_uses_up_the_lease_is_a_failure_and_shrinks_the_batch(
+    project: Project, monkeypatch: pytest.MonkeyPatch, does_signing_end: bool
+):
+    """The pusher released the lease and started again, and the webhook showed as healthy."""
+    clock, sign = LoopClock(monkeypatch), Pusher._sign
+
+    async def sign_slowly(self: Pusher, lease: pusher.WebhookLease, items: list[Any]) -> Any:
+        request = await sign(self, lease, items)
+        if len(items) > 1:
+            clock.advance(101)  # Less than `send_timeout_s` of the lease is left.
+            if not does_signing_end:
+                await asyncio.Event().wait()
+        return request
+
+    monkeypatch.setattr(Pusher, "_sign", sign_slowly)
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        for failures in (1, 2, 3):
+            await project.pusher.once()
+            status = await project.status()
+            assert (status.failures, status.last_code) == (failures, "sender_failed")
+            assert status.failing_since_ms
+            project.pass_time(10)
+        await project.pusher.once()
+    assert (positions(receiver), (await project.status()).failing_since_ms) == ([[1]], None)
+
+
+async def test_a_webhook_whose_feed_cannot_be_read_backs_off_and_shows_as_failing(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the pusher repeated the read at each poll, and the webhook was neither failing nor overdue."""
+    monkeypatch.setattr(pusher.FeedReader, "read", Mock(side_effect=Unavailable()))
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        await project.pusher.once()
+        status = await project.status()
+    assert (status.failures, status.last_code) == (1, "sender_failed")
+    assert status.failing_since_ms
+
+
+async def test_cloudevents_of_one_device(project: Project):
+    project.device = enrol(project.access, "wanted")
+    async with receiving(NO_CONTENT) as receiver:
+        secret = await project.create(receiver, format="cloudevents", device="wanted", envelopes=True)
+        await project.drain()
+        assert (await project.status()).position == 3
+        await project.send(1)
+        await project.drain()
+    [request] = receiver.requests
+    [event] = Webhook(secret).verify(request.body, request.headers)
+    assert request.headers["content-type"] == "application/cloudevents-batch+json"
+    assert (event["specversion"], event["position"], "envelope" in event) == ("1.0", "4", True)
+
+
+async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project):
+    async with receiving(*[response(500), response(410), response(404)] * 8, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        delays: list[float] = []
+        for attempt in range(24):
+            assert await project.pusher.once() == 1
+            await project.send(4 + attempt)
+            with as_owner(project.access) as owner:
+                [(delay,)] = owner.execute("SELECT retry_at - claimed_at FROM webhooks")
+            delays.append(delay.total_seconds())
+            project.pass_time(delays[-1])
+        assert delays[0] < 100 < delays[-1] < 400
+        assert sum(delays) > 3600
+        status = await project.status()
+        assert (status.lag, status.failures, status.last_code, status.last_status) == (27, 24, "status_4xx", 404)
+        assert (await project.service.ingest.transact(read_backlog, tenant=None))["failing_webhooks"] == 1
+        await project.drain()
+    assert positions(receiver)[:25] == [[1, 2, 3]] * 3 + [[1]] * 22
+    assert list(itertools.chain(*positions(receiver)[24:])) == list(range(1, 28))
+    status = await project.status()
+    assert (len(ids(receiver)), status.lag, status.failing_since_ms) == (8, 0, None)
+    assert project.pusher.totals == {"failed": 24, "delivered": 7}
+
+
+async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Project):
+    async with receiving(response(429, "Retry-After: 2000")) as receiver:
+        await project.create(receiver)
+        for seconds, pushed in ((0, 1), (1000, 0), (1000, 1), (-86_400, 1), (0, 0)):
+            project.pass_time(seconds)
+            assert await project.pusher.once() == pushed
+        await project.run(webhooks.send_webhook_now)
+        assert await project.pusher.once() == 1
+        await project.run(subscriptions.seek_subscription, position=1)
+        await project.drain()
+    assert positions(receiver)[-1] == [2, 3]
+    assert audited(project.access)[-1][:2] == ("ada", "subscription.seek")
+
+
+async def test_a_change_that_keeps_the_url_keeps_the_pause(project: Project):
+    """A tool that applied its configuration every minute overrode the receiver's Retry-After."""
+    async with receiving(response(429, "Retry-After: 2000")) as receiver:
+        await project.create(receiver)
+        assert await project.pusher.once() == 1
+        webhook = await project.status()
+        await project.run(webhooks.change_webhook, url=webhook.url, max_items=webhook.max_items)
+        with as_owner(project.access) as owner:
+            query = "SELECT detail -> 'newUrl' FROM audit_events WHERE action = 'webhook.change'"
+            assert owner.execute(query).fetchall() == [(False,)]
+        assert await project.pusher.once() == 0
+        await project.run(webhooks.change_webhook, url=webhook.url, max_items=1)
+        assert await project.pusher.once() == 0
+        assert (await project.status()).batch_items == 1
+
+
+@pytest.mark.parametrize("has_new_url", [False, True])
+async def test_send_now_and_a_new_url_restart_the_backoff(project: Project, has_new_url: bool):
+    async with receiving(response(502)) as receiver:
+        await project.create(receiver)
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET failures = 20")
+        if has_new_url:
+            await project.run(webhooks.change_webhook, url=(await project.status()).url + "new")
+        else:
+            await project.run(webhooks.send_webhook_now)
+        assert await project.pusher.once() == 1
+        project.pass_time(1)
+        assert await project.pusher.once() == 1
+
+
+async def test_413_with_retry_after_shrinks_the_batch_and_waits(project: Project):
+    async with receiving(response(413, "Retry-After: 600")) as receiver:
+        await project.create(receiver)
+        for _ in range(2):
+            assert await project.pusher.once() == 1
+            project.pass_time(300)
+            assert await project.pusher.once() == 0
+            project.pass_time(300)
+    assert positions(receiver) == [[1, 2, 3], [1]]
+
+
+async def test_413_shrinks_the_batch_but_skips_no_item(project: Project):
+    await project.send(4)
+    async with receiving(*[response(413)] * 3, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        assert [await project.pusher.once() for _ in range(3)] == [1, 1, 1]
+        assert (await project.status()).failures == 1
+        project.pass_time(1)
+        await project.drain()
+    assert positions(receiver) == [[1, 2, 3, 4], [1, 2], [1], [1], [2, 3], [4]]
+    assert len(ids(receiver)) == 5
+
+
+@pytest.mark.parametrize("start", ["now", "start", 2])
+async def test_an_existing_subscription_refuses_a_start_position(project: Project, start: object):
+    """The position was ignored, so `--after now` pushed the backlog of a deleted webhook."""
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver, start=1)
+        await project.run(webhooks.delete_webhook)
+        with pytest.raises(AdminError, match=r"at position 1.*subscription seek"):
+            await project.create(receiver, start=start)
+        await project.create(receiver)
+        await project.drain()
+    assert positions(receiver) == [[2, 3]]
+
+
+async def push_sizes(project: Project, receiver: Receiver, count: int) -> list[int]:
+    """Push `count` batches, skipping the backoffs, and return their sizes."""
+    for _ in range(count):
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET retry_at = NULL")
+        assert await project.pusher.once() == 1
+    return [len(batch) for batch in positions(receiver)[-count:]]
+
+
+async def test_the_batch_grows_at_once_after_one_large_event(project: Project):
+    """The 413s for one large event reduced a busy webhook to single items for ten minutes."""
+    await project.send(*range(4, 11))
+    async with receiving(*[response(413)] * 3, NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=8)
+        assert await push_sizes(project, receiver, 7) == [8, 4, 2, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("refusal", [*map(response, (400, 403, 422, 500, 504)), close_after()])
+async def test_the_third_failure_halves_the_batch_for_ten_minutes(project: Project, refusal: Script):
+    """The service repeated a refused batch forever. Without the ten minutes, the batch regrew within a few requests."""
+    await project.send(*range(4, 16))
+    async with receiving(*[refusal] * 3, NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=4)
+        assert await push_sizes(project, receiver, 6) == [4, 4, 4, 2, 2, 2]
+        assert len(ids(receiver)) == 4  # The first retries repeat the id.
+        project.pass_time(600)
+        assert await push_sizes(project, receiver, 3) == [2, 3, 4]
+
+
+async def test_a_new_url_lets_a_halved_batch_grow_at_once(project: Project):
+    await project.send(*range(4, 12))
+    async with receiving(*[response(504)] * 3, NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=4)
+        assert await push_sizes(project, receiver, 4) == [4, 4, 4, 2]
+        await project.run(webhooks.change_webhook, url=receiver.url + "new")
+        assert await push_sizes(project, receiver, 3) == [2, 3, 4]
+
+
+async def test_batches_grow_again_if_the_halved_size_also_times_out(project: Project):
+    """Regression: each short stall halved the batch and renewed the ten minutes, until the batch had one item."""
+    await project.send(*range(4, 16))
+    async with receiving(*[*[response(504)] * 3, NO_CONTENT] * 2) as receiver:
+        await project.create(receiver, max_items=8)
+        assert await push_sizes(project, receiver, 10) == [8, 8, 8, 4, 4, 4, 4, 2, 3, 4]
+
+
+@pytest.mark.parametrize(
+    ("events", "sizes"), [(8, [8, 8, 8, 4, 2, 1, 2, 3]), (3, [3, 3, 3, 1, 2])], ids=["long", "not_full"]
+)
+async def test_batches_grow_at_once_after_an_outage(project: Project, events: int, sizes: list[int]):
+    await project.send(*range(4, events + 1))
+    async with receiving(*[response(504)] * sizes.index(1), NO_CONTENT) as receiver:
+        await project.create(receiver, max_items=8)
+        assert await push_sizes(project, receiver, len(sizes)) == sizes
+
+
+@pytest.mark.parametrize("refusal", [*map(response, (429, 502, 503)), response(403, "Retry-After: 1")])
+async def test_a_short_outage_or_rate_limit_keeps_the_batch_and_its_id(project: Project, refusal: bytes):
+    async with receiving(*[refusal] * 7, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        assert await push_sizes(project, receiver, 8) == [3] * 8
+    assert len(ids(receiver)) == 1
+
+
+@pytest.mark.parametrize(
+    ("status", "quick_s", "sizes"),
+    [
+        (429, 3600.0, [4] * 8 + [2, 1, 4]),
+        (502, 3600.0, [4] * 8 + [2, 1, 4]),
+        (502, 0.0, [4, 4, 4, 2, 1, 1]),  # A gateway reports the receiver's timeout.
+        (500, 3600.0, [4, 4, 4, 2, 1, 1]),
+        (413, 3600.0, [4, 2, 1, 1, 1, 1]),
+    ],
+)
+async def test_only_an_unavailable_receiver_gets_the_full_batch_again(
+    project: Project, monkeypatch: pytest.MonkeyPatch, status: int, quick_s: float, sizes: list[int]
+):
+    """A receiver that refused a single item as too large got the full batch again."""
+    monkeypatch.setattr(pusher, "QUICK_S", quick_s)
+    await project.send(4)
+    async with receiving(response(status)) as receiver:
+        await project.create(receiver)
+        assert await push_sizes(project, receiver, len(sizes)) == sizes
+
+
+@pytest.mark.parametrize("refusal", [*map(response, (429, 500, 503)), response(429, "Retry-After: 0")])
+async def test_a_halved_batch_waits_for_the_backoff(project: Project, refusal: bytes):
+    """A receiver that asked for fewer requests got all the halves in one burst."""
+    async with receiving(refusal) as receiver:
+        await project.create(receiver)
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET failures = 20")
+        await project.drain()
+    status = await project.status()
+    assert (positions(receiver), status.batch_items, status.failures) == ([[1, 2, 3]], 1, 21)
+
+
+async def test_an_unreachable_receiver_keeps_the_batch_size(project: Project):
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    for _ in range(3):
+        project.pass_time(10)
+        assert await project.pusher.once() == 1
+    assert (await project.status()).batch_items == 100
+
+
+async def test_a_receiver_that_only_throttles_is_failing_after_eight_attempts(project: Project):
+    async with receiving(NO_CONTENT, response(429, "Retry-After: 1")) as receiver:
+        await project.create(receiver)
+        await project.pusher.once()
+        await project.send(4, 5, 6, 7)
+        for attempt in range(1, 9):
+            project.pass_time(64)
+            assert await project.pusher.once() == 1
+            assert bool((await project.status()).failing_since_ms) == (attempt == 8)
+    with as_owner(project.access) as owner:
+        assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
+
+
+async def test_another_pusher_repeats_the_batch_of_a_killed_process(project: Project, tmp_path: Path):
+    settings = {"DATABASE_URL": project.access.owner, "ROLES_FILE": project.access.passfile, "DATA_DIR": tmp_path}
+    settings |= {"ALLOWED_CIDRS": "127.0.0.0/8", "ALLOW_HTTP": "true", "SEND_TIMEOUT_S": 50}
+    settings |= {"DEPLOYMENT_KEY_FILE": tmp_path / "deployment.key"}
+    environment = os.environ | {f"POSTSEAL_{name}": str(value) for name, value in settings.items()}
+    async with receiving(hang, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        program = Path(sys.executable).with_name("postseal")
+        process = await asyncio.create_subprocess_exec(program, "worker", env=environment)
+        try:
+            await until_async(lambda: bool(receiver.requests))
+        finally:
+            process.kill()
+            await process.wait()
+        await project.send(4)
+        assert await project.pusher.once() == 0
+        project.pass_time(200)
+        await project.drain()
+    assert (positions(receiver), len(ids(receiver))) == ([[1, 2, 3], [1, 2, 3], [4]], 2)
+
+
+async def test_a_pusher_that_lost_its_lease_changes_nothing(project: Project):
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    transact = partial(project.service.delivery.transact, tenant=None)
+    [due] = await transact(pusher.find_due)
+    lost = await transact(partial(pusher.claim, webhook=due, lease_s=0, token=uuid4()))
+    assert lost
+    assert await transact(partial(pusher.claim, webhook=due, lease_s=600, token=uuid4()))
+    before = await project.status()
+    for result in (AttemptResult(), AttemptResult(Code.STATUS_5XX), AttemptResult(Code.STATUS_4XX, status=413)):
+        await transact(partial(pusher.settle, lease=lost, result=result, items=3, reached=3))
+        assert (await project.status(), await project.pusher.once()) == (before, 0)
+
+
+async def test_a_batch_in_flight_does_not_undo_a_seek(project: Project):
+    respond = asyncio.Event()
+    async with receiving(delayed(b"", respond, NO_CONTENT)) as receiver:
+        await project.create(receiver, start=2)
+        draining = asyncio.create_task(project.drain())
+        await until_async(lambda: bool(receiver.requests))
+        await project.run(subscriptions.seek_subscription, position="start")
+        assert await project.pusher.once() == 0
+        respond.set()
+        await draining
+    assert positions(receiver) == [[3], [1, 2, 3]]
+
+
+async def test_a_consumer_cannot_move_the_cursor_of_a_webhook(project: Project):
+    partition = subscriptions.Partition("acme", "apollo", "billing")
+    claim = partial(subscriptions.claim, partition=partition)
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    for work in (claim, partial(subscriptions.acknowledge, partition=partition, reader=None, position=3)):
+        with pytest.raises(Refused):
+            await project.service.reads.transact(work, tenant=None)
+    await project.run(webhooks.delete_webhook)
+    assert (await project.service.reads.transact(claim, tenant=None)).position == 0
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    await project.run(subscriptions.delete_subscription)
+    with as_owner(project.access) as owner:
+        assert not owner.execute("SELECT FROM destination_secrets").rowcount
+
+
+async def test_addresses_are_vetted(project: Project):
+    with pytest.raises(AdminError):
+        await project.create(Receiver(url="file:///etc/passwd"))
+    strict = replace(project.service.settings, allowed_cidrs=())
+    async with receiving(NO_CONTENT) as receiver, composed_worker(strict, project.access) as delivery:
+        await project.create(receiver)
+        await delivery.once()
+    assert (receiver.connections, (await project.status()).last_code) == (0, "address_refused")
+
+
+async def test_a_hanging_receiver_does_not_delay_another_tenant(project: Project):
+    async with receiving(hang) as stuck, receiving(NO_CONTENT) as healthy:
+        await project.create(stuck)
+        async with running_worker(project.service.settings, project.access):
+            await until_async(lambda: bool(stuck.requests))
+            project.device = enrol(project.access, tenant="beta")
+            await project.create(healthy)
+            await project.send(1)
+            await until_async(lambda: bool(healthy.requests))
+    assert (positions(stuck), positions(healthy)) == ([[1, 2, 3]], [[1]])
+
+
+@pytest.mark.parametrize(
+    ("state", "counts"), [("healthy", [64, 4]), ("failing", [32, 2]), ("slow", [64, 10]), ("hanging", [32, 10])]
+)
+def test_each_state_has_its_own_limits(state: Any, counts: list[int]):
+    busy = [DueWebhook(f"tenant-{n // 10}", n, state) for n in range(200)]
+    assert [len(choose(due, [])) for due in (busy, busy[:10])] == counts
+    other = DueWebhook("tenant-0", 999, "failing" if state == "healthy" else "healthy")
+    assert choose([other], choose(busy, [])) == [other]
+
+
+async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    """A small request that waited for its response counted as a full batch."""
+    monkeypatch.setattr(pusher, "MAX_BATCHES", 2 * pusher.MAX_TENANT_PUSHES)
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    async with receiving(hang) as stuck, receiving(NO_CONTENT) as healthy:
+        for n in range(pusher.MAX_TENANT_PUSHES):
+            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"stuck-{n}", stuck.url))
+        async with running_worker(project.service.settings, project.access):
+            await until_async(lambda: len(stuck.requests) == pusher.MAX_TENANT_PUSHES)
+            await project.create(healthy)
+            await until_async(lambda: bool(healthy.requests))
+
+
+async def test_a_new_pusher_retries_a_webhook_beside_those_that_hang(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """All failing webhooks shared one limit, which the hanging ones used up."""
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    monkeypatch.setattr("postseal.service.worker.MAX_IN_FLIGHT", 16)
+    monkeypatch.setattr(pusher, "QUICK_S", 0.0)  # every push is slow
+    async with receiving(*[response(504)] * 3, hang) as stuck, receiving(response(503), NO_CONTENT) as recovered:
+        for n in range(3):
+            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"stuck-{n}", stuck.url))
+        assert await project.pusher.once() == 3
+        monkeypatch.setattr(pusher, "QUICK_S", 3600.0)
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET retry_at = now() + interval '1 hour'")
+        await project.create(recovered)
+        await project.pusher.once()
+        project.pass_time(3600)
+        async with running_worker(project.service.settings, project.access):
+            await until_async(lambda: len(recovered.requests) == 2 and len(stuck.requests) == 5)
+
+
+async def test_a_slow_webhook_that_succeeds_does_not_wait_behind_those_that_hang(project: Project):
+    """All slow webhooks shared one limit and one line."""
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    for n in range(6):
+        await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"hook-{n}", "http://127.0.0.1:1/"))
+    with as_owner(project.access) as owner:
+        owner.execute("UPDATE webhooks SET slowness = 5, failing_since = now()")
+        recover = "UPDATE webhooks SET failing_since = NULL, claimed_at = now() WHERE subscription = 'hook-0'"
+        [(healthy,)] = owner.execute(recover + " RETURNING stream")
+    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    hanging = choose([each for each in due if each.stream != healthy], [], limit=16)
+    assert [each.stream for each in choose(due, hanging, limit=16)] == [healthy]
+
+
+async def test_a_retry_that_was_scheduled_during_a_clock_jump_is_due(project: Project):
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    assert await project.pusher.once() == 1
+    for wait, due in (("1 hour", 0), ("30 days", 1)):
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET retry_at = now() + %s::interval", [wait])
+        assert await project.pusher.once() == due
+
+
+async def test_tenants_alternate_within_each_state(project: Project):
+    receiver = Receiver(url="http://127.0.0.1:1/")
+    await project.create(receiver)
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", "busy", receiver.url))
+    project.device = enrol(project.access, tenant="beta")
+    await project.create(receiver)
+    await project.send(1)
+    with as_owner(project.access) as owner:
+        owner.execute("UPDATE webhooks SET slowness = 1 WHERE subscription = 'billing'")
+        owner.execute("UPDATE webhooks SET claimed_at = now() WHERE tenant = 'beta'")
+        owner.execute("UPDATE webhooks SET claimed_at = now() WHERE subscription = 'busy'")
+    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    assert [each.tenant for each in due if each.state == "slow"] == ["acme", "beta"]
+    with as_owner(project.access) as owner:
+        owner.execute("UPDATE webhooks SET slowness = 0, claimed_at = '-infinity' WHERE tenant = 'acme'")
+        owner.execute("UPDATE webhooks SET slowness = 0")
+    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    assert [each.tenant for each in due] == ["acme", "beta", "acme"]
+
+
+async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_tenant(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    """Slow webhooks used the tenant's whole concurrency limit, and delayed its quick webhook at every event."""
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    monkeypatch.setattr(pusher, "QUICK_S", 0.0, raising=False)  # every push is slow
+    async with receiving(NO_CONTENT) as slow, receiving(NO_CONTENT) as healthy:
+        for n in range(pusher.MAX_TENANT_PUSHES):
+            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"slow-{n}", slow.url))
+        await project.drain()
+        monkeypatch.setattr(pusher, "QUICK_S", 3600.0)
+        await project.create(healthy)
+        await project.drain()
+        await project.send(4)
+        await project.pusher.once()
+        assert positions(healthy) == [[1, 2, 3], [4]]
+        await project.drain()
+        for sequence in range(5, 9):  # One quick request is not enough: the receiver may hang on every other one.
+            await project.send(sequence)
+            due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+            assert {each.state for each in due} == {"healthy", "slow"}
+            await project.drain()
+        await project.send(9)
+    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
+    assert {each.state for each in due} == {"healthy"}  # The webhooks are quick again.
+
+
+def test_hanging_retries_leave_room_for_other_retries_and_for_healthy_webhooks():
+    """Two hanging receivers stopped all retries of their tenant."""
+    slow = dict.fromkeys(range(1000), PAGE_BYTES)
+    failing = [DueWebhook("one", n, "slow") for n in range(100)]
+    assert [len(choose(failing[count:], failing[:count], slow)) for count in (20, 31, 32)] == [12, 1, 0]
+    healthy = DueWebhook("one", 999, "healthy")
+    assert choose([*failing, healthy], failing[:32], slow) == [healthy]
+
+
+def test_slow_receivers_are_bounded_and_leave_the_last_push_to_another_tenant():
+    slow = dict.fromkeys(range(1000), PAGE_BYTES)
+    one = [DueWebhook("one", n, "healthy") for n in range(100)]
+    assert [len(choose(one[count:], one[:count], slow)) for count in (10, 63, 64)] == [4, 1, 0]
+    *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, "healthy") for n in range(pusher.MAX_BATCHES - 1))
+    assert choose([one[1], quiet], [one[0], *many], slow) == [quiet]
+    assert choose(one, [*many, quiet, DueWebhook("last", 999, "healthy")], slow) == []
+
+
+@pytest.mark.parametrize("body_bytes", [100, PAGE_BYTES])
+def test_other_tenants_leave_room_for_a_webhook_in_each_state(body_bytes: int):
+    states: list[Any] = ["healthy", "failing", "slow", "hanging"]
+    waiting, streams = dict.fromkeys(range(10_000), body_bytes), itertools.count()
+    for order in itertools.permutations(states):
+        running: list[DueWebhook] = []
+        for state, tenant in itertools.product(order, ["one", "two"]):
+            while started := choose([DueWebhook(tenant, next(streams), state) for _ in range(4)], running, waiting, 64):
+                running += started
+        assert all(choose([DueWebhook("other", -1, state)], running, waiting, 64) for state in states)
+
+
+def test_small_requests_are_bounded_by_connections():
+    small = dict.fromkeys(range(1000), 100)
+    one = [DueWebhook("one", n, "healthy") for n in range(1000)]
+    assert [len(choose(one[count:], one[:count], small)) for count in (64, 511, 512)] == [4, 1, 0]
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+async def test_a_result_is_recorded_once_despite_a_database_error(
+    project: Project, monkeypatch: pytest.MonkeyPatch, is_committed: bool
+):
+    """After a restart of the database, the webhook waited until its lease expired."""
+    transact, settlements = Database.transact, itertools.count()
+
+    async def fail_every_other_settlement(database: Database, work: Any, **options: Any) -> Any:
+        if getattr(work, "func", None) is not pusher.settle or next(settlements) % 2:
+            return await transact(database, work, **options)
+        if is_committed:
+            await transact(database, work, **options)
+        raise Unavailable("a fault")
+
+    monkeypatch.setattr(Database, "transact", fail_every_other_settlement)
+    async with receiving(response(500), NO_CONTENT) as receiver:
+        await project.create(receiver)
+        await project.pusher.once()
+        assert (await project.status()).failures == 1
+        project.pass_time(10)
+        await project.drain()
+    assert (len(receiver.requests), (await project.status()).position) == (2, 3)
+
+
+async def test_retry_after_is_recorded_after_an_outage_that_outlasts_the_lease(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    transact, settlements, clock = Database.transact, itertools.count(), LoopClock(monkeypatch)
+
+    async def fail_the_first_settlement(database: Database, work: Any, **options: Any) -> Any:
+        if getattr(work, "func", None) is not pusher.settle or next(settlements):
+            return await transact(database, work, **options)
+        clock.advance(project.pusher._lease_s + 1)
+        project.pass_time(project.pusher._lease_s + 1)
+        raise Unavailable("a fault")
+
+    monkeypatch.setattr(Database, "transact", fail_the_first_settlement)
+    async with receiving(response(429, "Retry-After: 3600")) as receiver:
+        await project.create(receiver)
+        assert [await project.pusher.once() for _ in range(2)] == [1, 0]
+
+
+async def test_a_claim_with_a_lost_response_is_released(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """After a restart of the database, the webhook waited until its lease expired."""
+    transact, calls = Database.transact, itertools.count()
+
+    async def fail_after_the_claim(database: Database, work: Any, **options: Any) -> Any:
+        number = next(calls) if options["tenant"] else None
+        result = None if number == 1 else await transact(database, work, **options)
+        if number in (0, 1):
+            raise Unavailable("a fault")
+        return result
+
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        monkeypatch.setattr(Database, "transact", fail_after_the_claim)
+        with pytest.raises(Unavailable):
+            await project.pusher.once()
+        monkeypatch.setattr(Database, "transact", transact)
+        await project.drain()
+    assert (positions(receiver), (await project.status()).failures) == ([[1, 2, 3]], 0)
+
+
+async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Each restart delayed the webhook by a minute."""
+    monkeypatch.setattr(pusher, "RELEASE_TIMEOUT_S", 30.0, raising=False)
+    async with receiving(hang, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        async with running_worker(project.service.settings, project.access):
+            await until_async(lambda: bool(receiver.requests))
+        await project.drain()
+    assert (positions(receiver), len(ids(receiver))) == ([[1, 2, 3]] * 2, 1)
+
+
+async def test_a_pusher_with_a_local_fault_lets_the_others_go_first(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a worker with wrong settings took most retries, and doubled the backoff for all."""
+    clock, stop = SimpleNamespace(time=time.time, monotonic=lambda: 0.0), asyncio.Event()
+    monkeypatch.setattr(pusher, "choose", rounds := Mock(wraps=choose))
+    async with (
+        receiving(NO_CONTENT) as receiver,
+        composed_worker(replace(project.service.settings, allowed_cidrs=()), project.access) as broken,
+    ):
+        await project.create(receiver)
+        monkeypatch.setattr(pusher, "time", clock)
+        await broken.pusher.once()
+        project.pass_time(10)
+        running = asyncio.create_task(broken.pusher.run(stop))
+        try:
+            await until_async(lambda: rounds.call_count > 3)
+            assert [call.args[0] for call in rounds.call_args_list[1:4]] == [[]] * 3
+            clock.monotonic = lambda: 1.0  # No other process has taken the webhook.
+            await until_async(lambda: broken.pusher.totals["failed"] > 1)
+        finally:
+            stop.set()
+            await running
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize(("scan_s", "pause_s"), [(0.001, 0.004), (1.0, MIN_SCAN_GAP_S)])
+async def test_the_pause_after_a_scan_depends_on_its_duration(
+    project: Project, monkeypatch: pytest.MonkeyPatch, scan_s: float, pause_s: float
+):
+    """Without a pause, scans ran all the time. A fixed pause let a tenant start only 80 pushes a second."""
+    clock, sleep, stop = Mock(return_value=0.0), AsyncMock(), asyncio.Event()
+
+    async def scan(*_: object, **__: object) -> list[DueWebhook]:
+        clock.return_value = scan_s
+        project.pusher._wake.set()
+        stop.set()
+        return []
+
+    monkeypatch.setattr(project.pusher, "_database", SimpleNamespace(transact=scan))
+    monkeypatch.setattr(pusher, "time", SimpleNamespace(monotonic=clock))
+    monkeypatch.setattr(pusher, "asyncio", SimpleNamespace(sleep=sleep))
+    await project.pusher._schedule(stop)
+    sleep.assert_awaited_once_with(pytest.approx(pause_s))
+
+
+async def test_webhooks_left_to_other_processes_do_not_hide_the_rest(project: Project, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(pusher, "MAX_TENANT_PUSHES", 1)
+    monkeypatch.setattr(pusher, "time", SimpleNamespace(time=time.time, monotonic=lambda: 0.0))
+    stop, operator = asyncio.Event(), Operator(project.service.admin, project.service.settings, "ada", "acme")
+    async with receiving(NO_CONTENT) as receiver:
+        for name in ("first", "second"):
+            await webhooks.create_webhook(operator, webhooks.create_webhook.request_type("apollo", name, receiver.url))
+        [due] = await project.pusher._database.transact(pusher.find_due, tenant=None)
+        project.pusher._note_fault(due.stream, is_local=True)
+        running = asyncio.create_task(project.pusher.run(stop))
+        try:
+            await until_async(lambda: receiver.requests)
+        finally:
+            stop.set()
+            await running
+    assert positions(receiver) == [[1, 2, 3]]
+
+
+async def test_failure_and_recovery_are_logged_once_and_throttling_is_no_failure(project: Project):
+    async with receiving(response(500), response(500), NO_CONTENT, response(429)) as receiver:
+        await project.create(receiver, max_items=1)
+        with capture_logs() as logged:
+            for _ in range(4):
+                project.pass_time(10)
+                await project.pusher.once()
+    assert [(line["event"], line["examples"], line.get("codes")) for line in logged if "examples" in line] == [
+        ("destinations_failing", ["acme/apollo/subscription/billing"], {"status_5xx": 1}),
+        ("destinations_recovered", ["acme/apollo/subscription/billing"], None),
+        ("destinations_paused", ["acme/apollo/subscription/billing"], {"status_429": 1}),
+    ]
+    status = await project.status()
+    assert (status.last_code, status.failing_since_ms) == ("status_429", None)
+
+
+async def test_a_seek_past_the_refused_events_ends_the_alert(project: Project):
+    """With nothing left to send, no success could end it."""
+    async with receiving(response(400)) as receiver:
+        await project.create(receiver)
+        await project.pusher.once()
+    with as_owner(project.access) as owner:
+        assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
+        await project.run(subscriptions.seek_subscription, position=3)
+        assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 0
+    status = await project.status()
+    assert (status.failures, status.failing_since_ms, status.last_code, status.retry_at_ms) == (0, None, None, None)
+
+
+async def test_a_request_in_flight_does_not_undo_send_now(project: Project):
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    with as_owner(project.access) as owner:
+        owner.execute("UPDATE webhooks SET failures = 20")
+    transact = partial(project.service.delivery.transact, tenant="acme")
+    [due] = await transact(pusher.find_due)
+    lease = await transact(lambda connection: pusher.claim(connection, due, 60, uuid4()))
+    assert lease
+    await project.run(webhooks.send_webhook_now)
+    await transact(lambda connection: pusher.settle(connection, lease, AttemptResult(Code.SEND_TIMEOUT), 3, 3))
+    assert await transact(pusher.find_due)
+
+
+@pytest.mark.parametrize("has_webhook", [True, False])
+async def test_deleting_a_subscription_leaves_no_secret_that_is_being_created(
+    project: Project, monkeypatch: pytest.MonkeyPatch, has_webhook: bool
+):
+    receiver, audit = Receiver(url="http://127.0.0.1:1/"), Operator.audit
+    await (project.create(receiver) if has_webhook else project.run(subscriptions.create_subscription))
+    deleting: list[asyncio.Task[None]] = []
+
+    async def delete_before_commit(operator: Operator, *arguments: Any, **detail: Any) -> None:
+        if not deleting:
+            deleting.append(asyncio.create_task(project.run(subscriptions.delete_subscription)))
+            await until_async(lambda: owner.execute(WAITS_FOR_LOCK).rowcount > 0)
+        await audit(operator, *arguments, **detail)
+
+    monkeypatch.setattr(Operator, "audit", delete_before_commit)
+    with as_owner(project.access) as owner:
+        await (project.run(webhooks.rotate_webhook_secret) if has_webhook else project.create(receiver))
+        await deleting[0]
+        assert owner.execute("SELECT FROM destination_secrets").rowcount == 0

@@ -1,0 +1,320 @@
+"""Showing and cancelling a delivery or an intent."""
+
+import asyncio
+from datetime import UTC
+from typing import Any
+from uuid import UUID, uuid4
+
+import pytest
+
+from orders import (
+    Recipient,
+    assert_consistent,
+    database_time,
+    empty,
+    new_recipient,
+    publish,
+    run_operation,
+    settled,
+    transact,
+    transact_in_loop,
+)
+from outgoing import insert_intent
+from postseal.database.access import Access
+from postseal.database.pool import Part
+from postseal.database.transaction import Connection
+from postseal.delivery.deliveries import (
+    Cancelled,
+    DeliveryDetails,
+    FailedAttempt,
+    OneDelivery,
+    cancel,
+    cancel_delivery,
+    find_delivery,
+    send_delivery_now,
+)
+from postseal.delivery.intents import IntentQuery, list_intents
+from postseal.delivery.relay import drop_intents, take_intents
+from postseal.errors import AdminError
+from postseal.registry.operation import decode_rows, from_milliseconds, milliseconds
+from postseal.rules.delivery import Code, State, Verdict
+
+
+@pytest.fixture
+def access(shared_access: Access) -> Access:
+    """A database that the tests of this module share, emptied."""
+    empty(shared_access)
+    return shared_access
+
+
+ROLES = [Part.DELIVERY, Part.ADMIN]
+
+
+def shown(orders: Recipient, delivery: UUID) -> DeliveryDetails:
+    """One delivery, the same for each role that may see it."""
+
+    async def work(connection: Connection) -> DeliveryDetails | None:
+        return await find_delivery(connection, orders.tenant, delivery)
+
+    found = [transact(orders.access, work, part) for part in ROLES]
+    assert found[0] is not None
+    assert found[0] == found[1]
+    return found[0]
+
+
+def cancelled(orders: Recipient, delivery: UUID, *, project: str = "apollo", part: Part = Part.ADMIN) -> Cancelled:
+    """Try to cancel a delivery."""
+
+    async def work(connection: Connection) -> Cancelled:
+        return await cancel(connection, orders.tenant, project, delivery)
+
+    return transact(orders.access, work, part)
+
+
+def test_a_delivery_is_in_flight_until_its_lease_ends(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    lease = orders.lease()
+    one = shown(orders, delivery)
+    assert (one.state, one.lease_ends_ms, one.next_attempt_at_ms, one.attempt) == (
+        State.DELIVERING,
+        milliseconds(lease.lease_ends),
+        None,
+        1,
+    )
+    orders.end_leases()
+    assert shown(orders, delivery).state == State.PENDING
+
+
+def test_failed_attempts_and_destination_health_are_shown(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    for code in (Code.DNS_FAILED, Code.TLS_FAILED):
+        orders.settle(settled(orders.lease(), Verdict.RETRY, code))
+    one = shown(orders, delivery)
+    assert [(failed.attempt, failed.code) for failed in one.attempts] == [(1, "dns_failed"), (2, "tls_failed")]
+    assert isinstance(one.attempts[0], FailedAttempt)
+    assert milliseconds(database_time(access)) - one.attempts[0].ended_at_ms < 60_000
+    assert (one.code, one.destination_last_code) == ("tls_failed", "tls_failed")
+    assert one.destination_failing_since_ms is not None
+    orders.disable()
+    one = shown(orders, delivery)
+    assert one.destination_disabled_at_ms is not None
+    assert one.destination_disabled_reason == "operator"
+
+
+def test_a_released_attempt_is_shown_as_not_counting(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    for verdict, code, expected in (
+        (Verdict.RETRY, Code.DNS_FAILED, "Attempt 1 failed (dns_failed); "),
+        (Verdict.RELEASE, Code.SECRET_UNUSABLE, "Attempt 2 failed (secret_unusable) but does not count; "),
+        (Verdict.RETRY, Code.TLS_FAILED, "Attempt 3 failed (tls_failed); "),
+        (Verdict.RELEASE, Code.STATUS_4XX, "Attempt 4 failed (status_4xx) but does not count; "),
+    ):
+        orders.make_due()
+        orders.settle(settled(orders.lease(), verdict, code, delay_s=60))
+        why = shown(orders, delivery).why
+        assert why is not None
+        assert why.sentence.startswith(f"{expected}the next attempt is due at ")
+        assert ("clock" in why.sentence) == (code is Code.STATUS_4XX)
+
+
+def test_send_now_ends_the_hour_after_repeated_crashes(access: Access):
+    device = new_recipient(access, mode="pull")
+    [delivery] = device.publish(attempt_limit=100)
+    device.as_owner("UPDATE queue SET attempt = 9, code = 'lease_expired'")
+    lease = device.lease(mode="pull")
+    device.end_leases()
+    why = shown(device, delivery).why
+    request = OneDelivery("apollo", str(delivery))
+    run_operation(access, send_delivery_now, request)
+    assert device.lease(mode="pull").attempt == lease.attempt + 1
+    assert why is not None
+    assert why.sentence.startswith("Attempt 10 failed (lease_expired); the next attempt is due at ")
+
+
+def test_an_expired_lease_can_be_released_after_send_now(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    lease = orders.lease()
+    orders.end_leases()
+    run_operation(access, send_delivery_now, OneDelivery("apollo", str(delivery)))
+    assert not orders.settle(settled(lease, Verdict.RELEASE))
+    assert_consistent(access)
+
+
+def test_send_now_does_not_promise_to_sign_an_abandoned_intent(access: Access):
+    new_recipient(access)
+    intent = insert_intent(access, code="expired", due_at="infinity")
+    with pytest.raises(AdminError, match="never be signed"):
+        run_operation(access, send_delivery_now, OneDelivery("apollo", str(intent)))
+
+
+@pytest.mark.parametrize("code", [Code.RATE_LIMITED, Code.STATUS_4XX])
+def test_a_busy_or_failing_receiver_explains_the_delay(access: Access, code: Code):
+    orders = new_recipient(access)
+    tried, new = orders.publish(2)
+
+    def sentences() -> list[str]:
+        return [why.sentence for delivery in (tried, new) if (why := shown(orders, delivery).why)]
+
+    lease = orders.lease(fresh=1)
+    orders.settle(settled(lease, Verdict.RELEASE, code, delay_s=5, pause_s=600))
+    until = from_milliseconds(shown(orders, new).destination_paused_until_ms)
+    assert until is not None
+    busy = f"The receiver asked for fewer requests ({code}); the next attempt is due at "
+    assert sentences() == [f"{busy}{until.astimezone(UTC):%Y-%m-%d %H:%M:%SZ}."] * 2
+    orders.as_owner("UPDATE destination_health SET paused_until = NULL")
+    orders.make_due()
+    orders.settle(settled(orders.lease(fresh=1), Verdict.RETRY, Code.CONNECT_FAILED))
+    assert sentences() == ["The destination is failing (connect_failed); it is retried automatically."] * 2
+
+
+def test_a_refunded_server_error_is_not_called_a_rate_limit(access: Access):
+    """A missing JetStream stream has this result."""
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    orders.settle(settled(orders.lease(fresh=1), Verdict.RELEASE, Code.STATUS_5XX, delay_s=600))
+    assert "Attempt 1 failed (status_5xx) but does not count" in str(shown(orders, delivery).why)
+
+
+def test_only_the_last_hundred_attempts_are_shown(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    orders.as_owner(
+        "INSERT INTO attempts SELECT 'acme', %(stream)s, 1, n, now(), 'x' FROM generate_series(1, 120) AS n"
+    )
+    assert [failed.attempt for failed in shown(orders, delivery).attempts] == list(range(21, 121))
+
+
+def test_an_intent_is_found_while_it_is_being_signed(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """The relay commits between the two reads."""
+    orders, intent = new_recipient(access), insert_intent(access)
+    assert transact(access, lambda connection: find_delivery(connection, "other", intent)) is None
+
+    async def sign(connection: Connection) -> None:
+        if await take_intents(connection, "acme"):
+            await publish(connection, orders, 1, delivery=intent)
+            await drop_intents(connection, "acme", [intent])
+
+    async def sign_then_decode(*arguments: Any) -> Any:
+        await transact_in_loop(access, sign)
+        return await decode_rows(*arguments)
+
+    monkeypatch.setattr("postseal.delivery.deliveries.decode_rows", sign_then_decode)
+    assert shown(orders, intent).state == "pending"
+
+
+def test_intents_are_listed_oldest_first(access: Access):
+    new_recipient(access)
+    first, second = insert_intent(access), insert_intent(access, code="expired", due_at="infinity")
+    insert_intent(access, project="gemini", code="expired")
+
+    new_recipient(access, tenant="other")
+    found = run_operation(access, list_intents, IntentQuery("apollo")).items
+    assert [(each.delivery, each.code, each.due_at_ms is None) for each in found] == [
+        (str(first), None, False),
+        (str(second), "expired", True),
+    ]
+    assert run_operation(access, list_intents, IntentQuery("apollo", code="expired")).items == found[1:]
+    assert run_operation(access, list_intents, IntentQuery("apollo", limit=1)).items == found[:1]
+    assert run_operation(access, list_intents, IntentQuery("apollo"), "other").items == []
+
+
+@pytest.mark.parametrize("part", ROLES)
+def test_a_cancelled_delivery_is_never_claimed_or_settled_again(access: Access, part: Part):
+    orders = new_recipient(access)
+    deliveries = orders.publish(3)
+    ended = orders.claim(fresh=1).leases[0]
+    orders.settle(settled(orders.claim(fresh=1).leases[0], Verdict.RETRY, Code.STATUS_5XX))
+    orders.end_leases()
+    assert [cancelled(orders, delivery, part=part) for delivery in deliveries] == [Cancelled.CANCELLED] * 3
+    assert orders.claim().leases == []
+    assert orders.settle(settled(ended, Verdict.DELIVERED)) == {(orders.stream, 1)}
+    assert [state for (state,) in orders.rows("state", "settlements")] == ["cancelled"] * 3
+    assert_consistent(access)
+
+
+def test_the_refusal_to_cancel_names_the_way_to_stop_a_device_that_keeps_claiming(access: Access):
+    """A device that lost each claim's response claimed again at once, so every cancellation was refused."""
+    device = new_recipient(access, mode="pull")
+    [delivery] = device.publish()
+    device.lease(mode="pull")
+    request = OneDelivery("apollo", str(delivery))
+    with pytest.raises(AdminError, match="`postseal destination disable`"):
+        run_operation(access, cancel_delivery, request)
+    device.disable()
+    device.end_leases()
+    assert device.claim(mode="pull").leases == []
+    run_operation(access, cancel_delivery, request)
+    assert device.rows("state", "settlements") == [("cancelled",)]
+
+
+def test_cancelling_an_expired_delivery_settles_it_as_expired(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish(1, expires_at_ms=int(database_time(access, -1).timestamp() * 1000))
+    assert cancelled(orders, delivery) is Cancelled.EXPIRED
+    assert orders.rows("state", "settlements") == [("expired",)]
+    assert_consistent(access)
+
+
+def test_other_tenants_and_projects_cannot_cancel(access: Access):
+    orders, other = new_recipient(access), new_recipient(access, tenant="other")
+    [delivery] = orders.publish()
+    intent = insert_intent(access)
+    assert cancelled(orders, uuid4()) is Cancelled.NOT_QUEUED
+    for each in (delivery, intent):
+        assert cancelled(orders, each, project="gemini") is Cancelled.NOT_QUEUED
+        assert cancelled(other, each) is Cancelled.NOT_QUEUED
+    assert orders.lease().delivery == delivery
+
+
+def test_an_intent_with_the_id_of_a_delivery_does_not_hide_the_delivery(access: Access):
+    """Cancelling removed only the abandoned intent, and reported success."""
+    orders = new_recipient(access)
+    [dead], [in_flight, waiting, elsewhere] = orders.kill(), orders.publish(3)
+    orders.claim(fresh=1)
+    for delivery in (dead, in_flight, waiting):
+        insert_intent(access, delivery=delivery, code="idempotency_conflict", due_at="infinity")
+    insert_intent(access, delivery=elsewhere, project="gemini")
+
+    assert cancelled(orders, waiting) is Cancelled.CANCELLED
+    insert_intent(access, delivery=waiting)
+    assert cancelled(orders, waiting) is Cancelled.INTENT_CANCELLED
+    assert cancelled(orders, elsewhere, project="gemini") is Cancelled.INTENT_CANCELLED
+    for delivery, problem in ((dead, "is dead"), (in_flight, "is being sent")):
+        with pytest.raises(AdminError, match=problem):
+            run_operation(access, cancel_delivery, OneDelivery("apollo", str(delivery)))
+    assert orders.rows("sequence", "queue") == [(2,), (4,)]
+    assert len(run_operation(access, list_intents, IntentQuery()).items) == 2
+
+
+def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
+    orders = new_recipient(access)
+    intent = insert_intent(access)
+
+    async def work(connection: Connection) -> Cancelled:
+        async def relay(other: Connection) -> None:
+            [taken] = await take_intents(other, "acme", limit=1)
+            waiting.set()
+            await waits_behind(other)
+            await publish(other, orders, 1, delivery=taken.delivery)
+            await drop_intents(other, "acme", [taken.delivery])
+
+        waiting = asyncio.Event()
+        signing = asyncio.create_task(transact_in_loop(access, relay))
+        await waiting.wait()
+        outcome = await cancel(connection, "acme", "apollo", intent)
+        await signing
+        return outcome
+
+    assert transact(access, work) is Cancelled.CANCELLED
+    assert_consistent(access)
+
+
+async def waits_behind(connection: Connection) -> None:
+    """Wait until this connection blocks another session."""
+    waiting = "SELECT FROM pg_locks l WHERE NOT l.granted AND %s = ANY (pg_blocking_pids(l.pid))"
+    while (await connection.execute(waiting, [connection.info.backend_pid])).rowcount == 0:
+        pass

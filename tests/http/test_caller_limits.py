@@ -1,0 +1,385 @@
+"""Cost-based rate limits for authenticated callers, and auditing of refusals."""
+
+import asyncio
+import itertools
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+import pytest
+from posting import DELIVERIES, Publisher, delivery, new_publisher, signing_site
+from raw_http import Answer, get, post, request
+from served import Site, running_site
+
+from fleet import as_owner, enrol, signed
+from outgoing import decision
+from postseal.database.access import Access
+from postseal.database.pool import POOL_SIZE, Database
+from postseal.delivery import broadcasts
+from postseal.errors import Unavailable
+from postseal.limits import Rate
+from postseal.registry import authentication
+from postseal.settings import Settings
+from postseal.wire import ed25519
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
+from postseal.wire.report import FAULT_PATH, REPORT_PATH
+from until import until
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("keys")
+
+
+@pytest.fixture(scope="module")
+def site(shared_access: Access, folder: Path) -> Iterator[Site]:
+    """A server that gives each caller 50 permits."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(authentication, "CALLS", Rate(per_s=0.001, burst=50))
+        with signing_site(shared_access, folder) as site:
+            yield site
+
+
+@pytest.fixture
+def publisher(site: Site, folder: Path) -> Publisher:
+    """A new tenant for each test."""
+    return new_publisher(site, folder)
+
+
+class Broadcaster(NamedTuple):
+    """A caller, and the path to which it posts broadcasts."""
+
+    publisher: Publisher
+    path: str
+    credential: str
+
+    def send(self, key: str, devices: int = 100) -> Answer:
+        """Broadcast 10 KB to each device."""
+        data = {"kind": "jobs.run", "script": "x" * 10_000}
+        body = {"kind": "jobs.run", "data": data, "devices": [f"d{number}" for number in range(devices)]}
+        fields = {"idempotencyKey": key} if "admin" in self.path else {}
+        return self.publisher.post(self.path, body | fields, credential=self.credential, idempotency_key=key)
+
+
+CALLS = {
+    "operator": "/v1/admin/projects",
+    "consumer": "/v1/projects/apollo/streams",
+    "sender": DELIVERIES,
+    "device": "/v1/projects/apollo/streams",
+}
+
+
+@pytest.mark.parametrize("role", ["operator", "consumer", "sender"])
+def test_rate_limit_is_per_credential(publisher: Publisher, role: str) -> None:
+    first, second = publisher.credential(role), publisher.credential(role)
+    answers = [publisher.read(CALLS[role], credential=first) for _ in range(11)]
+    assert [answer.status for answer in answers] == [200] * 10 + [429]
+    limited = answers[-1]
+    assert (limited.reason, limited.document["retryable"]) == ("sync_rate_limited", True)
+    assert ("duration" in limited.document["detail"]) == (role == "operator")
+    assert limited.headers["ratelimit-policy"] == '"sync";q=50;w=50000'
+    assert publisher.read(CALLS[role], credential=second).status == 200
+
+
+def test_device_reads_are_limited_separately_from_envelopes(site: Site) -> None:
+    token = site.device.token.reveal()
+    statuses = [site.ask(get(CALLS["device"], token)).status for _ in range(11)]
+    assert statuses == [200] * 10 + [429]
+
+
+@pytest.mark.parametrize("first", ["envelope", "claim"])
+def test_a_credential_without_its_key_cannot_use_up_the_permits_of_the_device(site: Site, first: str) -> None:
+    """The thief comes first, as after a restart. Later, more addresses gain it only one more set of limits."""
+    device, path, numbers = enrol(site.access, f"robbed-{first}"), "/v1/deliveries/claim", itertools.count(1)
+    token, events = device.token.reveal(), itertools.count(1)
+    settings = Settings(trusted_proxies=("127.0.0.1/32",), sync_burst=100, sync_permits_per_s=0.001)
+    with running_site(site.access, settings, device=device) as own:
+
+        def send(what: str) -> int:
+            if what == "envelope":
+                return own.ask(post(token, device.envelope(next(events)))).status
+            body = b'{"number":%d}' % next(numbers)
+            headers = {"content_type": "application/json", **device.sign(path, body)}
+            return own.ask(request("POST", path, body, credential=token, **headers)).status
+
+        def exhaust(addresses: list[str]) -> None:
+            for forge in (partial(post, token, b"{}"), partial(request, "POST", path, b"{}", credential=token)):
+                assert any(own.ask(forge(x_forwarded_for=address)).status == 429 for address in addresses)
+
+        exhaust(["198.51.100.1"] * 101)
+        assert send(first) < 300
+        assert own.ask(post(token, device.envelope(next(events)), x_forwarded_for="203.0.113.1")).status == 201
+        exhaust([f"192.0.2.{host}" for host in range(101)])
+        assert (send("envelope"), send("claim")) == (201, 200)
+
+
+def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:
+    assert {publisher.send().status for _ in range(12)} == {201}
+    repeated = delivery()
+    assert {publisher.send(repeated, key="order:0001").status for _ in range(11)} == {201, 200, 429}
+
+
+def test_a_large_request_costs_more(publisher: Publisher) -> None:
+    """The request is refused before its body is read, and leaves the permits for a small request."""
+    large = {"deliveries": [delivery() | {"idempotencyKey": "order:0001"}] * 1200}
+    assert publisher.post(DELIVERIES, large).status == 429
+    assert publisher.send().status == 201
+
+
+def test_repeated_refusals_leave_two_audit_events(access: Access, folder: Path) -> None:
+    """One event records the first refusal and another counts the rest. Only the caller's own project is named."""
+    batch = [delivery("nowhere") | {"idempotencyKey": f"order:000{number}"} for number in range(3)]
+    with signing_site(access, folder) as site:  # The shutdown writes the pending counts.
+        publisher = new_publisher(site, folder)
+        assert [publisher.send(delivery("nowhere")).status for _ in range(3)] == [404] * 3
+        assert publisher.post(DELIVERIES, {"deliveries": batch}).status == 200
+        assert publisher.post("/v1/projects/foreign/deliveries", delivery("nowhere")).status == 404
+        for path in ("projects", "alerts"):
+            assert publisher.read(f"/v1/admin/{path}").status == 403
+        for role in ("consumer", "operator"):
+            assert publisher.post(DELIVERIES, delivery(), credential=publisher.credential(role)).status == 403
+    with as_owner(access) as owner:
+        query = "SELECT action, reason, project, occurrences FROM audit_events WHERE tenant = %s AND reason IS NOT NULL"
+        assert Counter(owner.execute(query, [publisher.tenant])) == Counter(
+            [
+                ("request", "not_found", "apollo", 1),
+                ("request", "not_found", "apollo", 5),
+                ("request", "not_found", None, 1),
+                ("GET /v1/admin/projects", "role_forbidden", None, 1),
+                ("GET /v1/admin/alerts", "role_forbidden", None, 1),
+                *[("POST /v1/projects/{project}/deliveries", "role_forbidden", "apollo", 1)] * 2,
+            ]
+        )
+
+
+def test_a_limited_caller_cannot_retry_in_a_tight_loop(publisher: Publisher) -> None:
+    """Immediate refusals let eight such callers take most of the process."""
+    credential = publisher.credential("consumer")
+    until(lambda: publisher.read(CALLS["consumer"], credential=credential).status == 429)
+    began_s = time.monotonic()
+    assert publisher.read(CALLS["consumer"], credential=credential).status == 429
+    assert time.monotonic() - began_s > 0.05
+
+
+def test_data_with_many_values_costs_more(publisher: Publisher) -> None:
+    """A small body can take long to check."""
+    nested = delivery("orders") | {"data": {"a": [[[]]] * 1600}}
+    assert publisher.send(nested).reason == "payload_invalid"
+    assert publisher.send().status == 429
+
+
+def test_data_that_is_slow_to_encode_costs_more(publisher: Publisher, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "thread_time", partial(next, itertools.count(step=0.1)))
+    assert publisher.send(delivery() | {"data": {"a": [1e-7] * 200}}).reason == "payload_invalid"
+    assert publisher.send().status == 429
+
+
+def test_an_envelope_that_is_slow_to_check_costs_more(publisher: Publisher, monkeypatch: pytest.MonkeyPatch) -> None:
+    [key_file] = (publisher.folder / "signing" / publisher.tenant).iterdir()
+    route = {"tenant": publisher.tenant, "project": "apollo", "producer": "controlplane", "audience": "orders"}
+    payload = {"route": route, "eventId": str(uuid4()), "idempotencyKey": "k", "sequence": 1}
+    body = signed(payload, ed25519.seed_from_pem(key_file.read_bytes()))
+    monkeypatch.setattr(time, "thread_time", partial(next, itertools.count(step=0.1)))
+    assert publisher.post(DELIVERIES, body, content_type=ENVELOPE_MEDIA_TYPE).reason == "schema_version_unsupported"
+    assert publisher.send().status == 429
+
+
+@pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])
+def test_a_broadcast_is_charged_per_device(
+    publisher: Publisher, role: str, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A repeated cancellation and a refusal for too many devices change nothing, but visit every device."""
+    with as_owner(publisher.site.access) as owner:
+        owner.execute(
+            "INSERT INTO destinations (tenant, project, destination, mode, unordered, max_pending)"
+            " SELECT %s, 'apollo', 'd' || n, 'pull', false, 10 FROM generate_series(1, 500) AS n",
+            [publisher.tenant],
+        )
+    path, credentials = f"{prefix}/projects/apollo/broadcasts", [publisher.credential(role) for _ in range(5)]
+    data = decision()
+    body = {"kind": data["kind"], "data": data} | ({"devices": "all"} if role == "sender" else {"allDevices": True})
+    sent = publisher.post(path, body, credential=credentials[0], idempotency_key="k").document["broadcast"]
+    assert publisher.read(f"{path}/{sent}", credential=credentials[1]).status == 200
+    assert publisher.order(f"{path}/{sent}/cancel", credential=credentials[2]).document["cancelled"] == 500
+    assert publisher.order(f"{path}/{sent}/cancel", credential=credentials[3]).document["cancelled"] == 0
+    monkeypatch.setattr(broadcasts, "MAX_DEVICES", 499)
+    assert publisher.post(path, body, credential=credentials[4], idempotency_key="l").reason == "request_invalid"
+    assert [publisher.read(CALLS[role], credential=each).status for each in credentials] == [429] * 5
+
+
+@pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])
+def test_a_bulk_change_is_charged_even_if_its_call_does_not_finish(
+    publisher: Publisher, role: str, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: a caller that disconnected during the commit was not charged for the change."""
+    with as_owner(publisher.site.access) as owner:
+        owner.execute(
+            "INSERT INTO destinations (tenant, project, destination, mode, unordered, max_pending)"
+            " SELECT %s, 'apollo', 'd' || n, 'pull', false, 10 FROM generate_series(1, 500) AS n",
+            [publisher.tenant],
+        )
+    path, credentials = f"{prefix}/projects/apollo/broadcasts", [publisher.credential(role) for _ in range(2)]
+    data, transact = decision(), Database.transact
+    body = {"kind": data["kind"], "data": data} | ({"devices": "all"} if role == "sender" else {"allDevices": True})
+    count = "SELECT count(*) FROM audit_events WHERE tenant = %s AND action LIKE 'broadcast.%%'"
+
+    async def fail_after_change(database: Database, work: Any, **options: Any) -> object:
+        with as_owner(publisher.site.access) as owner:
+            before = owner.execute(count, [publisher.tenant]).fetchone()
+            result = await transact(database, work, **options)
+            if options["tenant"] and owner.execute(count, [publisher.tenant]).fetchone() != before:
+                raise Unavailable("the commit was not confirmed")
+        return result
+
+    monkeypatch.setattr(Database, "transact", fail_after_change)
+    assert publisher.post(path, body, credential=credentials[0], idempotency_key="k").status == 503
+    listed = publisher.read("/v1/admin/projects/apollo/broadcasts", credential=publisher.credential("operator"))
+    [sent] = listed.document["items"]
+    assert publisher.order(f"{path}/{sent['broadcast']}/cancel", credential=credentials[1]).status == 503
+    assert [publisher.read(CALLS[role], credential=each).status for each in credentials] == [429] * 2
+
+
+@pytest.fixture(params=[("sender", "/v1"), ("operator", "/v1/admin")], ids=["sender", "operator"])
+def broadcaster(
+    request: pytest.FixtureRequest, access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Broadcaster]:
+    """A caller with 100 permits. The copies of each of its broadcasts cost 245."""
+    role, prefix = request.param
+    schema = {
+        "type": "object",
+        "additionalProperties": False,
+        "required": ["kind"],
+        "properties": {"kind": {"const": "jobs.run"}, "script": {"type": "string", "maxLength": 10_000}},
+    }
+    monkeypatch.setattr(authentication, "CALLS", Rate(per_s=0.001, burst=100))
+    with signing_site(access, folder) as site:
+        publisher = new_publisher(site, folder)
+        added = publisher.post("/v1/admin/kinds", {"schema": schema}, credential=publisher.credential("operator"))
+        assert added.status == 200
+        yield Broadcaster(publisher, f"{prefix}/projects/apollo/broadcasts", publisher.credential(role))
+
+
+def test_the_copies_of_a_broadcast_delay_only_the_next_broadcast_in_proportion(broadcaster: Broadcaster) -> None:
+    sent, refused = broadcaster.send("first").document["broadcast"], broadcaster.send("second")
+    assert "earlier broadcasts" in refused.document["detail"]
+    assert int(refused.headers["retry-after"]) == pytest.approx((245 - 100) / 0.001, rel=0.01)
+    assert broadcaster.send("first").document["new"] is False
+    publisher, path, credential = broadcaster
+    assert publisher.read(f"{path}/{sent}", credential=credential).status == 200
+    assert publisher.order(f"{path}/{sent}/cancel", credential=credential).status == 200
+
+
+def test_new_credentials_share_the_debt_of_broadcasts_of_a_similar_size(broadcaster: Broadcaster) -> None:
+    role = "operator" if "admin" in broadcaster.path else "sender"
+    statuses = [
+        broadcaster._replace(credential=broadcaster.publisher.credential(role)).send(str(uuid4()), devices).status
+        for devices in (100, 100, 30, 30, 30)
+    ]
+    assert statuses == [202, 429, 202, 202, 429]
+
+
+def test_only_one_of_concurrent_large_broadcasts_is_accepted(
+    broadcaster: Broadcaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    all_begun, record = asyncio.Barrier(2), broadcasts.record_event
+
+    async def record_together(*arguments: Any, **options: Any) -> None:
+        await all_begun.wait()
+        await record(*arguments, **options)
+
+    monkeypatch.setattr(broadcasts, "record_event", record_together)
+    with ThreadPoolExecutor(2) as threads:
+        assert sorted(answer.status for answer in threads.map(broadcaster.send, ["first", "second"])) == [202, 429]
+
+
+def test_a_large_broadcast_can_be_retried_after_a_database_failure(broadcaster: Broadcaster) -> None:
+    with as_owner(broadcaster.publisher.site.access) as owner:
+        owner.execute(
+            "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql"
+            " AS 'BEGIN RAISE USING ERRCODE = ''disk_full''; END';"
+            "CREATE CONSTRAINT TRIGGER fail AFTER INSERT ON broadcasts INITIALLY DEFERRED"
+            " FOR EACH ROW EXECUTE FUNCTION fail()"
+        )
+        try:
+            assert broadcaster.send("first").status == 503
+        finally:
+            owner.execute("DROP FUNCTION fail CASCADE")
+    assert broadcaster.send("first").status == 202
+
+
+def test_a_waiting_read_of_progress_is_refused_in_debt(
+    broadcaster: Broadcaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publisher, path, credential = broadcaster
+    sent, take = broadcaster.send("first").document["broadcast"], authentication.Authenticator.take_permits
+    # Both reads are admitted, as if they had arrived at the same moment.
+    monkeypatch.setattr(authentication.Authenticator, "take_permits", lambda *call: None if call[2] else take(*call))
+    monkeypatch.setattr(broadcasts, "ROWS_PER_PERMIT", 0.1)
+    assert [publisher.read(f"{path}/{sent}", credential=credential).status for _ in range(2)] == [200, 429]
+
+
+@pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])
+def test_waiting_broadcasts_are_refused_once_an_earlier_one_has_used_the_permits(
+    publisher: Publisher, role: str, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: all concurrent broadcasts were accepted, because each is charged after its commit."""
+    credential, data, take = publisher.credential(role), decision(), authentication.Authenticator.take_permits
+    # All calls are admitted, as if they had arrived at the same moment. Only a debt refuses a call.
+    monkeypatch.setattr(authentication.Authenticator, "take_permits", lambda *call: None if call[2] else take(*call))
+    body = {"kind": data["kind"], "data": data, "devices": [f"d{number}" for number in range(500)]}
+
+    def send(number: int) -> int:
+        path = f"{prefix}/projects/apollo/broadcasts"
+        return publisher.post(path, body, credential=credential, idempotency_key=f"k{number}").status
+
+    with ThreadPoolExecutor(20) as threads:
+        statuses = Counter(threads.map(send, range(20)))
+    assert statuses.keys() == {202, 429}
+    assert statuses[202] <= POOL_SIZE
+
+
+def test_an_operator_revoked_while_the_body_arrives_is_refused(publisher: Publisher) -> None:
+    """A thief could keep a request open and create a credential after the revocation."""
+    body = b'{"role":"consumer","projects":["apollo"]}'
+    fields = {"content_type": "application/json", "content_length": str(len(body)), "expect": "100-continue"}
+    with publisher.site.client() as client, as_owner(publisher.site.access) as owner:
+        client.send(request("POST", "/v1/admin/credentials", credential=publisher.credential("operator"), **fields))
+        assert b" 100 " in client.head()
+        owner.execute("UPDATE credentials SET revoked_at = now() WHERE tenant = %s", [publisher.tenant])
+        assert client.ask(body).status == 401
+
+
+@pytest.mark.parametrize("role", ["operator", "consumer", "sender"])
+@pytest.mark.parametrize(("declared", "sent"), [(0, 0), (100_000, 100_000), (900_000, 400_000), (0, 100_000)])
+def test_a_read_is_cancelled_when_its_caller_leaves(
+    site: Site, publisher: Publisher, monkeypatch: pytest.MonkeyPatch, role: str, declared: int, sent: int
+) -> None:
+    credential, exchange, reads = publisher.credential(role), Database.exchange, list[asyncio.Future[None]]()
+
+    async def hang(database: Database, work: Any, *, tenant: str | None, **options: Any) -> object:
+        if tenant == publisher.tenant:
+            reads.append(asyncio.Future())
+            await reads[-1]
+        return await exchange(database, work, tenant=tenant, **options)
+
+    monkeypatch.setattr(Database, "exchange", hang)
+    with site.client() as leaving:
+        leaving.send(get(CALLS[role], credential, content_length=str(declared)))
+        until(lambda: bool(reads))
+        leaving.send(bytes(sent))  # Unread input must not hide the disconnect.
+    until(lambda: any(read.cancelled() for read in reads))
+
+
+def test_unsigned_faults_do_not_use_up_signed_reports(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thief with only the credential could keep the device from reporting."""
+    monkeypatch.setattr("postseal.http.device.REPORT_RATE", Rate(per_s=0.001, burst=1))
+    with running_site(access, Settings()) as site:
+        send = partial(request, "POST", credential=site.device.token.reveal(), content_type="application/json")
+        assert [site.ask(send(FAULT_PATH, b'{"code":"disk_full"}')).status for _ in range(2)] == [200, 429]
+        report = b'{"clientVersion":"1","instance":"a","outboxes":[]}'
+        assert site.ask(send(REPORT_PATH, report, **site.device.sign(REPORT_PATH, report))).status == 200

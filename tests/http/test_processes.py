@@ -1,0 +1,200 @@
+"""The supervisor and its child processes."""
+
+import asyncio
+import os
+import resource
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import pytest
+from raw_http import Client, get
+
+from family import Family, running_family
+from postseal.cli import supervisor
+from postseal.cli.supervisor import METRICS_PREFIX, Supervisor, _remove_stale_metrics
+from postseal.database.access import Access
+from postseal.database.pool import Part, connect
+from postseal.database.session import Session
+from postseal.errors import StartupError
+from postseal.http.server import _FairAcceptor, bind
+from postseal.settings import Settings
+from until import until, until_async
+
+
+@pytest.fixture(scope="module")
+def metrics_parent(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory in which the supervisor creates its metrics folder."""
+    return tmp_path_factory.mktemp("metrics")
+
+
+@pytest.fixture(scope="module")
+def family(shared_access: Access, metrics_parent: Path) -> Iterator[Family]:
+    """A running supervisor. Each test leaves it with two children, which may still be starting."""
+    with running_family(shared_access, metrics_parent) as family:
+        yield family
+
+
+def asking(family: Family, count: int, held: ExitStack) -> list[Client]:
+    """Open connections and send a request on each."""
+    clients = [held.enter_context(Client(family.port)) for _ in range(count)]
+    for client in clients:
+        client.send(get("/healthz"))
+    return clients
+
+
+def test_either_child_serves_all_connections_while_the_other_is_frozen(family: Family) -> None:
+    for frozen in family.children():
+        family.freeze(frozen)
+        with ExitStack() as stack:
+            assert [client.answer().status for client in asking(family, 16, stack)] == [200] * 16
+        os.kill(frozen, signal.SIGCONT)
+
+
+def test_connections_wait_until_killed_children_are_replaced(family: Family, metrics_parent: Path) -> None:
+    """The metrics folder is deleted first, as a cleanup of /dev/shm does. New children used to crash without it."""
+    [folder] = metrics_parent.iterdir()
+    shutil.rmtree(folder)
+    killed = set(family.children())
+    for pid in killed:
+        os.kill(pid, signal.SIGKILL)
+    until(lambda: killed.isdisjoint(family.children()))
+    with ExitStack() as stack:
+        clients = asking(family, 4, stack)
+        until(lambda: sum(family.connections()) == 4)
+        assert [client.answer().status for client in clients] == [200] * 4
+
+
+def test_failed_restart_is_retried(family: Family) -> None:
+    parent, killed = family.parent, family.children()[0]
+    before = resource.prlimit(parent.pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(parent.pid, resource.RLIMIT_NOFILE, (3, before[1]))
+    os.kill(killed, signal.SIGKILL)
+    assert parent.stdout is not None
+    assert any(b"cannot start server process" in line for line in parent.stdout)
+    resource.prlimit(parent.pid, resource.RLIMIT_NOFILE, before)
+    until(lambda: len(family.children()) == 2)
+
+
+@pytest.mark.anyio
+async def test_child_that_hangs_while_starting_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    silent = tmp_path / "python"
+    silent.write_text("#!/bin/sh\nwhile read -r line; do :; done\n")
+    silent.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(silent))
+    monkeypatch.setattr(supervisor, "HEARTBEAT_S", 0.001)
+    monkeypatch.setattr(supervisor, "MAX_MISSED_AT_START", 100)
+    monkeypatch.setattr(supervisor, "RESTART_DELAY_S", 0)
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(Settings(), listener, 1)
+        parent._metrics_folder = str(tmp_path)
+        try:
+            assert not await asyncio.wait_for(parent._start(0), 30)
+            first = parent._children[0]
+            restarting = asyncio.create_task(parent._restart_on_exit(0))
+            await until_async(lambda: parent._children[0] is not first)
+            second = parent._children[0]
+            await until_async(lambda: parent._children[0] is not second)
+        finally:
+            parent._stop()
+        await restarting
+    assert (first.returncode, second.returncode) == (-signal.SIGKILL, -signal.SIGKILL)
+
+
+@pytest.mark.anyio
+async def test_child_imports_nothing_from_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """A user who can write there could run code as the service, and read its settings."""
+    (tmp_path / "uvloop.py").write_text("open('imported', 'w')\nraise SystemExit\n")
+    monkeypatch.chdir(tmp_path)
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(Settings(database_url="postgresql://127.0.0.1:1/none"), listener, 1)
+        parent._metrics_folder = str(tmp_path)
+        assert not await parent._start(0)
+        parent._stop()
+        await parent._children[0].wait()
+    assert not (tmp_path / "imported").exists()
+
+
+@pytest.mark.anyio
+async def test_a_replaced_child_refuses_the_primary_that_its_predecessor_had_left(
+    shared_access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the new child acknowledged writes on the old primary, while its siblings refused them."""
+    monkeypatch.setattr(Session, "_newest_timelines", known := {})
+    await (await connect(shared_access.of(Part.INGEST), prepare=False)).close()
+    [(cluster, timeline)] = known.items()
+    program = supervisor.CHILD_PROGRAM
+    promote = f"from postseal.database.session import *; Session._newest_timelines[{cluster}] = {timeline + 1}"
+    settings = Settings(
+        database_url=shared_access.owner,
+        roles_file=str(shared_access.passfile),
+        data_dir=os.environ["POSTSEAL_DATA_DIR"],
+    )
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(settings, listener, 1)
+        parent._metrics_folder = str(tmp_path)
+        try:
+            for code in f"{promote}; {program}", program:
+                monkeypatch.setattr(supervisor, "CHILD_PROGRAM", code)
+                assert await parent._start(0)
+                with Client(listener.getsockname()[1]) as client:
+                    client.send(get("/readyz"))
+                    status = client.answer().status
+                parent._children[0].kill()
+                await parent._children[0].wait()
+                assert status == 503
+        finally:
+            parent._stop()
+
+
+def test_only_stale_metrics_folders_are_removed(tmp_path: Path) -> None:
+    past_every_process = int(Path("/proc/sys/kernel/pid_max").read_text()) + 1
+    left_behind = tmp_path / f"{METRICS_PREFIX}{past_every_process}-a"
+    living = tmp_path / f"{METRICS_PREFIX}{os.getpid()}-b"
+    strange = tmp_path / f"{METRICS_PREFIX}x-c"
+    other_namespace = tmp_path / f"postseal-metrics-{past_every_process}-{past_every_process}-d"
+    for folder in (left_behind, living, strange, other_namespace):
+        folder.mkdir()
+        (folder / "counter.db").touch()
+    _remove_stale_metrics(tmp_path)
+    assert sorted(tmp_path.iterdir()) == sorted([living, strange, other_namespace])
+
+
+@pytest.mark.anyio
+async def test_no_child_starts_with_another_users_metrics_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """After a cleanup of temporary files, any user can create a folder with the same name."""
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    monkeypatch.setattr(sys, "executable", shutil.which("true"))
+    with bind("127.0.0.1", 0) as listener:
+        parent = Supervisor(Settings(), listener, 1)
+        parent._metrics_folder = str(tmp_path)
+        with pytest.raises(StartupError, match="Another user has replaced the metrics folder"):
+            await parent._start(0)
+
+
+def test_burst_of_connections_is_shared_between_acceptors() -> None:
+    """The first process to wake took all 16 connections and left the other idle."""
+    accepted: list[str] = []
+
+    class Recorder(asyncio.Protocol):
+        def __init__(self, name: str) -> None:
+            accepted.append(name)
+
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            transport.close()
+
+    async def run() -> None:
+        with bind("127.0.0.1", 0) as listener, ExitStack() as stack:
+            for _ in range(16):
+                stack.enter_context(Client(listener.getsockname()[1]))
+            acceptors = [_FairAcceptor(listener.dup(), partial(Recorder, name)) for name in "ab"]
+            await asyncio.to_thread(until, lambda: len(accepted) == 16)
+            for acceptor in acceptors:
+                await acceptor.close()
+
+    asyncio.run(run())
+    assert accepted.count("a") == 8

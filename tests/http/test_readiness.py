@@ -1,0 +1,807 @@
+"""`/readyz` fails for faults that affect all tenants, and recovers without a restart."""
+
+import asyncio
+import os
+import signal
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, LiteralString
+
+import psycopg
+import pytest
+from raw_http import get, post
+from served import Site, running_site
+from structlog.testing import capture_logs
+
+from disks import in_own_namespace, mounted
+from fleet import as_owner, enrol, issue
+from outgoing import signing_key
+from own_server import own_server
+from postseal.cli import supervisor
+from postseal.database import migrate, pool
+from postseal.database.access import Access, WriteGate
+from postseal.database.migrate import restore_grants
+from postseal.database.session import NotConnected
+from postseal.database.transaction import WRITE_AHEAD, Connection
+from postseal.delivery import failover, queue
+from postseal.delivery.push.secrets import load_deployment_key
+from postseal.errors import Receipt, Refusal, Unavailable
+from postseal.ingest.commit import CommitConnection, Committer
+from postseal.metrics import Metrics
+from postseal.recovery.cells import advance_sequences
+from postseal.recovery.verify import verify
+from postseal.registry import counters
+from postseal.registry.operation import record_event
+from postseal.service import status
+from postseal.service.compose import Service, running_service
+from postseal.service.worker import Delivery, running_worker
+from postseal.settings import Settings
+from until import LoopClock, until, until_async
+
+
+@pytest.fixture
+def site(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    """A server with its own data folder that probes on every request."""
+    monkeypatch.setattr(status, "PROBE_CACHE_S", 0.0)
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
+    with running_site(access, Settings(data_dir=str(tmp_path))) as site:
+        yield site
+
+
+def fault(site: Site) -> str:
+    """Why the server is not ready; empty if it is ready."""
+    return site.ask(get("/readyz")).document.get("detail", "")
+
+
+@pytest.mark.parametrize("table", ["queue", "platform_audit_events"])
+def test_write_locked_table_fails_readiness(site: Site, table: str) -> None:
+    """CREATE INDEX takes this lock. The locks that requests take do not count. The second table has column grants."""
+    with as_owner(site.access) as owner, owner.transaction():
+        owner.execute(f"LOCK {table}, intents IN ROW EXCLUSIVE MODE".encode())
+        assert not fault(site)
+        owner.execute(f"LOCK {table} IN SHARE MODE".encode())
+        assert "locked" in fault(site)
+    assert not fault(site)
+
+
+@pytest.mark.anyio
+async def test_a_full_data_volume_fails_readiness_until_it_has_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The write-ahead log is on another volume. Without traffic, the failures expired and the probe succeeded."""
+    if in_own_namespace(f"{__file__}::test_a_full_data_volume_fails_readiness_until_it_has_space"):
+        return
+    monkeypatch.setattr(status, "PROBE_CACHE_S", 0.0)
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
+    with own_server() as server, mounted(server.home.root.parent / "disk", 32) as disk:
+        os.chown(disk, Path(f"/proc/{server.postmaster}").stat().st_uid, -1)
+        name = psycopg.conninfo.conninfo_to_dict(server.access.owner)["dbname"]
+        with psycopg.connect(server.access.owner, dbname="template1", autocommit=True) as owner:
+            owner.execute(f"CREATE TABLESPACE small LOCATION '{disk}'".encode())
+            owner.execute(f"ALTER DATABASE {name} SET TABLESPACE small".encode())
+        record = partial(record_event, tenant="acme", account="ada", action="test", detail={})
+        async with running_service(Settings(), server.access) as old, running_service(Settings(), server.access) as new:
+            await old.readiness.require()
+            with pytest.raises(OSError, match="No space"):
+                (disk / "filler").write_bytes(bytes(32 * 2**20))
+            for _ in range(pool.FAILURES_IN_A_ROW):
+                with pytest.raises(Unavailable):
+                    await old.admin.transact(record, tenant=None)
+            with pytest.raises(Unavailable, match="DiskFull"):
+                await old.readiness.require()
+            monkeypatch.setattr(pool, "FAILING_FOR_S", 0.0)
+            for service in (old, new):
+                with pytest.raises(Unavailable, match="volume is full"):
+                    await service.readiness.require()
+            (disk / "filler").unlink()
+            monkeypatch.setattr(status, "SPACE_EVERY_S", 0.0)
+            await old.readiness.require()
+            with pytest.raises(OSError, match="No space"):
+                (disk / "filler").write_bytes(bytes(32 * 2**20))
+            with pytest.raises(Unavailable, match="volume is full"):  # The process was ready, and had no request.
+                await old.readiness.require()
+            (disk / "filler").unlink()
+        server.stop()
+
+
+def test_a_ban_on_temporary_files_does_not_fail_readiness(access: Access) -> None:
+    with as_owner(access) as owner:
+        owner.execute("RESET ROLE")
+        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET temp_file_limit = 0'.encode())
+    with running_site(access, Settings()) as site:
+        until(lambda: not fault(site))
+
+
+def test_a_ban_on_do_blocks_does_not_fail_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status, "SPACE_EVERY_S", 0.0)
+    with as_owner(site.access) as owner:
+        owner.execute("RESET ROLE; REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+        try:
+            assert not fault(site)
+        finally:
+            owner.execute("GRANT USAGE ON LANGUAGE plpgsql TO PUBLIC")
+
+
+def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -> None:
+    """A newer schema may lack a listed grant or key, and must not take the old processes out of service."""
+    with as_owner(site.access) as owner:
+        owner.execute("REVOKE INSERT ON holds FROM postseal_admin")
+        assert "postseal verify" in fault(site)
+        owner.execute("INSERT INTO schema_migrations VALUES (1000, 'newer'); DROP INDEX signing_keys_one_next")
+        assert not fault(site)
+
+
+@pytest.mark.parametrize(
+    ("change", "undo", "advice"),
+    [
+        ("ALTER TABLE queue SET UNLOGGED", "ALTER TABLE queue SET LOGGED", "`ALTER TABLE postseal.queue SET LOGGED`"),
+        (
+            "ALTER TABLE identities DROP CONSTRAINT identities_tenant_stream_event_id_key",
+            "CREATE UNIQUE INDEX CONCURRENTLY equivalent ON identities (tenant, event_id, stream) INCLUDE (sequence)",
+            "`ALTER TABLE postseal.identities ADD UNIQUE (tenant, stream, event_id)`",
+        ),
+        (
+            "RESET ROLE; UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'identities_pkey'::regclass",
+            "REINDEX TABLE identities",
+            "`REINDEX TABLE postseal.identities`",
+        ),
+        ("ALTER SCHEMA postseal RENAME TO gone", "ALTER SCHEMA gone RENAME TO postseal", "then restore a backup"),
+        (
+            "ALTER SCHEMA postseal OWNER TO postgres",
+            "ALTER SCHEMA postseal OWNER TO postseal_owner",
+            "must belong to the role <role_prefix>_owner",
+        ),
+        (
+            "REVOKE USAGE ON SCHEMA postseal FROM postseal_ingest",
+            "GRANT USAGE ON SCHEMA postseal TO postseal_ingest",
+            "Run `postseal migrate` if the object is in the schema postseal",
+        ),
+    ],
+)
+def test_a_changed_schema_fails_readiness_with_advice(site: Site, change: str, undo: str, advice: str) -> None:
+    with as_owner(site.access) as owner:
+        owner.execute(change.encode())
+        found = fault(site)
+        owner.execute(undo.encode())
+    assert advice in found
+    assert not fault(site)
+
+
+def test_a_rebuilt_partial_index_counts_by_its_definition(site: Site) -> None:
+    """A table swap gives the indexes other names. The service then refused all events."""
+    create = "CREATE UNIQUE INDEX {} ON signing_keys (tenant) WHERE state = '{}'"
+    with as_owner(site.access) as owner:
+        owner.execute(f"{create.format('rebuilt', 'active')}; DROP INDEX signing_keys_one_active".encode())
+        assert not fault(site)
+        owner.execute(f"{create.format('signing_keys_one_active', 'next')}; DROP INDEX rebuilt".encode())
+        assert "WHERE state = 'active'" in fault(site)
+
+
+@pytest.mark.anyio
+async def test_quoted_identifiers_hide_no_unique_key(access: Access) -> None:
+    """With this setting, PostgreSQL prints an index's condition differently. The service then refused all events."""
+    async with await pool.connect(access.of(pool.Part.INGEST), prepare=False) as connection:
+        await connection.execute("SET quote_all_identifiers = on")
+        assert await migrate.find_unsafe_tables(connection) == []
+
+
+@pytest.mark.parametrize("relation", ["audit_events", "payloads", "queue_push"])
+def test_a_missing_file_fails_readiness_before_a_request_does(site: Site, relation: str) -> None:
+    """A tablespace was not mounted."""
+    with as_owner(site.access) as owner:
+        owner.execute("UPDATE pg_class SET relfilenode = 2000000000 WHERE oid = %s::regclass", [relation])
+    assert fault(site)
+
+
+@pytest.mark.parametrize("table", ["credentials", "payloads", "schema_migrations"])
+def test_row_level_security_fails_requests_and_readiness(site: Site, table: str) -> None:
+    """A valid credential got 401, a stored event was reported as expired, and the probe skipped the grants."""
+    consumer = issue(site.access, "acme", None, ["apollo"], "consumer").reveal()
+    read = get("/v1/projects/apollo/events", consumer)
+    site.ask(post(site.device.token.reveal(), site.device.envelope(1)))
+    with as_owner(site.access) as owner, capture_logs() as logged:
+        owner.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY".encode())
+        assert site.ask(read).status == (200 if table == "schema_migrations" else 503)
+        assert "row-level security: PostgreSQL's log names the object" in fault(site)
+        restore_grants(owner, site.access.prefix)
+        assert not fault(site)
+    assert [item["type"] for item in site.ask(read).document["items"]] == ["event"]
+    assert "unexpected error" not in str(logged)
+
+
+@pytest.mark.parametrize("sqlstate", ["XX001", "XX002"])
+def test_damaged_data_is_logged_with_advice_and_keeps_the_process_ready(site: Site, sqlstate: str) -> None:
+    """One tenant's concurrent reads of a damaged payload took the process offline for all tenants."""
+    consumer = issue(site.access, "acme", None, ["apollo"], "consumer").reveal()
+    with as_owner(site.access) as owner, capture_logs() as logged:
+        owner.execute(
+            "CREATE OR REPLACE FUNCTION require_active(wanted_tenant text) RETURNS boolean LANGUAGE plpgsql"
+            f" AS $$ BEGIN RAISE SQLSTATE '{sqlstate}'; END $$".encode()
+        )
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            assert site.ask(get("/v1/projects/apollo/events", consumer)).status == 503
+        assert not fault(site)
+    assert any("is damaged" in str(line["advice"]) for line in logged if line["event"] == "database_failed")
+    assert "unexpected error" not in str(logged)
+
+
+def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> None:
+    """An empty mount point counts too. One tenant's missing file does not, while another tenant's key works."""
+    folder = tmp_path / "signing"
+    signing_key(site.access, folder)
+    assert not fault(site)
+    folder.rename(tmp_path / "moved")
+    assert "signing_keys_dir" in fault(site)
+    folder.mkdir()
+    assert "signing_keys_dir" in fault(site)
+    (folder / "acme").mkdir()
+    (folder / "acme" / "earlier.pem").touch()  # Another machine has rotated the key.
+    assert "copy the files to `signing_keys_dir`" in fault(site)
+    with as_owner(site.access) as owner:  # More tenants without a file than the probe reads at first.
+        owner.execute("""
+            WITH created AS (INSERT INTO tenants (tenant) SELECT 'a' || generate_series(1, 11) RETURNING tenant)
+            INSERT INTO signing_keys (tenant, keyid, public_key)
+            SELECT created.tenant, keyid, public_key FROM created, signing_keys WHERE state = 'active'""")
+    signing_key(site.access, folder, enrol(site.access, tenant="other").tenant)
+    assert not fault(site)
+
+
+def test_missing_or_wrong_deployment_key_fails_readiness(site: Site, tmp_path: Path) -> None:
+    """The embedded database gets no new key once a fingerprint is recorded."""
+    file, right = tmp_path / "deployment.key", tmp_path / "right.key"
+    with as_owner(site.access) as owner:
+        owner.execute(
+            "INSERT INTO deployment_key VALUES (true, %s)", [load_deployment_key(right, make=True).fingerprint]
+        )
+    assert "deployment_key_file" in fault(site)
+    assert not file.exists()
+    load_deployment_key(file, make=True)
+    assert "deployment_key_file" in fault(site)
+    right.replace(file)
+    assert not fault(site)
+
+
+def test_disabling_durability_after_startup_fails_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The embedded server's `fsync` cannot be changed, so a setting that is off stands in for it."""
+    monkeypatch.setattr(migrate, "SETTINGS_OFF", migrate.SETTINGS_OFF.replace("fsync", "zero_damaged_pages"))
+    assert "zero_damaged_pages off" in fault(site)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("cause", ["unlogged", "off"])
+async def test_events_and_deliveries_are_refused_while_commits_are_not_durable(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    """The process acknowledged them while `/readyz` failed. Nothing requests `/readyz` here."""
+    monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.01)
+    device, settings_off = enrol(access), migrate.SETTINGS_OFF
+
+    def set_durable(*, is_durable: bool) -> None:
+        if cause == "off":  # The embedded server's `fsync` cannot be changed.
+            setting = "fsync" if is_durable else "zero_damaged_pages"
+            monkeypatch.setattr(migrate, "SETTINGS_OFF", settings_off.replace("fsync", setting))
+            return
+        with as_owner(access) as owner:
+            owner.execute("ALTER TABLE queue SET LOGGED" if is_durable else "ALTER TABLE queue SET UNLOGGED")
+
+    async with running_service(Settings(data_dir=str(tmp_path)), access) as service:
+        with capture_logs() as logged:
+            await asyncio.to_thread(set_durable, is_durable=False)
+            await until_async(lambda: any(cause in line.get("why", "") for line in logged))
+        with pytest.raises(Unavailable, match="durability_problem"):
+            await service.inbox.receive(device.inbound(device.envelope(1)))
+        with pytest.raises(Unavailable, match="durability_problem"):
+            await service.outbox.enqueue_signed(device.tenant, "apollo", b"", "ada")
+        service.sampler.sample()  # A balancer sends no requests to this process, so only the gauge can raise an alert.
+        assert service.metrics.accepting.collect()[0].samples[0].value == 0
+        await asyncio.to_thread(set_durable, is_durable=True)
+        await until_async(lambda: not service.outbox.gate.find_blocker())
+        assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
+
+
+@pytest.mark.anyio
+async def test_a_session_that_began_with_asynchronous_commits_commits_durably(access: Access) -> None:
+    """The commit connection kept the setting while the probe's connections had lost it, and the reverse."""
+    device = enrol(access)
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE audit_events ADD CHECK (current_setting('synchronous_commit') = 'on')")
+        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET synchronous_commit = off'.encode())
+    async with running_service(Settings(), access) as service:
+        assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
+
+
+def test_the_log_names_a_read_only_database(access: Access) -> None:
+    """The line had only the class of the error."""
+    with as_owner(access) as owner:
+        owner.execute("RESET ROLE")
+        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET default_transaction_read_only = on'.encode())
+    connection = CommitConnection(
+        lambda: pool.connect(access.of(pool.Part.INGEST), prepare=False),
+        window=1,
+        default_retention_s=1,
+        metrics=Metrics(),
+        on_commit=lambda _: None,
+    )
+    with capture_logs() as logged, pytest.raises(Unavailable):
+        asyncio.run(connection.commit([]))
+    assert "read-only" in logged[0]["why"]
+
+
+@pytest.mark.anyio
+async def test_a_slow_probe_serves_only_the_callers_that_waited_for_it() -> None:
+    """Its cached failure kept the process out of the load balancer after a failover had ended."""
+    probes = 0
+
+    async def probe() -> None:
+        nonlocal probes
+        await asyncio.sleep(0)
+        probes += 1
+
+    readiness = status.Readiness([], SimpleNamespace(probe=probe), WriteGate(None), clock=lambda: probes * 3.0)
+    await asyncio.gather(readiness.require(), readiness.require())
+    assert probes == 1
+    await readiness.require()
+    assert probes == 2
+
+
+@pytest.mark.anyio
+async def test_a_caller_that_leaves_does_not_cancel_the_probe() -> None:
+    """Each disconnect restarted the probe, so a stranger could make `/readyz` time out for everyone."""
+    probes, may_end = list[None](), asyncio.Event()
+
+    async def probe() -> None:
+        probes.append(None)
+        await may_end.wait()
+
+    readiness = status.Readiness([], SimpleNamespace(probe=probe), WriteGate(None), clock=lambda: 0.0)
+    leaving, staying = (asyncio.create_task(readiness.require()) for _ in range(2))
+    await until_async(lambda: bool(probes))
+    leaving.cancel()
+    may_end.set()
+    await staying
+    assert len(probes) == 1
+
+
+def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Requests only timed out."""
+    monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.1)
+    with (
+        own_server() as server,
+        running_site(server.access, Settings()) as site,
+        psycopg.connect(server.access.owner, autocommit=True) as owner,
+        capture_logs() as logged,
+    ):
+        monkeypatch.setattr(pool, "DATABASE_DEADLINE_S", 1.0)  # The start may take longer.
+        owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
+        owner.execute("SELECT pg_reload_conf()")
+        until(lambda: bool(fault(site)) and "synchronous standby" in str(logged))
+        owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
+        owner.execute("SELECT pg_reload_conf()")
+
+
+@pytest.mark.anyio
+async def test_commits_do_not_pile_up_behind_a_missing_standby() -> None:
+    """Each commit that timed out left a waiting session, until the server had no connection left."""
+
+    async def write(connection: Connection) -> None:
+        await connection.execute(WRITE_AHEAD)
+
+    async def read(connection: Connection) -> int:
+        return (await connection.execute("SELECT 1")).rowcount
+
+    def count_waiting(for_s: float = 0) -> int:
+        query = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < now() - %s * interval '1s'"
+        return owner.execute(query, [for_s]).rowcount
+
+    def has_begun_waiting() -> bool:
+        if not first.pgconn.is_busy():  # The new setting takes a moment to reach the server's processes.
+            while first.pgconn.get_result():
+                pass
+            first.pgconn.send_query(WRITE_AHEAD.encode())
+        first.pgconn.consume_input()
+        return count_waiting(1.0) > 0
+
+    with own_server() as server, psycopg.connect(server.access.owner, autocommit=True) as owner:
+        conninfo = server.access.of(pool.Part.INGEST)
+        group = CommitConnection(
+            lambda: pool.connect(conninfo, prepare=False),
+            window=1,
+            default_retention_s=1,
+            metrics=Metrics(),
+            on_commit=lambda _: None,
+        )
+        owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
+        owner.execute("SELECT pg_reload_conf()")
+        with closing(psycopg.connect(conninfo)) as first:
+            await until_async(has_begun_waiting)
+        async with pool.Database(conninfo, prepare=True, size=1) as database, aclosing(group):
+            with pytest.raises(Unavailable, match="standby"):
+                await database.transact(write, tenant=None)
+            with pytest.raises(Unavailable, match="standby"):
+                await database.exchange(lambda c: queue._execute(c, "SELECT", {}, commit_for="acme"), tenant=None)
+            with capture_logs() as logged, pytest.raises(Unavailable):
+                await group.commit([])
+            assert "standby" in logged[0]["why"]
+            assert await database.transact(read, tenant=None) == 1
+            assert count_waiting() == 1
+            owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
+            owner.execute("SELECT pg_reload_conf()")
+            await until_async(lambda: not count_waiting())
+            await database.transact(write, tenant=None)
+
+
+@pytest.mark.anyio
+async def test_a_restart_shows_no_tenant_a_commit_that_the_standby_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A repeated cancel found its unconfirmed first attempt and succeeded. A failover then undid it."""
+
+    async def read(connection: Connection) -> int:
+        return (await connection.execute("SELECT 1")).rowcount
+
+    with own_server() as server:
+        with psycopg.connect(server.access.owner, autocommit=True) as owner:
+            owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
+        server.stop()
+        server.start()
+        async with pool.Database(server.access.of(pool.Part.ADMIN), prepare=True, size=1) as database:
+            assert await database.transact(read, tenant=None) == 1
+            reading = asyncio.create_task(database.transact(read, tenant="acme"))
+            with psycopg.connect(server.access.owner, autocommit=True) as owner:
+                waiting = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+                await until_async(lambda: owner.execute(f"{waiting} AND query_start < now() - interval '1s'").rowcount)
+                LoopClock(monkeypatch).advance(pool.DATABASE_DEADLINE_S)
+                with pytest.raises(Unavailable, match="did not answer"):
+                    await reading
+                with pytest.raises(Unavailable, match="standby"):
+                    await database.transact(read, tenant="acme")
+                owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
+                owner.execute("SELECT pg_reload_conf()")
+                await until_async(lambda: not owner.execute(waiting).rowcount)
+            assert await database.transact(read, tenant="acme") == 1
+
+
+@pytest.mark.parametrize(
+    "statement", ["ALTER INDEX audit_events_pkey SET TABLESPACE pg_default", "ALTER SEQUENCE stream_ids CACHE 1"]
+)
+def test_a_locked_index_or_sequence_fails_readiness(
+    site: Site, monkeypatch: pytest.MonkeyPatch, statement: LiteralString
+) -> None:
+    monkeypatch.setattr(status, "LOCK_TABLES", status.LOCK_TABLES.replace("pg_sleep(0.1)", "pg_sleep(0)"))
+    with as_owner(site.access) as owner, owner.transaction():
+        owner.execute(statement)
+        assert "locked" in fault(site)
+    assert not fault(site)
+
+
+@pytest.mark.anyio
+async def test_an_exhausted_sequence_fails_readiness(access: Access) -> None:
+    with as_owner(access) as owner:
+        owner.execute("ALTER SEQUENCE stream_ids MAXVALUE 100 RESTART 100; SELECT nextval('stream_ids')")
+    async with pool.Database(access.of(pool.Part.ADMIN), prepare=True) as database:
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            with pytest.raises(psycopg.DataError):
+                await database.transact(lambda c: c.execute("SELECT nextval('stream_ids')"), tenant=None)
+        assert database.failing()
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("change", "needs_two_tenants", "advice"),
+    [
+        ("ALTER TABLE payloads ADD COLUMN dba_note text NOT NULL", False, "23502.* default"),
+        ("ALTER TABLE payloads ADD CHECK (false) NOT VALID", True, "23514"),
+        ("ALTER TABLE audit_events ADD CHECK (false) NOT VALID", False, "23514"),
+        ("CREATE UNIQUE INDEX ON payloads ((1))", True, "23505.* --advance-ids"),
+    ],
+)
+async def test_failed_commits_fail_readiness_unless_one_tenant_may_be_the_cause(
+    access: Access, change: LiteralString, needs_two_tenants: bool, advice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(status, "PROBE_CACHE_S", 0.0)
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
+    first, second = enrol(access), enrol(access, tenant="globex")
+    async with running_service(Settings(), access) as service:
+        if "UNIQUE" in change:
+            await service.inbox.receive(first.inbound(first.envelope(1)))
+        with as_owner(access) as owner:
+            owner.execute(change)
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            await service.inbox.receive(first.inbound(first.envelope(2)))
+        if needs_two_tenants:
+            await service.readiness.require()
+            for device in (second, first):
+                await service.inbox.receive(device.inbound(device.envelope(2)))
+        with pytest.raises(Unavailable, match=advice):
+            await service.readiness.require()
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("error", "tenants_needed"),
+    [
+        ("'55000'", 1),
+        ("'23502' USING COLUMN = 'dba_note'", 1),
+        ("'23502' USING COLUMN = 'expires_at'", 2),
+        ("'23505'", 2),
+        ("'P0001'", 2),
+        ("'XX002'", 2),
+        *((f"'{sqlstate}'", None) for sqlstate in ("21000", "22P05", "25P02", "40P01", "55P03")),
+    ],
+)
+async def test_a_pool_counts_an_error_unless_one_tenant_may_be_the_cause(
+    access: Access, error: str, tenants_needed: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Anonymous callers and the service's own work are no second tenant, because they may act for the first."""
+
+    async def fail(connection: Connection) -> None:
+        await connection.execute(f"DO $$ BEGIN RAISE SQLSTATE {error}; END $$".encode())
+
+    async with pool.Database(access.of(pool.Part.ADMIN), prepare=False) as database:
+        for count, tenants in enumerate([["acme", None, "acme", pool.UNKNOWN_TENANT] * 2, ["globex", "acme"]], 1):
+            for tenant in tenants:
+                with pytest.raises((psycopg.Error, Unavailable)):
+                    await database.transact(fail, tenant=tenant)
+            assert bool(database.failing()) == (tenants_needed is not None and count >= tenants_needed)
+        monkeypatch.setattr(pool, "FAILING_FOR_S", 0.0)
+        assert not database.failing()
+
+
+def test_a_locked_table_that_requests_only_read_fails_readiness(site: Site) -> None:
+    with as_owner(site.access) as owner, owner.transaction():
+        owner.execute("LOCK fences")
+        assert "locked" in fault(site)
+
+
+@pytest.mark.anyio
+async def test_failures_of_optional_work_do_not_affect_readiness(access: Access) -> None:
+    caller = enrol(access).inbound(b"").caller
+    with as_owner(access) as owner:
+        owner.execute("DROP TABLE counters, presence, alert_feeds CASCADE")
+    async with running_service(Settings(), access) as service:
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            await counters.save(service.delivery, counters.Outcomes({("acme", "apollo", "accepted"): 1}))
+            service.presence.on_seen(caller)
+            await service.presence.flush()
+            with pytest.raises(psycopg.errors.UndefinedTable):
+                await service.evaluator.once()
+        assert [each.failing() for each in (service.delivery, service.ingest, service.admin)] == [None] * 3
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("has_later_login", [False, True])
+async def test_readiness_names_only_the_connection_failure_that_delays_it(
+    access: Access, has_later_login: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A login that worked erased the failure of another, and a login that failed was blamed for a slow commit."""
+    monkeypatch.setattr(status, "PROBE_CACHE_S", 0.0)
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 30.0)
+    working, refused = access.of(pool.Part.INGEST), psycopg.conninfo.make_conninfo(access.owner, user="stranger")
+
+    async def time_out(_connection: object) -> None:
+        with pytest.raises(psycopg.OperationalError):
+            await pool.connect(refused, prepare=False)
+        if has_later_login:
+            await (await pool.connect(working, prepare=False)).close()
+        raise TimeoutError
+
+    async def find_fault(*conninfos: str) -> str:
+        async with AsyncExitStack() as stack:
+            databases = [await stack.enter_async_context(pool.Database(each, prepare=False)) for each in conninfos]
+            readiness = status.Readiness(
+                databases, SimpleNamespace(probe=partial(asyncio.sleep, 0)), WriteGate(None), int
+            )
+            with pytest.raises(Unavailable) as raised:
+                await readiness.require()
+            return str(raised.value)
+
+    monkeypatch.setattr(status, "_probe_writes", time_out)
+    with capture_logs() as logged:
+        assert (await find_fault(working)).startswith("no commit")
+        assert (await find_fault(working, refused)).startswith("cannot connect")
+    slow, unconnected = (line["connection"] for line in logged if line["event"] == "not_ready")
+    assert slow is None
+    assert unconnected.startswith("connection failed")
+
+
+@pytest.mark.anyio
+async def test_new_passwords_keep_a_process_ready_while_its_sessions_work(
+    empty: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every machine has the old roles file for a while, so a refused login would take all processes offline."""
+    for name, value in (("PROBE_CACHE_S", 0.0), ("SPACE_EVERY_S", 0.0), ("PROBE_DEADLINE_S", 30.0)):
+        monkeypatch.setattr(status, name, value)
+    empty.migrate()
+    async with running_service(Settings(), empty) as service:
+        await service.readiness.require()
+        replace(empty, passfile=tmp_path / "new.pgpass").migrate(new_passwords=True)
+        await service.readiness.require()
+
+
+def test_the_recovery_is_logged(site: Site) -> None:
+    with capture_logs() as logged:
+        with as_owner(site.access) as owner, owner.transaction():
+            owner.execute("LOCK queue")
+            assert fault(site)
+        assert not fault(site)
+    assert [line["event"] for line in logged if "ready" in line["event"]] == ["not_ready", "ready_again"]
+
+
+@pytest.mark.anyio
+async def test_a_commit_loop_that_cannot_connect_leaves_the_groups_to_another(access: Access) -> None:
+    """Regression: every second group failed, and so did every second readiness probe."""
+    may_connect, connections = False, list[Connection]()
+
+    async def connect() -> Connection:
+        if connections and not may_connect:
+            raise psycopg.OperationalError("too many connections")
+        connections.append(await pool.connect(access.of(pool.Part.INGEST), prepare=False))
+        return connections[-1]
+
+    options = {"window": 1, "default_retention_s": 1, "metrics": Metrics(), "on_commit": lambda _: None}
+    committer = Committer(partial(CommitConnection, connect, **options), connections=2, metrics=Metrics())
+    async with committer.running():
+        await committer.probe()
+        with pytest.raises(Unavailable):
+            await committer.probe()
+        for _ in range(4):
+            await committer.probe()
+        may_connect = True
+        await until_async(lambda: len(connections) == 2)
+
+
+@pytest.mark.anyio
+async def test_a_full_server_fails_readiness_and_only_the_probe_gets_the_cause(
+    access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
+    device = enrol(access)
+    async with running_service(Settings(), access) as service:
+        await service.inbox.receive(device.inbound(device.envelope(1)))
+        readiness = status.Readiness([], service.committer, WriteGate(None), int)
+        await service.committer._connections[0].aclose()
+        with as_owner(access) as owner:
+            owner.execute("RESET ROLE")
+            owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT 0'.encode())
+            try:
+                with pytest.raises(Unavailable, match="no free connection slot") as raised:
+                    await readiness.require()
+                refusal = await service.inbox.receive(device.inbound(device.envelope(2)))
+            finally:
+                owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT -1'.encode())
+            assert owner.info.dbname not in str(raised.value)
+        assert isinstance(refusal, Refusal)
+        assert "slot" not in refusal.detail
+
+
+@pytest.mark.anyio
+async def test_a_starting_process_gives_the_last_free_slot_to_the_committer(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pools took all slots and kept them, so the process could never commit."""
+
+    @asynccontextmanager
+    async def probe_and_stop(service: Service, _listener: object) -> AsyncIterator[None]:
+        await service.committer.probe()
+        signal.raise_signal(signal.SIGTERM)
+        yield
+
+    monkeypatch.setattr(supervisor, "listening", probe_and_stop)
+    monkeypatch.setattr(supervisor, "collect_rarely", lambda: None)
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 0.2)
+    load_deployment_key(tmp_path / "deployment.key", make=True)
+    with as_owner(access) as owner, socket.socket() as listener:
+        owner.execute("RESET ROLE")
+        sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL"
+        used = owner.execute(sessions).rowcount
+        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT {used + 1}'.encode())
+        try:
+            started: list[bool] = []
+            await supervisor.run(Settings(data_dir=str(tmp_path)), access, listener, lambda: started.append(True))
+        finally:
+            owner.execute(f'ALTER DATABASE "{owner.info.dbname}" CONNECTION LIMIT -1'.encode())
+    assert started
+
+
+@pytest.mark.anyio
+async def test_the_service_and_its_worker_log_a_durability_problem_once(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    workers = list[Delivery]()
+
+    @asynccontextmanager
+    async def record_worker(*arguments: Any, **options: Any) -> AsyncIterator[Delivery]:
+        async with running_worker(*arguments, **options) as delivery:
+            workers.append(delivery)
+            yield delivery
+
+    @asynccontextmanager
+    async def check_and_stop(service: Service, _listener: object) -> AsyncIterator[None]:
+        for outbox in (service.outbox, workers[0].outbox):
+            await service.delivery.transact(outbox.gate.check, tenant=None)
+        signal.raise_signal(signal.SIGTERM)
+        yield
+
+    monkeypatch.setattr(supervisor, "running_worker", record_worker)
+    monkeypatch.setattr(supervisor, "listening", check_and_stop)
+    monkeypatch.setattr(supervisor, "collect_rarely", lambda: None)
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE queue SET UNLOGGED")
+    with socket.socket() as listener, capture_logs() as logged:
+        await supervisor.run(Settings(data_dir=str(tmp_path)), access, listener, lambda: None)
+    assert [line["event"] for line in logged].count("durability_problem") == 1
+
+
+@pytest.mark.anyio
+async def test_the_probe_does_not_name_the_host_that_refused_the_committer() -> None:
+    async def connect() -> Connection:
+        raise NotConnected("the primary at db.internal was superseded by a promotion")
+
+    connection = CommitConnection(connect, window=1, default_retention_s=1, metrics=Metrics(), on_commit=lambda _: None)
+    with pytest.raises(Unavailable) as raised:
+        await connection.commit([])
+    assert str(raised.value) == pool.CANNOT_CONNECT
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("locked", ["SELECT FROM streams FOR UPDATE", "SELECT FROM feeds FOR UPDATE"])
+async def test_a_lock_timeout_keeps_the_commit_connection(access: Access, locked: LiteralString) -> None:
+    """Another application took the slot. The failed round trip also skips the preparation of its later statements."""
+    device = enrol(access)
+    async with running_service(Settings(), access) as earlier:
+        await earlier.inbox.receive(device.inbound(device.envelope(1)))
+    second = device.inbound(device.envelope(2))
+    async with running_service(Settings(), access) as service:
+        [commit_connection] = service.committer._connections
+        before = await commit_connection.open()
+        with capture_logs() as logged, as_owner(access) as owner:
+            with owner.transaction():
+                owner.execute(locked)
+                sending = asyncio.create_task(service.inbox.receive(second))
+                await until_async(lambda: "55P03" in str(logged))
+            await sending
+            assert isinstance(await service.inbox.receive(second), Receipt)
+            assert owner.execute("SELECT FROM audit_events WHERE outcome = 'accepted'").rowcount == 2
+        assert await commit_connection.open() is before
+
+
+def test_an_audit_sequence_that_is_behind_fails_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Logical replication does not copy sequences. Without traffic, the failures expired and the probe succeeded."""
+    monkeypatch.setattr(status, "SPACE_EVERY_S", 0.0)
+    assert site.ask(post(site.device.token.reveal(), site.device.envelope(1))).status == 201
+    with as_owner(site.access) as owner:
+        [[used]] = owner.execute("SELECT max(id) FROM audit_events").fetchall()
+        owner.execute("SELECT setval('audit_events_id_seq', %s, false)", [used])
+        assert "postseal migrate --advance-ids" in fault(site)
+        [violation] = asyncio.run(verify(site.access.owner)).violations
+        assert f"audit_events_id_seq is {used}, but {used} is in use" in str(violation)
+        asyncio.run(advance_sequences(site.access))
+        assert not fault(site)
+
+
+@pytest.mark.anyio
+async def test_a_service_is_not_ready_on_an_unfinished_restore(access: Access) -> None:
+    """Regression: a service that reconnected made the restore fail, and then served the empty database."""
+    async with running_service(Settings(), access) as service:
+        with as_owner(access) as owner:
+            owner.execute(f"CREATE SCHEMA {migrate.RESTORE_MARKER}")
+            with pytest.raises(Unavailable, match="Repeat `postseal restore`"):
+                await service.readiness.require()
+            owner.execute(f"DROP SCHEMA {migrate.RESTORE_MARKER}")
+
+
+@pytest.mark.anyio
+async def test_the_audit_probe_reads_no_tenant_after_its_time(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With many tenants and a cold cache, the probe would miss its deadline in every process."""
+    device = enrol(access)
+    async with running_service(Settings(), access) as service:
+        assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
+        with as_owner(access) as owner:
+            owner.execute("ALTER SEQUENCE audit_events_id_seq RESTART")
+        monkeypatch.setattr(status, "PROBE_DEADLINE_S", 120.0)
+        with pytest.raises(Unavailable, match="sequence is behind"):
+            await service.admin.transact(status._probe_audit_ids, tenant=None)
+        monkeypatch.setattr(status, "PROBE_DEADLINE_S", 0.0)
+        assert await service.admin.transact(status._probe_audit_ids, tenant=None) is None

@@ -1,0 +1,336 @@
+"""No tenant, departed caller or log reader can take a resource that the whole process needs."""
+
+import asyncio
+import json
+import subprocess
+import sys
+import tracemalloc
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
+from contextvars import ContextVar
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+from uuid import uuid4
+
+import pytest
+from feed_project import Project
+from raw_http import request
+from served import Site
+from starlette.types import Message
+
+from fleet import as_owner, enrol, issue
+from postseal import limits
+from postseal.database.access import Access, WriteGate
+from postseal.database.pool import Connection, Database, Part, Shares
+from postseal.http.app import App
+from postseal.http.request import Request
+from postseal.http.routing import decode_body
+from postseal.registry import audit, kind_schemas
+from postseal.registry.credentials import NewCredential
+from postseal.service.compose import running_service
+from postseal.service.status import Readiness
+from postseal.settings import Settings
+from postseal.tasks import Waiters
+from postseal.wire.envelope import canonical_json
+from postseal.wire.payload import MAX_VALUE_BYTES, CommandResult, describe_excess
+from until import WAIT_LIMIT_S, until_async, waits_for_lock
+
+STALLED_LOG = """
+import os, structlog
+from postseal import logs
+reader, writer = os.pipe()
+os.dup2(writer, 2)
+logs.configure("info")
+for _ in range(600):
+    structlog.get_logger().info("x" * 2000)
+written = os.read(reader, 2**21).count(b"\\n")
+structlog.get_logger().info("again")
+print(written, os.read(reader, 2**21).decode(), sep="\\n", end="")
+"""
+
+
+def test_an_unread_log_drops_lines_and_counts_them() -> None:
+    output = subprocess.check_output([sys.executable, "-c", STALLED_LOG], timeout=WAIT_LIMIT_S)
+    written, again, report = map(json.loads, output.splitlines())
+    assert (again["event"], report["event"], report["lines"]) == ("again", "log_lines_dropped", 600 - written)
+
+
+def test_requests_that_waited_too_long_for_their_turn_are_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    project = Project.create(site)
+    monkeypatch.setattr(limits.LoopShare, "charge", lambda _share: True)
+    monkeypatch.setattr(limits, "MAX_WAIT_S", -1.0)
+    assert "processor time" in project.get("events").document["detail"]
+
+
+class Clock:
+    """Stands in for `time` in `limits`. Only work and pauses move it."""
+
+    now_s = 0.0
+
+    def monotonic(self) -> float:
+        """Return the time."""
+        return self.now_s
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock, sleep = Clock(), asyncio.sleep
+
+    async def pause(delay_s: float) -> None:
+        clock.now_s += delay_s
+        await sleep(0)
+
+    monkeypatch.setattr(limits, "time", clock)
+    monkeypatch.setattr(limits, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": pause}))
+    monkeypatch.setattr(limits, "_steps", limits._Steps())
+    monkeypatch.setattr(limits, "TIME_SLICE_S", 0.005)
+    return clock
+
+
+async def work(clock: Clock, tenant: str, step_s: float, steps: int = 1) -> float:
+    """Run a request whose steps each need a pass of the event loop, and return the time of its end."""
+
+    async def handle() -> None:
+        await limits.share_of(tenant).begin()
+        for _ in range(steps):
+            clock.now_s += step_s
+            await asyncio.sleep(0)
+
+    await limits.metered(handle(), lambda: tenant)
+    return clock.now_s
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("step_s", [0.001, 0.009, 0.03])
+async def test_a_flood_delays_a_neighbour_by_few_steps(clock: Clock, step_s: float) -> None:
+    busy, other = uuid4().hex, uuid4().hex
+    *_, ended_s = await asyncio.gather(*(work(clock, busy, step_s) for _ in range(50)), work(clock, other, 0, steps=10))
+    assert ended_s <= 0.02 + step_s
+
+
+@pytest.mark.anyio
+async def test_a_flood_pauses_for_the_readiness_probe(clock: Clock) -> None:
+    """The probe has no tenant. Each of its round trips waited for a step of the flood, until it missed its deadline."""
+
+    async def commit() -> None:
+        for _ in range(30):
+            await asyncio.sleep(0)
+
+    async def probe() -> float:
+        committer: Any = SimpleNamespace(probe=commit)
+        await Readiness([], committer, WriteGate(None), clock.monotonic).require()
+        return clock.now_s
+
+    busy = uuid4().hex
+    *ends_s, probed_s = await asyncio.gather(*(work(clock, busy, 0.1) for _ in range(10)), probe())
+    assert probed_s < 0.15
+    assert max(ends_s) < 1.05  # The pauses end with the probe.
+
+
+@pytest.mark.anyio
+async def test_a_tenant_whose_neighbours_are_idle_is_not_paused(clock: Clock) -> None:
+    busy, other = uuid4().hex, uuid4().hex
+    await work(clock, other, 0)
+    clock.now_s = 1.0
+    assert max(await asyncio.gather(*(work(clock, busy, 0.01) for _ in range(50)))) == pytest.approx(1.5)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("flood", "flood_path", "last", "last_path"),
+    [
+        ("192.0.2.1", "/healthz", "192.0.2.2", "/healthz"),
+        ("192.0.2.1", "/nowhere", "192.0.2.2", "/nowhere"),
+        ("10.0.0.{}", "/nowhere", "10.0.0.1", "/healthz"),
+        ("8.8.8.{}", "/healthz", "10.0.0.1", "/healthz"),
+    ],
+)
+async def test_anonymous_responses_take_turns_by_peer_and_probes_pass_a_flood(
+    access: Access, flood: str, flood_path: str, last: str, last_path: str
+) -> None:
+    requests = [*((flood.format(number), flood_path) for number in range(50)), (last, last_path)]
+    answered: list[tuple[str, str]] = []
+
+    async def ask(peer: str, path: str) -> None:
+        scope = {"method": "GET", "path": path, "raw_path": path.encode(), "headers": [], "client": (peer, 0)}
+        await app.respond(Request(scope, asyncio.Queue[Message]().get, app.proxies, app.budget, None))
+        answered.append((peer, path))
+
+    async with running_service(Settings(), access) as service:
+        app = App(service)
+        await asyncio.gather(*(ask(*each) for each in requests))
+    assert answered.index((last, last_path)) <= 2
+
+
+async def call(app: App, path: str, credential: str) -> int:
+    headers = [(b"authorization", f"Bearer {credential}".encode())]
+    scope = {"method": "GET", "path": path, "raw_path": path.encode(), "query_string": b"", "headers": headers}
+    request = Request(scope | {"client": ("192.0.2.1", 0)}, asyncio.Queue[Message]().get, app.proxies, app.budget, None)
+    return (await app.respond(request)).status
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("is_busy", [False, True], ids=["connections", "event loop"])
+async def test_a_flood_does_not_keep_out_other_callers_of_its_tenant(
+    access: Access, monkeypatch: pytest.MonkeyPatch, is_busy: bool
+) -> None:
+    """Other callers waited behind a flood and got 503, so no operator could revoke the flooding credential."""
+    enrol(access)
+    flooding, other = (issue(access, "acme", None, ["apollo"], "sender").reveal() for _ in range(2))
+    path, order = f"/v1/projects/apollo/deliveries/{uuid4()}", list[str]()
+    transact = Database.transact
+
+    async def note(database: Database, work: Callable[[Connection], Awaitable[object]], **options: Any) -> object:
+        async def noted(connection: Connection) -> object:
+            order.append(asker.get())
+            return await work(connection)
+
+        return await transact(database, noted if asker.get() else work, **options)
+
+    async def ask(credential: str) -> None:
+        asker.set(credential)
+        await call(app, path, credential)
+
+    asker = ContextVar("asker", default="")
+    async with running_service(Settings(), access) as service:
+        app = App(service)
+        monkeypatch.setattr(limits.LoopShare, "charge", lambda _share: is_busy)
+        assert [await call(app, path, each) for each in (flooding, other)] == [404, 404]
+        monkeypatch.setattr(Database, "transact", note)
+        await asyncio.gather(*map(ask, [flooding] * 60 + [other]))
+    assert order.index(other) < 30
+
+
+@pytest.mark.anyio
+async def test_an_operation_costs_the_time_that_it_took(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    enrol(access)
+    credential = issue(access, "acme", None, ["apollo"], "operator").reveal()
+    monkeypatch.setattr(audit, "SET_PLANS", "pg_sleep(0.1)")
+    async with running_service(Settings(), access) as service:
+        assert await call(App(service), "/v1/admin/audit", credential) == 200
+        assert service.authenticator.calls.granted.permits >= 200
+
+
+@pytest.mark.parametrize(
+    ("role", "path", "body", "detail"),
+    [
+        ("sender", "projects/apollo/broadcasts", {"devices": ["!"] * 10_001}, "length <= 10000"),
+        ("sender", "projects/apollo/deliveries", {"deliveries": [{}] * 10_001}, "length <= 100"),
+        ("operator", "admin/projects/apollo/broadcasts", {"devices": ["!"] * 10_001}, "length <= 10000"),
+        ("operator", "admin/credentials", {"projects": ["!"] * 10_001}, "length <= 1000"),
+        ("operator", "admin/projects/apollo/deliveries", {"destination": "a", "data": {"é": "x" * 2**16}}, "more than"),
+        ("sender", "projects/apollo/deliveries?" + "a&" * 64, {}, "more than 64"),
+    ],
+)
+def test_size_is_checked_before_content(site: Site, role: str, path: str, body: object, detail: str) -> None:
+    credential = issue(site.access, "acme", None, ["apollo"], role).reveal()
+    raw = request(
+        "POST", f"/v1/{path}", json.dumps(body).encode(), credential=credential, content_type="application/json"
+    )
+    assert detail in site.ask(raw).document["detail"]
+
+
+@pytest.mark.parametrize(
+    ("role", "path", "members"),
+    [
+        ("sender", "projects/apollo/commands", {"device": "a", "kind": "a.b"}),
+        ("operator", "admin/projects/apollo/commands", {"device": "a", "kind": "a.b"}),
+        ("operator", "admin/projects/apollo/deliveries", {"destination": "a"}),
+        ("operator", "admin/projects/apollo/broadcasts", {"allDevices": True, "kind": "a.b"}),
+    ],
+)
+def test_data_with_too_many_values_is_not_decoded(site: Site, role: str, path: str, members: dict[str, Any]) -> None:
+    """A megabyte of brackets stopped the process for most of a second. These would take 9 MB as lists."""
+    credential = issue(site.access, "acme", None, ["apollo"], role).reveal()
+    body = json.dumps(members | {"data": {"x": [[[[[[[[[[[]]]]]]]]]]] * 11_000}}).encode()
+    raw = request(
+        "POST", f"/v1/{path}", body, credential=credential, content_type="application/json", idempotency_key="k"
+    )
+    tracemalloc.start()
+    try:
+        assert "data has more than 65536 bytes" in site.ask(raw).document["detail"]
+        assert tracemalloc.get_traced_memory()[1] < 4_000_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_inference_stops_at_the_limit_of_a_schema(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A body has room for 30,000 nested arrays, whose schema took 0.1 s to build before it was refused."""
+    monkeypatch.setattr(kind_schemas, "_infer", infer := Mock(wraps=kind_schemas._infer))
+    example = {"kind": "a.b"} | {str(number): json.loads("[" * 20 + "]" * 20) for number in range(100)}
+    with pytest.raises(kind_schemas.SchemaError):
+        kind_schemas.infer_schema([example])
+    assert infer.call_count <= kind_schemas.MAX_SUBSCHEMAS + 1
+
+
+def test_a_repeated_member_of_a_large_body_is_validated_once() -> None:
+    """A list of the permitted length could be repeated 26 times."""
+    raw = b'{"role":"sender",' + b'"projects":["!"],' * 1000 + b'"projects":["apollo"]}'
+    assert decode_body(raw, NewCredential) == NewCredential("sender", ["apollo"])
+
+
+@pytest.mark.parametrize("number", [1.0, -0.0, 1.05, 1e15, 1e16, 1e-7, 1.2345678901234e16, -1.2345678901234568e17])
+def test_data_whose_canonical_form_fits_is_not_too_large(number: float) -> None:
+    data = {"values": [number] * 100}
+    size = len(canonical_json(data))
+    assert describe_excess(data, size) is None
+    assert describe_excess(data, size // 5)
+
+
+def test_the_size_of_a_result_is_checked_before_its_content() -> None:
+    with pytest.raises(ValueError, match="more than"):
+        CommandResult(command=uuid4(), status="succeeded", value={"é": "x" * MAX_VALUE_BYTES})
+
+
+def test_two_tenants_cannot_take_all_long_polls() -> None:
+    waiters = Waiters(16)
+    with ExitStack() as stack:
+        for tenant in "a" * 16 + "b" * 16 + "c" * 16:
+            stack.enter_context(waiters.register(tenant, tenant))
+        assert waiters.by_tenant == {"a": 8, "b": 4, "c": 2}
+
+
+@pytest.mark.anyio
+async def test_the_database_ends_the_statement_of_a_cancelled_caller(access: Access) -> None:
+    async def read(connection: Connection) -> None:
+        await connection.execute("SELECT FROM postseal.tenants")  # `exchange` sets no timeout that could end this.
+
+    async with Database(access.of(Part.ADMIN), prepare=True) as database:
+        with as_owner(access) as owner, owner.transaction():
+            owner.execute("LOCK tenants")
+            caller = asyncio.create_task(database.exchange(read, tenant="acme"))
+            await until_async(lambda: waits_for_lock(access))
+            caller.cancel()
+            await asyncio.wait([caller])
+            await until_async(lambda: not waits_for_lock(access))
+
+
+@pytest.mark.anyio
+async def test_a_backlog_for_connections_does_not_keep_its_tenant_busy(clock: Clock) -> None:
+    """The backlog ran without pauses, so the debt never fell and no new request could begin."""
+    tenant, shares = uuid4().hex, Shares(4, wait_s=WAIT_LIMIT_S)
+
+    async def read() -> None:
+        limits.current_caller.set("flood")
+        async with shares.permit(tenant):
+            await asyncio.sleep(0)
+            clock.now_s += 0.03
+
+    async def arrive_later() -> float:
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return await work(clock, tenant, 0)
+
+    *_, ended_s = await asyncio.gather(*(limits.metered(read(), lambda: tenant) for _ in range(100)), arrive_later())
+    assert ended_s < 1.0
+
+
+@pytest.mark.anyio
+async def test_a_paused_timeout_runs_again_after_an_error() -> None:
+    """A caller that handles the error would otherwise wait without a limit."""
+    async with asyncio.timeout(3_600) as timeout:
+        with suppress(ConnectionError), limits.paused(timeout):
+            assert timeout.when() is None
+            raise ConnectionError
+        assert timeout.when() is not None
