@@ -1,4 +1,4 @@
-"""Prometheus metrics, as listed in docs/metrics.md.
+"""Prometheus metrics. Their help texts are the reference for users.
 
 Label values come from fixed sets and every series exists from the start, so no request can create a series. Hot paths
 keep plain counts, which `service.status` copies here. Several processes share their metrics through a directory.
