@@ -53,22 +53,21 @@ def device(found: Results) -> str:
     """Format the results of `make bench-device`."""
     send, month = found["send"], found["month"]
     return (
-        "| `send` latency | p50 | p99 | peak memory |\n|---|---|---|---|\n"
-        f"| empty outbox | {send['p50_ms']} ms | {send['p99_ms']} ms | {send['rss_mib']} MiB |\n"
-        f"| {send['queued']:,} events pending | {send['queued_p50_ms']} ms | {send['queued_p99_ms']} ms "
-        f"| {send['queued_rss_mib']} MiB |\n\n"
-        f"`sync` uploads {month['events']:,} events at {month['rate']:,} per second.\n"
+        f"`send` takes {send['p50_ms']} ms (p99: {send['p99_ms']} ms) in a process of {send['rss_mib']} MiB. "
+        f"With {send['queued']:,} events pending, it takes {send['queued_p50_ms']} ms.\n"
+        f"`sync` uploads {month['rate']:,} events per second.\n"
     )
 
 
 def enqueue(found: Results) -> str:
     """Enqueueing over HTTP."""
-    names = {"single": "one by one", "batch": "100 for one device", "batch_to_100_devices": "100 for 100 devices"}
+    broadcast = found["broadcast"]
     return (
-        "| requests | deliveries/s |\n|---|---|\n"
-        + "".join(f"| {name} | {found[key]['rate']:,} |\n" for key, name in names.items())
-        + "\nA broadcast to 10,000 devices is accepted in {accepted_s} s and signed after {signed_s} s.\n"
-    ).format_map(found["broadcast"])
+        f"The service enqueues {found['single']['rate']:,} deliveries per second one by one, "
+        f"or {found['batch_to_100_devices']['rate']:,} in batches for 100 devices.\n"
+        f"A broadcast to 10,000 devices is accepted in {broadcast['accepted_s']} s "
+        f"and signed after {broadcast['signed_s']} s.\n"
+    )
 
 
 TABLES: Final[Mapping[str, Callable[[Results], str]]] = {
