@@ -1,4 +1,4 @@
-"""Inject faults into a Patroni cluster under load, and print the table of docs/high-availability.md.
+"""Inject faults into a Patroni cluster under load, and print the figures for docs/high-availability.md.
 
 The exit code is 1 if an event is lost, doubled or moved in the feed, or if devices recover too late.
 """
