@@ -48,7 +48,7 @@ from postseal.service.compose import running_service
 from postseal.service.worker import composed_worker
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from until import until, until_async
+from until import until, until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -158,6 +158,7 @@ async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(move, "COPY_CHUNK_BYTES", 1000)
+    monkeypatch.setattr(move, "BATCH_ROWS", 2)
     monkeypatch.setattr("postseal.recovery.cells.HEARTBEAT_S", 0.001)
     neighbour = rows_of(cells.source, "umbra")
     execute(cells.target, "INSERT INTO timelines VALUES (7, 'restored')")
@@ -797,7 +798,7 @@ SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation = 'queue'::regcla
 async def test_a_command_that_stops_before_a_commit_blocks_no_other_tenant(
     cells: Cells, healthy: Healthy, monkeypatch: pytest.MonkeyPatch, verb: str
 ) -> None:
-    """A frozen command keeps its locks while its statement runs. A transaction has the most locks at its end."""
+    """A transaction has the most locks at its end."""
     monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 30.0)
     execute(cells.source, "DELETE FROM holds WHERE tenant = 'acme'")
     execute(cells.source, "UPDATE payloads SET expires_at = now() WHERE delivery IS NULL")
@@ -836,3 +837,30 @@ async def test_a_command_that_stops_before_a_commit_blocks_no_other_tenant(
         await (cells.move() if verb == "move" else delete(cells.source))
     assert stops == ([1, 0] if verb == "move" else [0])
     assert "55P03" not in str(logged)
+
+
+async def test_a_deletion_uses_short_statements_in_one_transaction(copy: Access, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a frozen command kept its locks until one DELETE had removed all of a table's rows."""
+    monkeypatch.setattr(move, "BATCH_ROWS", 2)
+    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
+    count_rows = "BEGIN INSERT INTO public.sizes SELECT count(*), txid_current() FROM gone; RETURN NULL; END"
+    for statement in (
+        "CREATE TABLE public.sizes (size bigint, transaction bigint)",
+        f"CREATE FUNCTION public.note() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS '{count_rows}'",
+        "CREATE TRIGGER note AFTER DELETE ON audit_events REFERENCING OLD TABLE gone EXECUTE FUNCTION public.note()",
+    ):
+        execute(copy, statement)
+    await delete(copy)
+    with as_owner(copy) as owner:
+        assert owner.execute("SELECT max(size), count(DISTINCT transaction) FROM public.sizes").fetchall() == [(2, 1)]
+    assert rows_of(copy).keys() == {"tenants"}
+
+
+async def test_a_deletion_includes_a_row_that_is_updated_meanwhile(copy: Access):
+    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
+    with as_owner(copy) as owner, owner.transaction():
+        owner.execute("UPDATE audit_events SET occurrences = 2 WHERE tenant = 'acme'")
+        deleting = asyncio.create_task(delete(copy))
+        await until_async(lambda: waits_for_lock(copy))
+    await deleting
+    assert rows_of(copy).keys() == {"tenants"}

@@ -20,12 +20,13 @@ the old tenant can serve a new one.
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import LiteralString, NamedTuple
 from uuid import UUID, uuid4
 
 from psycopg import sql
+from psycopg.rows import TupleRow
 
 from postseal.database.migrate import find_durability_problem
 from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment_key_file, read_fingerprint
@@ -43,6 +44,7 @@ from postseal.settings import Settings
 DRAIN_S = 30.0
 DRAIN_POLL_S = 0.02
 COPY_CHUNK_BYTES = 1024 * 1024
+BATCH_ROWS = 1_000
 IF_LOST = "If no cell has it, restore the cell that lost it from a backup."
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
 """These rows stay in the old cell, so that it tells the tenant's callers to retry instead of refusing them."""
@@ -224,7 +226,7 @@ class Move:
             await _set_fence(source, self.account, Fence("leaving", uuid4(), self.target.number))
             # The target may have assigned sequences and renewed credentials. They are lost, as after a restore.
             for table in TIMELINE_TABLES:
-                await source.query(sql.SQL(END_TIMELINE).format(sql.Identifier(table)))
+                await _change_rows(source, table, "UPDATE {} SET timeline = 0")
 
     async def _is_same_tenant(self) -> bool:
         return await _find_tenant(self.source) == await self.target.query(FIND_TENANT)
@@ -265,12 +267,12 @@ class Move:
             self.on_step("copied")
             # The source is read again outside the snapshot, which also exposes a writer that ignored the fence.
             for table in tables:
-                digest = sql.SQL(DIGEST).format(sql.Identifier(table))
-                if await source.query(digest) != await target.query(digest):
+                async with source.transaction():
+                    digest = await _read_digest(source, table)
+                if digest != await _read_digest(target, table):
                     raise conflict(f"The table {table} differs from its copy. Repeat the move, or abort it.")
             for table in TIMELINE_TABLES:
-                mapping = sql.SQL(MAP_TIMELINE).format(sql.Identifier(table))
-                await target.query(mapping, old=old_timeline, new=new_timeline)
+                await _change_rows(target, table, MAP_TIMELINE, old=old_timeline, new=new_timeline)
             for table, column, sequence in await target.query(IDENTITY_COLUMNS, tables=tables):
                 advance = sql.SQL(ADVANCE_SEQUENCE).format(sql.Identifier(column), sql.Identifier(table))
                 await target.query(advance, sequence=sequence)
@@ -335,16 +337,12 @@ PRIVATE_KEYS: LiteralString = """
 SELECT keyid FROM signing_keys
 WHERE tenant = %(tenant)s AND (state = 'active' OR accept_until > now())
 """
-# A sum does not depend on the order of the rows.
-DIGEST: LiteralString = """
-SELECT count(*), sum(('x' || encode(substr(sha256(convert_to(t::text, 'UTF8')), 1, 8), 'hex'))::bit(64)::bigint)
+ROW_HASHES: LiteralString = """
+SELECT ('x' || encode(substr(sha256(convert_to(t::text, 'UTF8')), 1, 8), 'hex'))::bit(64)::bigint
 FROM {} AS t WHERE tenant = %(tenant)s
 """
 # Each cell counts its own timelines. A row is behind in the target only if it was behind in the source.
-MAP_TIMELINE: LiteralString = """
-UPDATE {} SET timeline = CASE WHEN timeline < %(old)s THEN 0 ELSE %(new)s END WHERE tenant = %(tenant)s
-"""
-END_TIMELINE: LiteralString = "UPDATE {} SET timeline = 0 WHERE tenant = %(tenant)s"
+MAP_TIMELINE: LiteralString = "UPDATE {} SET timeline = CASE WHEN timeline < %(old)s THEN 0 ELSE %(new)s END"
 IDENTITY_COLUMNS: LiteralString = """
 SELECT relname, attname, pg_get_serial_sequence(relname::text, attname)
 FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
@@ -572,4 +570,26 @@ async def _copy_table(source: Cell, target: Cell, table: str) -> None:
 async def _delete_rows(cell: Cell, keep: tuple[str, ...]) -> None:
     for table in reversed(await _list_tables(cell)):
         if table not in keep:
-            await cell.query(sql.SQL("DELETE FROM {} WHERE tenant = %(tenant)s").format(sql.Identifier(table)))
+            await _change_rows(cell, table, "DELETE FROM {}")
+
+
+async def _change_rows(cell: Cell, table: str, change: LiteralString, **parameters: object) -> None:
+    """Apply an UPDATE or DELETE without a WHERE clause to the tenant's rows, in the caller's transaction."""
+    # FOR UPDATE keeps each ctid valid. IS TRUE keeps the planner from scanning the tenant's index for each batch.
+    where = " WHERE ctid = ANY (string_to_array(%(ctids)s, ' ')::tid[]) AND (tenant = %(tenant)s) IS TRUE"
+    statement = sql.SQL(change + where).format(sql.Identifier(table))
+    async for rows in _read_batches(cell, table, "SELECT ctid FROM {} WHERE tenant = %(tenant)s FOR UPDATE"):
+        await cell.query(statement, ctids=" ".join(ctid for (ctid,) in rows), **parameters)
+
+
+async def _read_digest(cell: Cell, table: str) -> int:
+    """Return the sum of the rows' hashes, which does not depend on their order."""
+    return sum([sum(value for (value,) in rows) async for rows in _read_batches(cell, table, ROW_HASHES)])
+
+
+async def _read_batches(cell: Cell, table: str, query: LiteralString) -> AsyncIterator[list[TupleRow]]:
+    """Read a query in short statements. The server ends a frozen command's session only between two statements."""
+    await cell.query(sql.SQL("DECLARE batches NO SCROLL CURSOR FOR " + query).format(sql.Identifier(table)))
+    while rows := await cell.query("FETCH %(count)s FROM batches", count=BATCH_ROWS):
+        yield rows
+    await cell.query("CLOSE batches")
