@@ -205,7 +205,7 @@ class Pusher:
         feed, selection = FeedKey(tenant, lease.project), Selection(lease.device, lease.kind)
         reader = FeedReader(self._database, feed, selection, with_envelopes=lease.envelopes)
         send_by_s = lease_ends_s - self._settings.send_timeout_s  # The receiver gets its full time within the lease.
-        positions: list[int] = []
+        positions, is_counted = list[int](), True
         try:
             async with asyncio.timeout_at(send_by_s):
                 page = await reader.read(lease.position, limit=lease.batch_items)
@@ -232,9 +232,12 @@ class Pusher:
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             reached, result = lease.position, AttemptResult(Code.SENDER_FAILED)
+            is_counted = not isinstance(error, Unavailable)
         if positions:
             self._note_fault(lease.stream, is_local=result.ours or result.code is Code.SECRET_UNUSABLE)
-        record = partial(settle, lease=lease, result=result, items=len(positions), reached=reached)
+        record = partial(
+            settle, lease=lease, result=result, items=len(positions), reached=reached, is_counted=is_counted
+        )
         pause_ends_s = asyncio.get_running_loop().time() + min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
         is_failing = await self._end_lease(record, tenant, max(lease_ends_s, pause_ends_s))
         path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
@@ -443,13 +446,15 @@ SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2),
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 # Throttling does not mark the webhook as failing if the receiver accepted a batch in the last ten minutes.
+# A database fault marks the webhook as failing only if the previous attempt failed too.
 # No delay is set if the URL changed during the request, or if `send-now` reset `failures` during a retry.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
-SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
+SET leased_until = NULL, failures = failures + %(is_counted)s::int, last_code = %(code)s, last_status = %(status)s,
     slowness = %(slowness)s,
     failing_since = CASE WHEN %(is_briefly_throttled)s
                               AND last_success_at BETWEEN now() - interval '10 minutes' AND now()
+                              OR NOT %(is_counted)s AND last_code IS NULL
                          THEN failing_since ELSE coalesce(failing_since, now()) END,
     retry_at = CASE WHEN (url, failures) = (%(url)s, %(failures)s) THEN now() + make_interval(secs => %(delay_s)s) END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s AND leased_until IS NOT NULL
@@ -471,10 +476,17 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s
 
 
 async def settle(
-    connection: Connection, lease: WebhookLease, result: AttemptResult, items: int, reached: int
+    connection: Connection,
+    lease: WebhookLease,
+    result: AttemptResult,
+    items: int,
+    reached: int,
+    *,
+    is_counted: bool = True,
 ) -> bool | None:
     """Record an attempt with `items` items that ends at position `reached`. A lost lease changes nothing.
 
+    A database fault is not counted: it gets the shortest delay, and changes neither the backoff nor the batch size.
     Returns whether the webhook is failing now, or None if the attempt does not tell. The call is safe to repeat.
     """
     values = structs.asdict(lease) | {"items": items, "reached": reached, "code": result.code, "status": result.status}
@@ -486,7 +498,8 @@ async def settle(
         await connection.execute(SHRINK, values)
         return None
 
-    failures = lease.failures + 1
+    failures = lease.failures + 1 if is_counted else 1
+    values["is_counted"] = is_counted
     values["delay_s"] = max(requested_s, BACKOFF.delay_s(failures, random.random()))  # noqa: S311 - jitter
     values["is_briefly_throttled"] = result.throttled and failures < OUTAGE_FAILURES
     row = await (await connection.execute(BACK_OFF, values)).fetchone()

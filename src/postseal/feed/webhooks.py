@@ -109,7 +109,7 @@ class Webhook(Result):
     """A webhook with its lag and health. The receiver has accepted everything up to `position`.
 
     `batchItems` is below `maxItems` after a 413 or repeated failures. `failures` counts the attempts since the last
-    success, new URL or `send-now`.
+    success, new URL or `send-now`, except after database faults.
     """
 
     project: str

@@ -189,17 +189,24 @@ async def test_signing_that_uses_up_the_lease_is_a_failure_and_shrinks_the_batch
     assert (positions(receiver), (await project.status()).failing_since_ms) == ([[1]], None)
 
 
-async def test_a_webhook_whose_feed_cannot_be_read_backs_off_and_shows_as_failing(
-    project: Project, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("step", ["FeedReader.read", "Targets.get"])
+async def test_database_faults_cost_no_attempts_and_show_as_failing_if_they_repeat(
+    project: Project, monkeypatch: pytest.MonkeyPatch, step: str
 ):
-    """Regression: the pusher repeated the read at each poll, and the webhook was neither failing nor overdue."""
-    monkeypatch.setattr(pusher.FeedReader, "read", Mock(side_effect=Unavailable()))
+    """Regression: the backoff grew and the batch shrank. An earlier fix hid a fault that never ended."""
+    monkeypatch.setattr(pusher, "BACKOFF", replace(pusher.BACKOFF, base_s=1000, cap_s=100_000))
     async with receiving(NO_CONTENT) as receiver:
         await project.create(receiver)
+        with monkeypatch.context() as patch:
+            patch.setattr(f"postseal.feed.pusher.{step}", Mock(side_effect=Unavailable()))
+            for earlier in range(pusher.HALVING_FAILURES + 1):
+                assert [await project.pusher.once(), await project.pusher.once()] == [1, 0]
+                status = await project.status()
+                assert (status.failures, status.last_code) == (0, "sender_failed")
+                assert bool(status.failing_since_ms) == bool(earlier)
+                project.pass_time(1000)
         await project.pusher.once()
-        status = await project.status()
-    assert (status.failures, status.last_code) == (1, "sender_failed")
-    assert status.failing_since_ms
+    assert (positions(receiver), (await project.status()).failing_since_ms) == ([[1, 2, 3]], None)
 
 
 async def test_cloudevents_of_one_device(project: Project):
