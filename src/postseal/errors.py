@@ -15,7 +15,6 @@ from msgspec import Struct
 
 RETRIES: Final = "The device retries automatically. If this persists,"
 NEXT_RUN_RETRIES: Final = "The next run retries. If this persists,"  # Replaces RETRIES if the process exits.
-RESPONSE_TIMED_OUT: Final = "the response timed out"  # Devices look for this text in errors and stored conditions.
 UNKNOWN_PATH: Final = "there is no such path: see /docs"  # Clients recognise this detail of `not_found`.
 INVALID_JSON: Final = "is not valid JSON"  # Clients recognise this end of a detail of `request_invalid`.
 REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"

@@ -250,18 +250,29 @@ def test_a_command_whose_response_a_gateway_holds_arrives_in_its_first_attempt(
 
 
 @pytest.mark.parametrize(("call", "part"), [("sync", "/"), ("sync", "/batch"), ("receive", "/")])
-def test_a_run_waits_longer_after_a_run_that_timed_out(
+def test_runs_wait_longer_from_a_timeout_until_a_quick_response(
     home: Path, monkeypatch: pytest.MonkeyPatch, call: str, part: str
 ):
-    """Regression: each process started with 30 s, and gave up."""
-    hold(monkeypatch, lambda path, _: part in path)
+    """Regression: each process that followed a successful one started with 30 s, and gave up."""
+    gateway = hold(monkeypatch, lambda path, _: part in path)
     arguments = {"handler": print} if call == "receive" else {"retry_for_s": 0}
     with Device(home) as first:
         send(first, 1)
         with pytest.raises(Unreachable, match="timed out"):
             getattr(first, call)(**arguments)
-    with Device(home) as second:
-        getattr(second, call)(**arguments)
+
+    def run(events: int) -> None:
+        with Device(home) as later:
+            send(later, *range(events))
+            getattr(later, call)(**arguments)
+
+    for events in (1, 1, 0, 1):  # A run without a batch must not reset the timeout of batches.
+        run(events)
+    part = "no path"
+    run(1)
+    gateway.timeouts_s.clear()
+    run(1)
+    assert set(gateway.timeouts_s) == {http.RESPONSE_TIMEOUT_S}
 
 
 def test_an_outage_leaves_no_long_timeout_once_another_request_works(plane: Plane, monkeypatch: pytest.MonkeyPatch):

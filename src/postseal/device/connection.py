@@ -24,7 +24,7 @@ from urllib.request import getproxies, proxy_bypass
 
 from postseal.client_tls import advise_on_cert_file, create_client_context
 from postseal.device import system
-from postseal.errors import RESPONSE_TIMED_OUT, RETRIES, RequestLost, Unreachable
+from postseal.errors import RETRIES, RequestLost, Unreachable
 from postseal.urls import split_server_url
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -517,7 +517,7 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
         remedy = "close files in this process, or raise its limit: `ulimit -n`"
     elif isinstance(error, TimeoutError) and is_connected:
         advice = f"{RETRIES} {remedy}, and look for a firewall that stalls connections."
-        return TimedOut(f"{host} cannot be reached: {RESPONSE_TIMED_OUT}", advice=advice)
+        return TimedOut(f"{host} cannot be reached: the response timed out", advice=advice)
     elif isinstance(error, ConnectionError | ssl.SSLEOFError):
         remedy += ", and look for a gateway's rate limit"
     elif isinstance(error, ssl.SSLCertVerificationError):

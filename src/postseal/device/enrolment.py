@@ -166,7 +166,7 @@ def _enrol(
                 discard_snapshot(home.database)  # It is rewritten after the commit, but that can fail.
             _finish(home, store, next_sequences.keys(), is_same_device=previous is not None and not is_replacement)
     if identity.rotating:
-        with closing(HttpClient(StoredSession(store, keys, read_identity(store)))) as http:
+        with closing(HttpClient(StoredSession(home, store, keys, read_identity(store)))) as http:
             Renewer(home, store, keys, http).renew_if_due(threading.Event())
 
 
@@ -230,7 +230,7 @@ def _dismiss_failed_attempts(home: Home, store: Store) -> None:
     with suppress(DeviceError), home.lock("renewing", waits=False):
         identity, keys = read_identity(store), KeyStore(home)
         unused = set(_read_attempts(home).values()) - {identity.keyid, *earlier_keyids(store)}
-        session = StoredSession(store, keys, identity)
+        session = StoredSession(home, store, keys, identity)
         if not _ask_within(CHECK_WAIT_S, session, lambda http: any(_is_key_known(http, keys.find(k)) for k in unused)):
             store.finish_enrolment()  # An attempt may have failed after its commit.
             home.enrolling.unlink(missing_ok=True)
@@ -279,7 +279,7 @@ def _is_enrolled(
             advice += " If the service was restored at the new URL, add --restored."
         _log.warning("%s. %s", problem, advice)
         return True
-    session = StoredSession(store, KeyStore(home), identity)
+    session = StoredSession(home, store, KeyStore(home), identity)
     try:
         _ask_within(CHECK_WAIT_S if is_brief else None, session, lambda http: http.get("/v1/device/kinds"))
     except IdentityChanged:  # After a change by another process, `enrol` asks again.
@@ -346,7 +346,7 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
     """Sync as the previous device: events that have arrived must not move, and a restored service needs its events."""
     if not store.query("SELECT 1 FROM events WHERE state <> 'rejected' LIMIT 1"):
         return
-    connect = partial(HttpClient, StoredSession(store, keys, read_identity(store)))
+    connect = partial(HttpClient, StoredSession(home, store, keys, read_identity(store)))
     problem = "cannot check that the previous device's events have reached its service"
     advice = (
         "To go on without this check, add --skip-sync. It deletes the copies of acknowledged events,"

@@ -263,6 +263,10 @@ class Home:
         """Return the file that an `--exec` program locks while it handles a command of the project."""
         return self.root / f"program.{project}"
 
+    def timeout_marker(self, kind: str) -> Path:
+        """Return the empty file that exists from a timeout of a kind of request until its next quick response."""
+        return self.root / f"timeout.{zlib.crc32(kind.encode()):08x}"
+
     def is_new(self) -> bool:
         """Whether the directory has neither a database nor keys. Raises HomeUnusable."""
         try:

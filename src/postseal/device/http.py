@@ -167,7 +167,6 @@ class Session:
     # A step is an index into EXTRA_TIMEOUTS_S. Each kind of request has its own, because a gateway may hold only that
     # kind. A request uses the higher of its kind's step and the shared step. A quick response resets both.
     timeout_steps: dict[str, int] = field(default_factory=dict[str, int])
-    first_timeout_step = 0  # For a kind that this session has not sent yet.
     throttled_s = -math.inf  # When a gateway last throttled a request other than a long poll, by `system.uptime_s`.
     has_hidden_limit = False  # Whether a repeat got through after a refusal or a closed connection.
     _wait_failed_s = -math.inf  # When a wait for a limit last failed.
@@ -187,7 +186,11 @@ class Session:
 
     def read_timeout_step(self, kind: str) -> int:
         """Return the index into EXTRA_TIMEOUTS_S for a kind of request."""
-        return self.timeout_steps.get(kind, self.first_timeout_step)
+        return self.timeout_steps.get(kind, 0)
+
+    def write_timeout_step(self, kind: str, step: int) -> None:
+        """Change the step after a timeout or a quick response."""
+        self.timeout_steps[kind] = step
 
     def may_wait_for_limit(self, started_s: float) -> bool:
         """Whether a request may stay throttled for longer, because the session may just have used up the allowance.
@@ -435,7 +438,7 @@ class HttpClient:
         is_outage = steps[ALL_KINDS] >= FIRST_EXTENDED_STEP
         for kind in [ALL_KINDS] if is_outage else steps:
             if self.session.read_timeout_step(kind) == steps[kind]:
-                self.session.timeout_steps[kind] = min(steps[kind] + 1, len(EXTRA_TIMEOUTS_S) - 1)
+                self.session.write_timeout_step(kind, min(steps[kind] + 1, len(EXTRA_TIMEOUTS_S) - 1))
 
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
@@ -503,8 +506,8 @@ class HttpClient:
         return self._on_response(method, parsed, self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s))
 
     def _record_wait(self, steps: dict[str, int], waited_s: float, usual_s: float, *, is_long_poll: bool) -> None:
-        if waited_s < usual_s:
-            self.session.timeout_steps.update(dict.fromkeys(steps, 0))
+        for kind in steps if waited_s < usual_s else ():
+            self.session.write_timeout_step(kind, 0)
         if not is_long_poll:
             self.latency_s = waited_s
 

@@ -17,8 +17,8 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error, reraise_interrupt
-from postseal.device.http import NEW_CODE, HttpClient, Session
+from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error, reraise_interrupt, stamp
+from postseal.device.http import FIRST_EXTENDED_STEP, NEW_CODE, HttpClient, Session
 from postseal.device.repair import Row, select_all
 from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request, try_each
 from postseal.device.store import Store, retry_repaired
@@ -253,9 +253,9 @@ class StoredSession(Session):
     is never sent as another.
     """
 
-    def __init__(self, store: Store, keys: KeyStore, owner: Identity | None) -> None:
+    def __init__(self, home: Home, store: Store, keys: KeyStore, owner: Identity | None) -> None:
         super().__init__()
-        self._store, self._keys, self._owner = store, keys, owner
+        self._home, self._store, self._keys, self._owner = home, store, keys, owner
         self._offset_ms: float | None = None  # From the monotonic clock to the service's.
         self._refused: str | None = None  # The credential of a `switch_credential` that the disk did not store.
         self._check_at_s = 0.0  # The earliest time of the next `check_credential`.
@@ -274,6 +274,22 @@ class StoredSession(Session):
             return local_ms
         earliest_ms = int(time.monotonic() * 1_000 + self._offset_ms)
         return min(max(local_ms, earliest_ms), earliest_ms + ROUNDING_MS)
+
+    def read_timeout_step(self, kind: str) -> int:
+        """Start with a longer timeout after a timeout of an earlier process. A short run ends before it can grow."""
+        if kind not in self.timeout_steps:
+            has_timed_out = os.path.exists(self._home.timeout_marker(kind))  # noqa: PTH110 - `Path.exists` can raise
+            self.timeout_steps.setdefault(kind, FIRST_EXTENDED_STEP if has_timed_out else 0)
+        return self.timeout_steps[kind]
+
+    def write_timeout_step(self, kind: str, step: int) -> None:
+        """Also tell later processes."""
+        if step:
+            stamp(self._home.timeout_marker(kind))
+        elif self.timeout_steps.get(kind):
+            with suppress(OSError):
+                self._home.timeout_marker(kind).unlink()
+        self.timeout_steps[kind] = step
 
     def _read_own(self) -> Identity:
         if not self.is_for(identity := read_identity(self._store)):

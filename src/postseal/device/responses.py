@@ -18,7 +18,8 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from postseal.errors import RESPONSE_TIMED_OUT, RETRIES, UNKNOWN_PATH, Reason, RequestLost, Unreachable
+from postseal.device.connection import TimedOut
+from postseal.errors import RETRIES, UNKNOWN_PATH, Reason, RequestLost, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
@@ -201,7 +202,7 @@ def advise_on_request(error: Unreachable, request: str, *, is_sync: bool = False
         remedy = f"raise `--retry-for`, or {remedy}"
     if status in _RETRY_STATUSES:
         return f"{error.advice} Under a strict rate limit, {remedy}."
-    if RESPONSE_TIMED_OUT in error.problem:
+    if isinstance(error, TimedOut):
         return f"{error.advice} If responses take over a minute, {remedy}."
     return error.advice if status in _GENERAL_STATUSES else f"{error.advice} A proxy must allow {request}.".lstrip()
 

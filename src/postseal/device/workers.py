@@ -9,7 +9,7 @@ from typing import Final
 
 from postseal import tracing
 from postseal.device.home import Home, IdentityChanged
-from postseal.device.http import FIRST_EXTENDED_STEP, SLOW_UPKEEP_S, HttpClient
+from postseal.device.http import SLOW_UPKEEP_S, HttpClient
 from postseal.device.identity import KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.logs import get_logger
 from postseal.device.outbox import Outbox
@@ -21,7 +21,7 @@ from postseal.device.store import Store
 from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
 from postseal.device.trust import TrustedKeys
-from postseal.errors import RESPONSE_TIMED_OUT, DeviceError, NotEnrolled, Unreachable
+from postseal.errors import DeviceError, NotEnrolled, Unreachable
 from postseal.wire.report import ReportReceipt
 
 MAX_BUILT_INS: Final = 20  # Commands per upkeep. Each takes a report, and the service limits their rate.
@@ -48,10 +48,7 @@ class Workers:
         identity = None
         with suppress(DeviceError):  # The first request reports it.
             identity = read_identity(store)
-        self.session = session = StoredSession(store, keys, identity)
-        # A short run ends before its timeouts can grow. So they start longer if the previous run timed out.
-        if any(RESPONSE_TIMED_OUT in each.text for each in home.conditions.current()):
-            session.first_timeout_step = FIRST_EXTENDED_STEP
+        self.session = session = StoredSession(home, store, keys, identity)
         connect = partial(HttpClient, session)
         if nats:
             from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
