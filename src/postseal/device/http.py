@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -349,46 +348,39 @@ class HttpClient:
         If the previous request stayed throttled, the cause is probably an outage, and this request is sent only once.
         Shortly after a response, a closed connection or another status may also be a rate limit: see `_may_hide_limit`.
         """
-        backoff, repeats, may_repeat = Backoff(), 0, self.may_repeat and not self._is_throttled
-        headers, was_answered = {"User-Agent": self.user_agent, **headers}, self._answered_s > self.failed_s
+        may_repeat, was_answered = self.may_repeat and not self._is_throttled, self._answered_s > self.failed_s
         # Without a sign of a limit, a filter is more likely, and the sender must split the batch at once.
         may_be_hidden = path != BATCH_PATH or self.session.has_hidden_limit
-        lost: Unreachable | None = None
-        exchange = partial(self._try_addresses, method, url, path, body, headers, wait_s)
+        headers, backoff, failures, lost = {"User-Agent": self.user_agent, **headers}, Backoff(), 0, None
         with self._lock:
+            self.connection.aborted = aborted = threading.Event()
             try:
-                self.connection.aborted = aborted = threading.Event()
                 self._is_long_poll, self._started_s = wait_s > 0, time.monotonic()
                 while True:
                     try:
-                        response = exchange()
+                        response = self._try_addresses(method, url, path, body, headers, wait_s)
+                        break
                     except Unreachable as error:
-                        # Until the service has responded, a failing proxy is more likely down than at its limit.
-                        is_down = error.code == "proxy_failed" and self.session.last_response.at_s == -math.inf
-                        may_be_limit = _may_be_limit(error) or (may_be_hidden and _may_hide_limit(error))
-                        if is_down or not (may_repeat and may_be_limit):
-                            raise
-                        repeats, lost = repeats + 1, lost if _may_be_limit(error) else error
-                        if not self._allow_repeat(error, repeats, was_answered=was_answered):
-                            raise
-                        if aborted.wait(backoff.pause_s(None)):
-                            raise
-                    else:
-                        self.session.has_hidden_limit |= lost is not None
-                        return response
-            except Unreachable as error:
-                if lost and not isinstance(error, RequestLost):
-                    raise lost from None  # The caller must learn that an earlier try may have arrived.
-                raise
+                        failures += 1
+                        is_limit = may_repeat and (_may_be_limit(error) or (may_be_hidden and _may_hide_limit(error)))
+                        is_allowed = is_limit and self._allow_repeat(error, failures, was_answered=was_answered)
+                        if not is_allowed or aborted.wait(backoff.pause_s(None)):
+                            # The caller must learn that an earlier try may have arrived.
+                            raise (lost if lost and not isinstance(error, RequestLost) else error) from None
+                        lost = lost if _may_be_limit(error) else error
             finally:
                 self._is_long_poll = False
+        self.session.has_hidden_limit |= lost is not None
+        return response
 
-    def _allow_repeat(self, error: Unreachable, repeats: int, *, was_answered: bool) -> bool:
+    def _allow_repeat(self, error: Unreachable, failures: int, *, was_answered: bool) -> bool:
         """Decide whether to repeat a request that a rate limit may have refused."""
+        if error.code == "proxy_failed" and self.session.last_response.at_s == -math.inf:
+            return False  # Until the service has responded, a failing proxy is more likely down than at its limit.
         if self.session.may_wait_for_limit(self._started_s):
             # A flow that has begun continues during the pause, unless failed logins could lock an account.
             self.may_skip_pause |= was_answered and not isinstance(error, LoginRefused)
-        elif not _may_be_limit(error) or repeats > THROTTLED_REPEATS or time.monotonic() - self._started_s > REPEATS_S:
+        elif not _may_be_limit(error) or failures > THROTTLED_REPEATS or time.monotonic() > self._started_s + REPEATS_S:
             return False
         return self.may_skip_pause or not self.session.refusals.is_paused
 
