@@ -159,7 +159,7 @@ def test_claims_stay_small_with_the_most_projects(plane: Plane, device: Device):
 def test_a_recovery_that_is_always_refused_ends_with_the_leases(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, status: int
 ):
-    losses = [b""]
+    losses = [answer("502 X", b"<html>")]  # After a closed connection, the client would just repeat the claim.
 
     def refuse(request: bytes) -> bytes | None:
         if b'"wait"' in request:
