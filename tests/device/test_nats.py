@@ -48,8 +48,8 @@ from postseal.registry.operation import Operator
 from postseal.rules.delivery import Code
 from postseal.service.worker import running_worker
 from postseal.settings import Settings
-from postseal.wire.envelope import unwrap
-from postseal.wire.nats import BATCH_PATH, Exchange, Reply, ServiceKey, subject_of
+from postseal.wire.envelope import BATCH_PATH, unwrap
+from postseal.wire.nats import Exchange, Reply, ServiceKey, subject_of
 from until import WAIT_LIMIT_S, until, until_async
 
 pytestmark = pytest.mark.anyio

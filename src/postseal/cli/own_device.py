@@ -29,10 +29,10 @@ from typing import IO, Any, NoReturn, TypeVar, cast
 from postseal import tracing
 from postseal.cli import ON_DEVICE
 from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
-from postseal.device import Command, Device, Event, HomeUnusable, OutboxFull, Reject, Sent, Status, system
+from postseal.device import Command, Device, Event, OutboxFull, Reject, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
-from postseal.device.commands import Handler
+from postseal.device.commands import Handler, HandlerUnusable
 from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.home import Condition, Home, condition_log, file_error
@@ -540,8 +540,7 @@ def _run_program(program: list[str], stdin: str, env: dict[str, str], lock_file:
             if error.errno not in (errno.ENOENT, errno.ENOEXEC):  # ENOENT can mean the script's interpreter.
                 raise
             advice = "A script needs LF line endings, and a first line such as `#!/bin/sh` with an installed program."
-            # The receiver reports the text and advice of this class, and lets the service retry the command.
-            raise HomeUnusable(f"{program[0]} or its interpreter cannot start", advice, code="handler_failed") from None
+            raise HandlerUnusable(f"{program[0]} or its interpreter cannot start", advice) from None
         _programs.add(child.pid)
     try:
         # Write in a thread, because a daemon may keep the pipe open without reading. A file would need disk space.

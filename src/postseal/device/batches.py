@@ -11,7 +11,7 @@ import msgspec
 from postseal.device.connection import MIN_BYTES_PER_S
 from postseal.device.database import Unrepairable
 from postseal.device.events import PendingEvent
-from postseal.device.http import BATCH_PATH, RESPONSE_TIMEOUT_S, Backoff, HttpClient
+from postseal.device.http import RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import (
     ForeignResponse,
@@ -23,7 +23,7 @@ from postseal.device.responses import (
     printable,
 )
 from postseal.errors import RETRIES, Reason, Refused, RequestLost, Unreachable
-from postseal.wire.envelope import unwrap
+from postseal.wire.envelope import BATCH_PATH, unwrap
 
 TRIED_PROBE: Final = -1  # Marks a lost probe in `Batcher.stuck`. That event is not stuck.
 BATCH_EVENTS: Final = 100

@@ -12,6 +12,7 @@ import msgspec
 
 from postseal.device.events import Event
 from postseal.device.logs import get_logger
+from postseal.errors import DeviceError
 from postseal.wire.envelope import canonical_json
 from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, RESULT_KEY_PREFIX, encode_value
 
@@ -55,6 +56,12 @@ class Reject(Exception):
             code, text = "rejected", f"{code}: {text}" if text else code
         self.code, self.text = code, text[:MAX_RESULT_TEXT].encode(errors="replace").decode()
         super().__init__(self.code, self.text)
+
+
+class HandlerUnusable(DeviceError):
+    """A handler cannot start. The status shows this error's text and advice, and the service retries the command."""
+
+    code = "handler_failed"
 
 
 Handler = Callable[[Command], object]

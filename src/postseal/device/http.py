@@ -32,6 +32,7 @@ from postseal.device.responses import (
 )
 from postseal.errors import RETRIES, NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire import identity
+from postseal.wire.envelope import BATCH_PATH
 
 RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 # A gateway may queue requests, so each timeout in a row selects the next extension. The first three requests get none,
@@ -40,7 +41,6 @@ EXTRA_TIMEOUTS_S: Final = (0.0, 0.0, 0.0, 30.0, 90.0, 210.0)
 FIRST_EXTENDED_STEP: Final = 3
 ALL_KINDS: Final = ""  # The key of the step that all requests share.
 SLOW_BODY_S: Final = 10.0  # If a body fails after arriving for this long, the link's speed is the likely cause.
-BATCH_PATH: Final = "/v1/envelopes/batch"
 CLAIM_PATH: Final = "/v1/deliveries/claim"  # Only its response can be much longer than the request.
 SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any other response normally is.
 CLOSE_TIMEOUT_S: Final = 0.2

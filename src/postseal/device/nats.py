@@ -21,8 +21,8 @@ from postseal.device.http import HttpClient, Session
 from postseal.device.logs import get_logger
 from postseal.device.responses import Response
 from postseal.errors import DeviceError, Reason, Unreachable
-from postseal.wire.envelope import from_base64url
-from postseal.wire.nats import BATCH_PATH, KEY_PATH, Exchange, NatsKey, Reply
+from postseal.wire.envelope import BATCH_PATH, from_base64url
+from postseal.wire.nats import KEY_PATH, Exchange, NatsKey, Reply
 
 REPLY_TIMEOUT_S: Final = 30.0
 STOPPING_TIMEOUT_S: Final = 1.0  # Replaces REPLY_TIMEOUT_S during a shutdown, which must leave time for HTTP.

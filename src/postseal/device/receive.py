@@ -29,7 +29,7 @@ from typing import Any, Final
 
 from postseal import tracing
 from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delivery, Download
-from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
+from postseal.device.commands import Command, Handlers, HandlerUnusable, fingerprint, result_event, run_handler
 from postseal.device.connection import TimedOut
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
@@ -48,6 +48,7 @@ from postseal.device.sync import name_projects
 from postseal.device.system import start_timer, uptime_s
 from postseal.device.trust import TrustedKeys
 from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
+from postseal.rules.delivery import Backoff as ServiceBackoff
 from postseal.wire.envelope import unwrap
 from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, open_delivery
 
@@ -398,8 +399,7 @@ class Receiver:
             if prefix.startswith(("commands of", "failed command ")) and project not in unchecked:
                 overdue_s = unsettled_s if condition.code == "command_blocked" else RETRY_OVERDUE_S
                 if condition.code == "handler_failed" and condition.attempt:
-                    backoff_s = 5 * 2 ** min(condition.attempt - 1, 20)  # As the protocol specifies, without its cap.
-                    overdue_s = min(unsettled_s + 2 * backoff_s, RETRY_OVERDUE_S)
+                    overdue_s = min(unsettled_s + 2 * ServiceBackoff().delay_s(condition.attempt, 0), RETRY_OVERDUE_S)
                 self._conditions.expire(condition.subject, overdue_s)
 
     def _claim(self, wait_s: int) -> Claim | None:
@@ -756,7 +756,7 @@ class Receiver:
             result = Result(command.sequence, identity, digest, run_handler(handler, command))
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
             _log.exception("command %s failed and will be retried", command.id)
-            if isinstance(error, HomeUnusable):
+            if isinstance(error, HomeUnusable | HandlerUnusable):
                 self._report_failure(delivery, error.code, f"a command fails ({error.problem})", error.advice)
             else:
                 problem = f"the application's handler fails ({type(error).__name__})"

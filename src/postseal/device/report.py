@@ -39,7 +39,6 @@ from postseal.wire.report import DeviceReport, Fault, FaultReport, OutboxReport,
 
 REPORT_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an idle device.
 SMALL_REPORT_BYTES: Final = 16_384  # Some proxies refuse a larger body.
-DISK_LOW_BYTES: Final = 100 << 20  # The service's alert fires below this value. It does not know the disk's size.
 SYNC_PAUSE_S: Final = 26 * 3_600.0  # A timer may sync only once a day. Older events count as stalled.
 RECEIVE_PAUSE_S: Final = 900.0  # A timer may run the receiver. The service's alert allows the same time.
 
@@ -174,7 +173,7 @@ class Reporter:
         spare_bytes = self._outbox.measure_spare_bytes()
         with suppress(OSError):
             total_bytes, _ = system.disk_bytes(self._home.root)  # A quota does not count, because its size is unknown.
-            if total_bytes / 10 <= spare_bytes < DISK_LOW_BYTES:
+            if total_bytes / 10 <= spare_bytes < report.DISK_LOW_BYTES:  # The service does not know the disk's size.
                 return None
         return None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
 

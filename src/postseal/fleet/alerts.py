@@ -49,6 +49,7 @@ from postseal.rules.delivery import EnqueueCode
 from postseal.tasks import repeating
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import SERVICE_KEY_PREFIX
+from postseal.wire.report import DISK_LOW_BYTES
 
 EVALUATE_EVERY_S: Final = 60.0
 RESOLVE_AFTER_S: Final = 300
@@ -100,7 +101,7 @@ WHERE tenant = %(tenant)s AND accept_until BETWEEN now() AND now() + interval '3
       WHERE o.tenant = k.tenant AND o.device = k.device
   )
 """
-DEVICE_DISK_LOW: LiteralString = f"{health.SEEN} AND disk_free_bytes < 100 * 1024 * 1024"
+DEVICE_DISK_LOW: LiteralString = f"{health.SEEN} AND disk_free_bytes < %(disk_low_bytes)s"
 HOLDS_REJECTED: LiteralString = f"{health.SEEN} AND rejected > 0"
 LOST_EVENTS: LiteralString = f"{health.SEEN} AND lost_events > 0"
 OUTBOX_STALLED: LiteralString = f"""{health.SEEN}
@@ -516,7 +517,8 @@ class Evaluator:
         await operator.execute(LOCK_FEED)
         scope, kind = await health.open_scope(operator), rule.kind.value
         observe = OBSERVE.replace("{query}", " UNION ALL ".join(rule.queries))
-        await operator.execute(observe, kind=kind, scope=scope, is_disk_low=self._is_disk_low(), limit=MAX_CHANGES)
+        disks = {"is_disk_low": self._is_disk_low(), "disk_low_bytes": DISK_LOW_BYTES}
+        await operator.execute(observe, kind=kind, scope=scope, limit=MAX_CHANGES, **disks)
         values = {"tenant": operator.tenant, "kind": kind, "delay_s": rule.delay_s, "resolve_after_s": RESOLVE_AFTER_S}
         # `operator.fetch` would pause for a busy tenant while other tenants wait for this turn.
         return [_Change(*row) for row in await (await operator.connection.execute(ANNOUNCE, values)).fetchall()]

@@ -35,7 +35,8 @@ from postseal.ingest.receive import MAX_BATCH_BYTES
 from postseal.logs import cause_of
 from postseal.registry.authentication import Authenticator
 from postseal.tasks import wait_until_set, watching
-from postseal.wire.nats import BATCH_PATH, SUBJECT, Exchange, Reply, ServiceKey
+from postseal.wire.envelope import BATCH_PATH
+from postseal.wire.nats import SUBJECT, Exchange, Reply, ServiceKey
 
 if TYPE_CHECKING:
     from nats.aio.client import Client

@@ -22,6 +22,7 @@ import msgspec
 from postseal.errors import Reason, Refused
 from postseal.wire import ed25519
 
+BATCH_PATH = "/v1/envelopes/batch"
 ENVELOPE_MEDIA_TYPE = "application/vnd.controlplane.envelope.v1+json"
 PAYLOAD_TYPE = "application/vnd.controlplane.event.v1+json"
 MAX_PAYLOAD_BYTES = 256 * 1024  # The protocol's limit. The setting `max_payload_bytes` can be lower.

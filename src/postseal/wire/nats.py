@@ -13,7 +13,6 @@ from nacl import bindings
 from nacl.secret import Aead
 
 KEY_PATH = "/v1/device/nats-key"
-BATCH_PATH = "/v1/envelopes/batch"
 SUBJECT = "postseal.envelopes"
 TENANT_SUBJECT = re.compile(r"^postseal\.envelopes\.([a-z0-9_~-]{1,63})\Z")
 KEY_BYTES = 32

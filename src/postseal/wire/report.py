@@ -19,6 +19,7 @@ MAX_TEXT_CHARACTERS: Final = 200
 MAX_COUNT: Final = 2**31 - 1
 UNKNOWN_LOSS: Final = MAX_COUNT  # The upper bound for the loss of a repair that could not count it.
 OVERDUE_S: Final = 60
+DISK_LOW_BYTES: Final = 100 << 20  # Less spare space raises the alert `disk_low`.
 
 Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
 Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._+/!-]{1,64}\Z", max_length=64)]
