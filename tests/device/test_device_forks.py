@@ -1,16 +1,20 @@
 """A fork or a signal at any time loses no event, and leaves no lock behind."""
 
+import itertools
+import os
 import signal
+import socket
 import subprocess
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from hostile import answer, listening, responding
-from plane import Opened, Plane, program, run_program, send
+from hostile import answer, listening, read_request, responding
+from plane import Opened, Plane, program, run_program, send, set_url
 
 from certificates import make_authority
 from postseal.device import Device, DeviceError
+from until import until
 
 FORKS_WHILE_IT_WRITES = """
 device = Device(home)
@@ -251,6 +255,42 @@ def test_a_timeout_from_a_signal_handler_is_no_fault_of_the_home(
         with pytest.raises(TimeoutError, match="alarm"):
             send(device, 1)
     assert not device.status().conditions
+
+
+@pytest.mark.parametrize("step", ["response", "handshake", "tunnel", "handshake in a tunnel"])
+@pytest.mark.parametrize("call", ["sync()", "receive(print)", "rotate_key()"])
+def test_a_timeout_from_a_signal_handler_is_no_fault_of_the_network(device: Device, home: Path, call: str, step: str):
+    """Regression: the call took the application's time limit for a network timeout, and continued."""
+    children = list[subprocess.Popen[bytes]]()
+
+    def alarm(connection: socket.socket) -> None:
+        if step == "handshake in a tunnel":
+            read_request(connection)
+            connection.sendall(answer("200 OK"))
+        if connection.recv(1) and next(requests) == 0:
+            until(lambda: bool(children))
+            children[0].send_signal(signal.SIGALRM)
+            children[0].wait()
+        connection.close()
+
+    code = f"""
+def on_alarm(*_):
+    raise TimeoutError
+signal.signal(signal.SIGALRM, on_alarm)
+with Device(home) as device:
+    try:
+        device.{call}
+    except TimeoutError:
+        sys.exit(3)"""
+    requests = itertools.count()
+    send(device, 1)
+    with listening(alarm) as port:
+        set_url(device, f"{'http' if step == 'response' else 'https'}://127.0.0.1:{port}")
+        proxy = {"https_proxy": f"127.0.0.1:{port}", "no_proxy": "" if "tunnel" in step else "*"}
+        with subprocess.Popen(program(home, code), env=os.environ | proxy) as child:
+            children.append(child)
+    assert child.returncode == 3
+    assert [each.code for each in device.status().conditions] == ["interrupted"] * (call == "sync()")
 
 
 INTERRUPTS_THE_FORK_HOOKS = """

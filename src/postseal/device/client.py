@@ -196,8 +196,9 @@ class Device:
             read_identity(self._store)  # Raises NotEnrolled. A sync would not, if the home has no projects.
         try:
             report = self._sync_now(retry_for_s, threading.Event())
-        except (KeyboardInterrupt, SystemExit):
-            self._report_interruption()
+        except BaseException as error:
+            if isinstance(error, SystemExit) or system.is_interruption(error):
+                self._report_interruption()
             raise
         for condition in map(self._home.conditions.get, ("device", "reporting")):  # Idle streams get no verdicts.
             if condition and condition.code in BLOCKED:

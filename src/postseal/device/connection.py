@@ -303,7 +303,7 @@ class Connection:
             try:
                 yield
             except (OSError, Unreachable) as error:
-                if not (self.aborted.is_set() or self.was_suspended):
+                if not (self.aborted.is_set() or self.was_suspended or system.is_interruption(error)):
                     for each in queue():
                         each.error = error
                 raise
@@ -341,6 +341,8 @@ class Connection:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 return self._start_tls(sock, host, context, is_last=is_last) if context else sock
             except OSError as error:
+                if system.is_interruption(error):
+                    raise
                 # The error of another address must not hide a TLS error, which has better advice.
                 if type(error) in TLS_ERRORS:
                     tls_error = tls_error or error
@@ -421,7 +423,7 @@ class Connection:
         try:
             return self._start_tls(sock, host, context)
         except OSError as error:
-            if type(error) in TLS_ERRORS or error.errno == errno.EMFILE:
+            if type(error) in TLS_ERRORS or _is_from_this_process(error):
                 raise
             problem = f"{host} cannot be reached through the proxy {proxy.hostname}: {_describe(error)}"
             raise _proxy_error(problem) from None
@@ -446,7 +448,7 @@ class Connection:
                 if response.status != HTTPStatus.OK:
                     raise ConnectionRefusedError(None, f"it does not connect to {target} (status {response.status})")
         except (OSError, http.client.HTTPException) as error:
-            if getattr(error, "errno", None) == errno.EMFILE:
+            if _is_from_this_process(error):
                 raise
             problem = f"the proxy {proxy.hostname} cannot be used: {_describe(error)}"
             raise _proxy_error(problem, failure=Unreachable if self._socket else Offline) from None
@@ -476,11 +478,16 @@ def _is_ready(sock: socket.socket, timeout_s: float | None, event: int = selecto
         return bool(selector.select(timeout_s))
 
 
+def _is_from_this_process(error: Exception) -> bool:
+    """Whether the process lacks descriptors, or a signal handler has raised the error. TimeoutError is an OSError."""
+    return getattr(error, "errno", None) == errno.EMFILE or system.is_interruption(error)
+
+
 def _create_tls_context() -> ssl.SSLContext:
     try:
         return system.delay_forks(create_client_context)
     except OSError as error:
-        if error.errno == errno.EMFILE:
+        if _is_from_this_process(error):
             raise
         problem = f"TLS cannot use {error.filename or 'a local file'}: {_describe(error)}"
         raise Unreachable(problem, advice="Check SSLKEYLOGFILE, SSL_CERT_FILE and SSL_CERT_DIR.") from None

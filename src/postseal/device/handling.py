@@ -11,9 +11,7 @@ attempt it is, because a time limit may end every attempt.
 
 import os
 import re
-import signal
 import threading
-import traceback
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -74,7 +72,7 @@ class Watcher:
             stamp(marker, ahead_s=lease_s)
             yield
         except BaseException as error:
-            if not (isinstance(error, Exception) or (attempt.attempt == 1 and _is_interruption(error))):
+            if not (isinstance(error, Exception) or (attempt.attempt == 1 and system.is_interruption(error))):
                 _report_crash(self._home, attempt, f"the application's handler raised {type(error).__name__}")
             raise
         finally:
@@ -176,10 +174,3 @@ def _crash_subject(attempt: Attempt) -> str:
 def _remove_marker(marker: Path) -> None:
     with suppress(OSError):
         marker.unlink()
-
-
-def _is_interruption(error: BaseException) -> bool:
-    """Whether Ctrl-C or the application's own handler of a signal has raised the error."""
-    on_signal = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
-    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-    return isinstance(error, KeyboardInterrupt) or any(frame.f_code in on_signal for frame in frames)

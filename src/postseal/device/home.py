@@ -635,7 +635,7 @@ class Conditions:
             self._log_once(Condition(subject, error.code, error.problem, error.advice))
             raise
         except Exception as error:
-            if stop.is_set() or isinstance(error, IdentityChanged):
+            if stop.is_set() or isinstance(error, IdentityChanged) or system.is_interruption(error):
                 raise
             if isinstance(error, DeviceError):
                 self.report(subject, error.code, f"{subject}: {error.problem}", error.advice)

@@ -11,6 +11,7 @@ import sys
 import tempfile
 import threading
 import time
+import traceback
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -158,6 +159,13 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
             advice = "Finish this work before the main thread returns, or use Python 3.12.3 or later."
         raise Unreachable(f"a thread is needed: {error}", advice=advice, code="no_thread") from None
     return timer
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Whether Ctrl-C or the application's own handler of a signal has raised the error."""
+    on_signal = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    return isinstance(error, KeyboardInterrupt) or any(frame.f_code in on_signal for frame in frames)
 
 
 @contextmanager
