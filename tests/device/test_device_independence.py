@@ -75,7 +75,7 @@ def test_a_hanging_handler_holds_up_only_its_project(
             plane.deliver("sensor")
             plane.make_due()  # The lease of the running command ends.
             plane.deliver("sensor", 2, project="zeus")
-            until(lambda: plane.states("sensor").count("delivered") == 2)
+            until(lambda: plane.states("sensor").count("delivered") == plane.cursor("sensor", "zeus")[0] == 2)
             assert started == [("apollo", 1), ("zeus", 1), ("zeus", 2)]
             assert plane.query("SELECT attempt FROM queue WHERE tenant = %s ORDER BY sequence") == [(1,), (0,)]
             assert (len(list(device._home.root.glob("handling.*"))), device.status().conditions) == (1, [])
