@@ -457,7 +457,7 @@ async def test_broker_that_forges_verdicts_loses_no_event(
     plane: Plane, device: Device, client: Client, key: ServiceKey, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(device_nats, "_log", log := Mock())
+    monkeypatch.setattr(device_nats, "log", log := Mock())
     monkeypatch.setattr(inbound, "ensure_consumer", AsyncMock())  # The service would repair the stream, and reply.
     send(device, 1)
     [event] = device.outbox.load([1])

@@ -167,7 +167,7 @@ class Device:
         try:
             sent = self.outbox.add(events)
         except (HomeUnusable, OutboxFull) as error:
-            conditions.report("outbox", error.code, f"events cannot be stored: {error.problem}", error.advice)
+            conditions.report_error("outbox", error, "events cannot be stored")
             if error.code == "outcome_unknown":
                 advice = f"{error.advice} A retry is safe only if both sends have the same idempotency key."
                 raise HomeUnusable(error.problem, advice, code=error.code) from None
@@ -413,7 +413,7 @@ class Device:
                 self.rotate_key()
             except NotEnrolled as error:
                 if error.code in {*REFUSALS, "key_refused"}:  # Another attempt cannot help.
-                    self._home.conditions.report("recovery", error.code, f"recovery: {error.problem}", error.advice)
+                    self._home.conditions.report_error("recovery", error)
                 raise
             self._home.conditions.clear("recovery")
             self._with_workers(lambda workers: workers.syncer.resume_streams(workers.upkeep.http))

@@ -11,12 +11,10 @@ from typing import Any, NoReturn
 import msgspec
 
 from postseal.device.events import Event
-from postseal.device.logs import get_logger
+from postseal.device.logs import log
 from postseal.errors import DeviceError
 from postseal.wire.envelope import canonical_json
 from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, RESULT_KEY_PREFIX, encode_value
-
-_log = get_logger("postseal.device")
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +84,7 @@ def _exit_child(error: BaseException | None) -> NoReturn:
     """End a process that the handler forked. It would otherwise answer its parent's command, and claim others."""
     outcome = (error.code if isinstance(error, SystemExit) else error) or 0
     if not isinstance(outcome, int):
-        _log.error("a process that the handler forked has failed", exc_info=error)
+        log.error("a process that the handler forked has failed", exc_info=error)
     with suppress(Exception):
         sys.stdout.flush()
     os._exit(outcome if isinstance(outcome, int) else 1)
@@ -98,7 +96,7 @@ def run_handler(handlers: Handlers, command: Command) -> Event:
         result = {"status": "succeeded", **_describe_value(command, dispatch(handlers, command))}
     except Reject as error:
         rejection = Reject(error.code, error.text)  # A subclass may have skipped the checks of the constructor.
-        _log.warning("command %s is rejected: %s", command.id, rejection.code)
+        log.warning("command %s is rejected: %s", command.id, rejection.code)
         result = {"status": "rejected", "code": rejection.code, "text": rejection.text}
     return result_event(command, result)
 
@@ -120,5 +118,5 @@ def _describe_value(command: Command, value: Any) -> dict[str, Any]:
         return {"value": msgspec.json.decode(encode_value(value))}
     except Exception as error:  # noqa: BLE001 - the command has taken effect, so its value must not cause a retry
         text = f"the handler's return value cannot be sent: {error}"[:MAX_RESULT_TEXT].encode(errors="replace").decode()
-    _log.warning("command %s succeeded, but %s", command.id, text)
+    log.warning("command %s succeeded, but %s", command.id, text)
     return {"code": "value_invalid", "text": text}

@@ -32,13 +32,13 @@ from postseal.device.identity import (
     read_identity,
     renewal_time_ms,
 )
-from postseal.device.logs import get_logger
+from postseal.device.logs import log
 from postseal.device.outbox import BLOCK_LEFT, BLOCK_WITHDRAWN, RESTORED, Outbox
 from postseal.device.repair import PAGE, can_repair, discard_snapshot
 from postseal.device.responses import ForeignResponse, Response, advise_on_request
 from postseal.device.results import Results, write_waiting
 from postseal.device.sender import explain_blocked, read_stream
-from postseal.device.settlements import confirm_settlements
+from postseal.device.settlements import SETTLE_PATH, confirm_settlements
 from postseal.device.store import Store, advise_on_copy, retry_repaired
 from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
@@ -58,8 +58,6 @@ LASTING_CODES = ("handler_failed", "handler_died", "handler_hangs", "program_run
 LASTING_SUBJECTS = ("outbox", "results", "damaged results", "receiver")
 
 T = TypeVar("T")
-
-_log = get_logger("postseal.device")
 
 
 class CodeRefused(NotEnrolled):
@@ -277,7 +275,7 @@ def _is_enrolled(
             raise DeviceError(problem, advice)
         if device in ("", identity.device):
             advice += " If the service was restored at the new URL, add --restored."
-        _log.warning("%s. %s", problem, advice)
+        log.warning("%s. %s", problem, advice)
         return True
     session = StoredSession(home, store, KeyStore(home), identity)
     try:
@@ -289,7 +287,7 @@ def _is_enrolled(
         home.conditions.report("reporting", error.code, error.problem, error.advice)
         return False
     except Unreachable as error:
-        _log.warning("this home is enrolled, but the service did not confirm that: %s", error.problem)
+        log.warning("this home is enrolled, but the service did not confirm that: %s", error.problem)
     else:
         if (earlier := home.conditions.get("reporting")) and earlier.code == "credential_refused":
             home.conditions.clear("reporting")
@@ -500,7 +498,7 @@ def _read_next_sequences(store: Store, http: HttpClient, enrolment: _Enrolment) 
             if project not in sequences:
                 advice = advise_on_request(error, f"GET {path}")
                 raise Unreachable(problem, error.retry_after_s, advice, code=error.code) from None
-            _log.warning("%s. The device keeps its own sequence. A proxy must allow GET %s.", problem, path)
+            log.warning("%s. The device keeps its own sequence. A proxy must allow GET %s.", problem, path)
             unread += 1
     return sequences
 
@@ -534,7 +532,7 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
             pause_s = backoff.pause_s(None)
             if error.status != HTTPStatus.TOO_MANY_REQUESTS or time.monotonic() + pause_s > deadline_s:
                 raise
-        _log.warning("too many enrolments come from this address: trying again in %.0f s", pause_s)
+        log.warning("too many enrolments come from this address: trying again in %.0f s", pause_s)
         time.sleep(pause_s)
 
 
@@ -564,7 +562,7 @@ def _is_key_known(http: HttpClient, key: SigningKey) -> bool:
     """Whether the service has registered the key for the session's device. Raises Unreachable and NotEnrolled."""
     # Settling a lease that does not exist changes nothing, but makes the service check the request's signature.
     probe = {"items": [{"project": "none", "sequence": 1, "attempt": 1, "token": str(uuid4()), "verdict": "retry"}]}
-    response = http.post("/v1/deliveries/settle", probe, seed=key.seed)
+    response = http.post(SETTLE_PATH, probe, seed=key.seed)
     if response.reason not in KEY_PROBLEMS:
         confirm_settlements(response, probe["items"])
     return response.reason != Reason.KEY_UNKNOWN
@@ -581,7 +579,7 @@ def _save(
     for [project] in database.execute("SELECT project FROM streams WHERE open").fetchall():
         if project not in next_sequences:
             advice = "If the service was restored, enrol again with all projects, so that it gets their lost events."
-            _log.warning("this device has left project %s, because the code does not include it. %s", project, advice)
+            log.warning("this device has left project %s, because the code does not include it. %s", project, advice)
     database.execute(BLOCK_WITHDRAWN)
     database.execute("UPDATE streams SET open = 0")
     if reset:

@@ -22,7 +22,7 @@ import msgspec
 
 from postseal.device import system
 from postseal.device.home import LOCK_POLL_S, Condition, FileLock, Home, read_stamp_age_s, stamp
-from postseal.device.logs import get_logger
+from postseal.device.logs import log
 from postseal.wire.payload import Id
 
 HANG_REPORT_S: Final = 5.0  # The time between reports of a hang. A full disk or an enrolment may lose a report.
@@ -114,7 +114,7 @@ def end_overdue_orphan(file: Path, project: str, limit_s: int | None) -> bool:
     if limit_s and (pid := system.find_overdue_child(file, limit_s)) and system.kill_child(pid):
         with suppress(OSError), FileLock(file).hold(KILL_WAIT_S, LOCK_POLL_S):
             text = "%s: killed process %d, the program of an earlier receiver, because it has exceeded --timeout"
-            get_logger("postseal.device").warning(text, project, pid)
+            log.warning(text, project, pid)
             return True
     return False
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple, ParamSpec, TypeVar, cast
+from typing import Any, Final, Literal, ParamSpec, TypeVar, cast
 
 import msgspec
 
@@ -167,35 +167,18 @@ def measure_wait_s(path: Path) -> float:
 
     The wait adds up across processes and restarts, and ignores the wall clock.
     """
-    last = _read_wait(path)
-    if last and last.total_s == POSTPONE_S:
+    # The modification time stores the wait and the last uptime, because it needs no free block and no inode.
+    total_s, last_uptime_s = stored = divmod(int(path.stat().st_mtime) - WAIT_EPOCH_S, UPTIME_MODULUS_S)
+    if total_s == POSTPONE_S:
         return POSTPONE_S
     # Read the clock second, because another process may store a later uptime. FAT stores only even seconds.
-    uptime_s, total_s = int(time.monotonic()) // 2 * 2, 0
-    if last:
-        # A lower uptime shows a restart, and then all of it counts. A boot id is no help: a container may have its own.
-        step_s = min((uptime_s - last.uptime_s) % UPTIME_MODULUS_S, uptime_s)
-        total_s = min(last.total_s + step_s, POSTPONE_S)
-    if (wait := _Wait(total_s, uptime_s % UPTIME_MODULUS_S)) != last:
-        _store_wait(path, wait)
+    uptime_s = int(time.monotonic()) // 2 * 2
+    # A lower uptime shows a restart, and then all of it counts. A boot id is no help: a container may have its own.
+    step_s = min((uptime_s - last_uptime_s) % UPTIME_MODULUS_S, uptime_s)
+    total_s = min(total_s + step_s, POSTPONE_S) if 0 <= total_s < POSTPONE_S else 0  # An ordinary time starts a wait.
+    if (total_s, uptime_s % UPTIME_MODULUS_S) != stored:
+        _store_time(path, WAIT_EPOCH_S + total_s * UPTIME_MODULUS_S + uptime_s % UPTIME_MODULUS_S)
     return total_s
-
-
-class _Wait(NamedTuple):
-    """The state of a wait. A path's modification time stores it, because that needs no free block and no inode."""
-
-    total_s: int
-    uptime_s: int  # At the last measurement, modulo UPTIME_MODULUS_S.
-
-
-def _store_wait(path: Path, wait: _Wait) -> None:
-    _store_time(path, WAIT_EPOCH_S + wait.total_s * UPTIME_MODULUS_S + wait.uptime_s)
-
-
-def _read_wait(path: Path) -> _Wait | None:
-    """Return None if the path has an ordinary modification time."""
-    wait = _Wait(*divmod(int(path.stat().st_mtime) - WAIT_EPOCH_S, UPTIME_MODULUS_S))
-    return wait if 0 <= wait.total_s <= POSTPONE_S else None
 
 
 def end_wait(path: Path) -> None:
@@ -552,6 +535,13 @@ class Conditions:
             self._write(condition)
         self._log_once(condition)  # This comes last, because the application's log may block.
 
+    def report_error(self, subject: str, error: Exception, context: str = "") -> None:
+        """Report an error as a condition. Its text starts with `context`, or else with the subject."""
+        if not isinstance(error, DeviceError):
+            problem = f"internal error in postseal ({type(error).__name__})"
+            error = DeviceError(problem, "Report it with the log.", code="fault")
+        self.report(subject, error.code, f"{context or subject}: {error.problem}", error.advice)
+
     def _write(self, condition: Condition) -> None:
         file, code = self._file(condition.subject), condition.code
         temporary = file.with_name(f".{file.name}.{condition.pid_namespace}.{condition.pid}")
@@ -635,13 +625,8 @@ class Conditions:
             self._log_once(Condition(subject, error.code, error.problem, error.advice))
             raise
         except Exception as error:
-            if stop.is_set() or isinstance(error, IdentityChanged) or system.is_interruption(error):
-                raise
-            if isinstance(error, DeviceError):
-                self.report(subject, error.code, f"{subject}: {error.problem}", error.advice)
-            else:
-                text = f"{subject}: internal error in postseal ({type(error).__name__})"
-                self.report(subject, "fault", text, "Report it with the log.")
+            if not (stop.is_set() or isinstance(error, IdentityChanged) or system.is_interruption(error)):
+                self.report_error(subject, error)
             raise
         if not stop.is_set():
             self.clear(subject)

@@ -472,8 +472,8 @@ class Renewer:
                     renew(read_identity(self._store))  # Another process may have renewed it meanwhile.
                 conditions.clear(f"renewal of the {name}")
             except DeviceError as error:
-                text = f"the device's {name} is not renewed yet, and the current one stays in use: {error.problem}"
-                conditions.report(f"renewal of the {name}", error.code, text, error.advice)
+                context = f"the device's {name} is not renewed yet, and the current one stays in use"
+                conditions.report_error(f"renewal of the {name}", error, context)
             finally:
                 self._retry_at_s = time.monotonic() + RENEWAL_RETRY_S
 

@@ -52,3 +52,6 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
                 logging.Handler().handleError(record)
         finally:
             _thread.depth = depth
+
+
+log: Final = get_logger("postseal.device")

@@ -18,7 +18,7 @@ from postseal import broker
 from postseal.device import system
 from postseal.device.connection import LoginRefused
 from postseal.device.http import HttpClient, Session
-from postseal.device.logs import get_logger
+from postseal.device.logs import log
 from postseal.device.responses import Response
 from postseal.errors import DeviceError, Reason, Unreachable
 from postseal.wire.envelope import BATCH_PATH, from_base64url
@@ -31,8 +31,6 @@ POLL_S: Final = 0.1
 # Any other publisher can use up the broker's peer limit. All cells have the same key, so the reply may come from a cell
 # that the tenant has left or never used.
 RETRIED_OVER_HTTP: Final = (Reason.PEER_RATE_LIMITED, Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
-
-_log: Final = get_logger("postseal.device")
 
 
 class NatsClient(HttpClient):
@@ -70,7 +68,7 @@ class NatsClient(HttpClient):
                 self._service_key = None  # The service may have a new key.
                 self._fallback_until_s = time.monotonic() + FALLBACK_S
                 cause = error.problem if isinstance(error, DeviceError) else broker.describe(error)
-                _log.warning("NATS failed, so events use HTTP: %s", cause.replace("nats_url", "the NATS URL"))
+                log.warning("NATS failed, so events use HTTP: %s", cause.replace("nats_url", "the NATS URL"))
         return super()._exchange(method, url, path, body, headers, wait_s)
 
     def _send_batch(self, exchange: Exchange, authorization: str, body: bytes) -> Response | None:

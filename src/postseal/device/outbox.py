@@ -20,7 +20,7 @@ from postseal.device.database import Damaged
 from postseal.device.events import Event, EventWriter, PendingEvent, Sent, read_member
 from postseal.device.home import interruptible
 from postseal.device.identity import KeyStore
-from postseal.device.logs import get_logger
+from postseal.device.logs import log
 from postseal.device.repair import PAGE
 from postseal.device.store import COPY_RATIO, RESERVE_BYTES, Store, retry_repaired
 from postseal.errors import DeviceError, EventInvalid, OutboxFull, Refused
@@ -49,8 +49,6 @@ RESTORED: Final = "service_restored"
 T = TypeVar("T")
 State = Literal["pending", "acknowledged", "rejected"]
 Ranges = Sequence[tuple[int, int]]  # Inclusive ranges of sequences.
-
-_log = get_logger("postseal.device")
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,7 +304,7 @@ class Outbox:
                     EventWriter(database, self._keys).add_result(event)
                     break
                 except EventInvalid as error:
-                    _log.warning("a result of command %s is dropped: %s", event.data["command"], error)
+                    log.warning("a result of command %s is dropped: %s", event.data["command"], error)
             yield database
 
     def drop_replaced_result(self, database: sqlite3.Connection, key: str, result: Event) -> bool:

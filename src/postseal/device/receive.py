@@ -37,7 +37,7 @@ from postseal.device.handling import Attempt, Watcher, end_overdue_orphan
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
-from postseal.device.logs import get_logger
+from postseal.device.logs import log
 from postseal.device.outbox import Outbox
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import Result, Results, ResultsUnreadable
@@ -78,8 +78,6 @@ CANCEL_ADVICE: Final = (
 )
 
 _Ended = tuple[str, Claim | None]  # A thread's project, and the claim that it has downloaded.
-
-_log = get_logger("postseal.device")
 
 
 @dataclass(slots=True)
@@ -339,7 +337,7 @@ class Receiver:
     def _report_timeout(self, error: TimedOut) -> None:
         """Report a claim's timeout before the recovery, whose own timeouts can add up to minutes."""
         if not (self._claims.stop.is_set() or self._http.connection.was_suspended):
-            self._conditions.report("receiving", error.code, f"receiving: {error.problem}", error.advice)
+            self._conditions.report_error("receiving", error)
 
     def _clear_failure(self, claim: Claim) -> None:
         """Clear the `receiving` condition as soon as a valid command arrives, without waiting for the handlers."""
@@ -483,7 +481,7 @@ class Receiver:
         """Return the projects whose commands wait for the upload of results, and log each new one."""
         earlier, self._full_projects = self._full_projects, self._outbox.projects_full_of_results()
         if new := self._full_projects - earlier:
-            _log.warning("%s", full_of_results_condition(new))
+            log.warning("%s", full_of_results_condition(new))
         return self._full_projects
 
     def _find_conflicts(self) -> set[str]:
@@ -688,8 +686,7 @@ class Receiver:
                 with suppress(IdentityChanged):
                     downloaded = work()
             except DeviceError as error:  # The service offers the remaining commands again.
-                text = f"commands of {project} wait: {error.problem}"
-                self._conditions.report(f"commands of {project}", error.code, text, error.advice)
+                self._conditions.report_error(f"commands of {project}", error, f"commands of {project} wait")
                 pause(error)
             except Exception as error:
                 if not self.on_slow:
@@ -755,7 +752,7 @@ class Receiver:
         try:
             result = Result(command.sequence, identity, digest, run_handler(handler, command))
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
-            _log.exception("command %s failed and will be retried", command.id)
+            log.exception("command %s failed and will be retried", command.id)
             if isinstance(error, HomeUnusable | HandlerUnusable):
                 self._report_failure(delivery, error.code, f"a command fails ({error.problem})", error.advice)
             else:
@@ -771,7 +768,7 @@ class Receiver:
 
     def _refuse(self, delivery: Delivery, refused: Refused, report: ReceiveReport) -> str:
         """Return the verdict for a delivery that failed verification."""
-        _log.warning("command %s failed verification: %s", delivery.delivery, refused)
+        log.warning("command %s failed verification: %s", delivery.delivery, refused)
         if refused.reason is Reason.KEY_UNKNOWN:
             if not self._conditions.get("signing keys"):  # That condition has the better advice.
                 problem = "a command is signed by a key that this device does not trust"

@@ -27,7 +27,7 @@ import msgspec
 from postseal.device.events import Event
 from postseal.device.home import MAX_BAD_BLOCKS, POSTPONE_S, Home, end_wait, measure_wait_s, read_file
 from postseal.device.identity import Identity
-from postseal.device.logs import get_logger
+from postseal.device.logs import log
 from postseal.device.outbox import Outbox
 from postseal.device.store import retry_repaired
 from postseal.errors import DeviceError, HomeUnusable
@@ -41,8 +41,6 @@ RESERVED_VALUES: Final = 4  # Reserving room for every handler's value would let
 DAMAGE_SHOWN_S: Final = 86_400
 BAD_BLOCK_WAIT_S: Final = 60.0  # For up to MAX_BAD_BLOCKS. A larger read fault gets POSTPONE_S.
 WAITING: Final = "results of commands wait outside the outbox"
-
-_log = get_logger("postseal.device")
 
 
 class ResultsUnreadable(HomeUnusable):
@@ -231,7 +229,7 @@ class Results:
     def resume(self, identity: Identity) -> None:
         """Store the waiting results. Call this first after taking the `receiving` lock: the device may have changed."""
         if self._in_memory and not (self._owner and self._owner.is_same_device(identity)):
-            _log.warning("%d results are dropped, because this home is now another device", len(self._in_memory))
+            log.warning("%d results are dropped, because this home is now another device", len(self._in_memory))
             self._in_memory = []
         self._owner, self._projects = identity, len(self._outbox.streams())
         self.store()
@@ -246,7 +244,7 @@ class Results:
         tenant = self._owner.tenant if self._owner else ""
         results = [result for result in waiting if result.tenant == tenant]
         if len(results) < len(waiting):
-            _log.warning("%d results are dropped, because they belong to another tenant", len(waiting) - len(results))
+            log.warning("%d results are dropped, because they belong to another tenant", len(waiting) - len(results))
         is_damaged = self._report_damage(results, is_damaged=is_damaged)
         known = {result.event_identity for result in results}
         results += [msgspec.structs.replace(each, tenant=tenant) for each in new if each.event_identity not in known]
@@ -256,12 +254,10 @@ class Results:
                 self._insert(result)
                 del left[0]
                 self._on_stored()
-        except DeviceError as error:
-            self._home.conditions.report("results", error.code, f"{WAITING}: {error.problem}", error.advice)
         except Exception as error:  # noqa: BLE001 - one result must not stop the device from sending
-            _log.exception(WAITING)
-            text = f"{WAITING}: internal error in postseal ({type(error).__name__})"
-            self._home.conditions.report("results", "fault", text, "Report it with the log.")
+            if not isinstance(error, DeviceError):
+                log.exception(WAITING)
+            self._home.conditions.report_error("results", error, WAITING)
         finally:  # The handlers have run, so even an interrupt must not lose their results.
             if left != waiting or is_damaged or self._in_memory or self.count_slots() < SPARE_SLOTS + self._projects:
                 self._in_memory = left

@@ -28,21 +28,12 @@ from postseal.device.events import PendingEvent, has_result_value, make_heartbea
 from postseal.device.home import Condition, condition_log
 from postseal.device.http import NEW_CODE, NEW_NAME, RESPONSE_TIMEOUT_S, Backoff, HttpClient
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
-from postseal.device.logs import get_logger
+from postseal.device.logs import log
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.responses import HiddenRefusal, Response, Unsigned, advise_on_request
 from postseal.device.store import Store, retry_repaired
 from postseal.device.system import start_timer
-from postseal.errors import (
-    RETRIES,
-    DeviceError,
-    HomeUnusable,
-    OutboxFull,
-    Reason,
-    Refused,
-    RequestLost,
-    Unreachable,
-)
+from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.rules.sending import RefusalAction
 from postseal.wire.envelope import unwrap
 
@@ -93,8 +84,6 @@ BLOCKED: Final = {
     "schema_version_unsupported": ("the service uses another protocol version", "Update this device or the service."),
     **{reason: (problem, NEW_CODE) for reason, problem in KEY_PROBLEMS.items()},
 }
-
-_log = get_logger("postseal.device")
 
 
 def explain_blocked(project: str, reason: str) -> tuple[str, str]:
@@ -463,7 +452,7 @@ class Sender:
                 raise
             if filled := self._outbox.fill_gaps(project, missing):
                 report.filled += filled
-                _log.warning("%s: %s", project, EVENTS_LOST % filled)  # Commands hide `condition_log`.
+                log.warning("%s: %s", project, EVENTS_LOST % filled)  # Commands hide `condition_log`.
             with suppress(OutboxFull):
                 self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
         self._reconciled_inode = self._store.inode

@@ -59,7 +59,7 @@ from postseal.device.home import (
     reraise_interrupt,
     translate_disk_errors,
 )
-from postseal.device.logs import defer_records, get_logger
+from postseal.device.logs import defer_records, log
 from postseal.device.system import NO_SPACE
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, rewrite_in_place
@@ -79,7 +79,6 @@ WRITING: Final = "writing the database"  # The subject of a condition.
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_log: Final = get_logger("postseal.device")
 _deferring_log: Final = interruptible(defer_records)
 
 
@@ -306,7 +305,7 @@ class Store:
         with suppress(OSError):
             self._reserve.unlink()
             self._probe_again_s = -math.inf
-            _log.warning("the disk under %s is full, so the device uses its reserve. Free some space.", self._file)
+            log.warning("the disk under %s is full, so the device uses its reserve. Free some space.", self._file)
 
     def find_full_disk(self) -> OutboxFull | None:
         """Return an error if most of the disk reserve is gone. New events never use the reserve."""
@@ -480,7 +479,7 @@ class Store:
             repair.delete_unfinished(self._file)
         self._set_wal_state(WAL_SAFE)
         self._disconnect()
-        _log.warning("%s was copied to a new file, because a write failed", self._file)
+        log.warning("%s was copied to a new file, because a write failed", self._file)
         return self._connect()
 
     def _rewrite_files(self, connection: sqlite3.Connection) -> None:
@@ -622,7 +621,7 @@ class Store:
             if time.monotonic() >= until_s:
                 return False
             time.sleep(repair.READ_RETRY_S / 20)
-        _log.warning("a read of %s failed, but the file is intact. %s", self._file, DISK_ADVICE[errno.EIO])
+        log.warning("a read of %s failed, but the file is intact. %s", self._file, DISK_ADVICE[errno.EIO])
         return True
 
     def _open(self, *, is_immutable: bool) -> sqlite3.Connection:
@@ -779,7 +778,7 @@ class Store:
             with self._translate_repair_errors():
                 result = repair.rebuild(self._file, create, keeps_acknowledged=False)
         self._set_wal_state(WAL_SAFE)
-        _log.error("%s", result)
+        log.error("%s", result)
 
     @contextmanager
     def _translate_repair_errors(self) -> Generator[None]:

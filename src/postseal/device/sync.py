@@ -29,13 +29,7 @@ from postseal.device.identity import KeyStore, Kinds, Renewer
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.sender import BLOCKED, Job, Sender, SyncReport, explain_blocked, fetch_stream
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import (
-    DeviceError,
-    HomeUnusable,
-    OutboxFull,
-    Reason,
-    Unreachable,
-)
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Reason, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 
 POLL_S: Final = 0.2  # How long a project waits for a slow job of another project before it starts its own.
@@ -239,7 +233,7 @@ class Syncer:
         if not (other := self._find_error(attrgetter("unrecorded_error"))):
             conditions.clear("uploading")
         elif not stop.is_set():
-            conditions.report("uploading", other.code, f"uploading: {other.problem}", other.advice)
+            conditions.report_error("uploading", other)
             problem = f"{problem}. Uploading also fails: {other.problem}"
             advice = other.advice if advice in other.advice else f"{advice} {other.advice}"
         return type(error)(problem, advice, code=error.code) if problem != error.problem else error
@@ -334,7 +328,7 @@ class Syncer:
         stamp(self._home.progress)
         self._home.show_activity("syncing")
         if error := self._find_error():
-            self._home.conditions.report("sending", error.code, f"sending: {error.problem}", error.advice)
+            self._home.conditions.report_error("sending", error)
         elif is_delivering:
             self._home.conditions.clear("sending")
 
@@ -421,5 +415,5 @@ class Syncer:
         if not (error := self._find_error(attrgetter("check_error"))):
             conditions.clear(subject)
         elif has_checked and not stop.is_set():
-            conditions.report(subject, error.code, f"{subject}: {error.problem}", error.advice)
+            conditions.report_error(subject, error)
         return has_changed

@@ -11,7 +11,7 @@ from postseal import tracing
 from postseal.device.home import Home, IdentityChanged
 from postseal.device.http import SLOW_UPKEEP_S, HttpClient
 from postseal.device.identity import KeyStore, Renewer, StoredSession, read_identity
-from postseal.device.logs import get_logger
+from postseal.device.logs import log
 from postseal.device.outbox import Outbox
 from postseal.device.receive import Receiver
 from postseal.device.report import Reporter
@@ -174,4 +174,4 @@ class _Upkeep:
 def log_internal(error: BaseException) -> None:
     """Log an error of a thread that must keep running."""
     if not isinstance(error, DeviceError):  # A DeviceError was already logged as a condition.
-        get_logger("postseal.device").error("internal error in postseal", exc_info=error)
+        log.error("internal error in postseal", exc_info=error)
