@@ -108,7 +108,11 @@ class Metrics:
 
     def _define_delivery(self) -> None:
         counter = self._counter
-        self.deliveries = _series(counter("deliveries_total", "Results of claimed pushes", "result"), DELIVERY_RESULTS)
+        results = (
+            "Results of claimed pushes: delivered, retried, dead, ended (expired or out of attempts before the push), "
+            "released (refunded), fenced (the lease was lost), left (not settled)"
+        )
+        self.deliveries = _series(counter("deliveries_total", results, "result"), DELIVERY_RESULTS)
         self.leases_renewed = counter("leases_renewed_total", "Leases extended during slow pushes")
         self.batches = counter("worker_batches_total", "Batches started, each for one tenant")
         aborted = counter("worker_batches_aborted_total", "Batches that ended early", "cause")

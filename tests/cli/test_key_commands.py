@@ -83,7 +83,7 @@ def test_dry_run_lists_blockers_and_removal_leaves_a_tombstone(commands: Cli, ac
     assert found["freeAtMs"] == max(blocker["untilMs"] for blocker in found["blockers"])
     assert "cannot be removed until 2" in commands(*dry).text
     why = commands("key", "remove", "acme", device.keyid).why
-    assert "cannot be removed yet: its last envelope is too recent until 2" in why
+    assert "cannot be removed yet: its last use keeps it until 2" in why
     assert "; payloads in project apollo that it signed are kept until 2" in why
     with as_owner(access) as owner:
         past = "last_at = now() - interval '91 days', kept_until = now() - interval '1 day'"

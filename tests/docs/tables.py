@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = sorted({*DOCS.rglob("*.md"), *ROOT.glob("*.md")})
 
-SETTINGS_HEAD = "| setting | default | meaning |\n|---|---|---|\n"
+SETTINGS_HEAD = "| setting | default | allowed | meaning |\n|---|---|---|---|\n"
 
 
 def rows(page: str) -> Iterator[list[str]]:
@@ -26,7 +26,8 @@ def settings_table() -> str:
     """Return the expected table of docs/settings.md."""
     hints = get_type_hints(Settings, include_extras=True)
     return SETTINGS_HEAD + "".join(
-        f"| `{field.name}` | {_default(field.default)} | {_meta(hints[field.name]).description} |\n"
+        f"| `{field.name}` | {_default(field.default)} "
+        f"| {_allowed(hints[field.name])} | {_meta(hints[field.name]).description} |\n"
         for field in msgspec.structs.fields(Settings)
     )
 
@@ -39,6 +40,18 @@ def _default(value: object) -> str:
             return f"`{str(value).lower()}`"
         case _:
             return f"`{value}`"
+
+
+def _allowed(hint: Any) -> str:
+    meta = _meta(hint)
+    bounds = {"at least": meta.ge, "more than": meta.gt, "at most": meta.le}
+    words = [f"{word} {bound}" for word, bound in bounds.items() if bound is not None]
+    if meta.ge is not None and meta.le is not None:
+        words = [f"{meta.ge} to {meta.le}"]
+    if meta.pattern is not None:
+        whole = meta.pattern.removeprefix("^").removesuffix(r"\Z")
+        words.append("`" + whole.replace("|", r"\|") + "`")
+    return ", ".join(words)
 
 
 def _meta(hint: Any) -> msgspec.Meta:

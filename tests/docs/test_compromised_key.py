@@ -136,7 +136,7 @@ def test_a_compromised_device_key_is_replaced(deployment: Access):
     }
     printed = Operator(names).run("device")
     assert device.keyid in printed[0]
-    assert "its last envelope is too recent" in printed[-1]
+    assert "its last use keeps it" in printed[-1]
     assert "missing" not in printed[-1]
     bodies = device.envelope(5), device.envelope(5, seed=seed)
     assert send(deployment, device, *bodies) == ["key_revoked", "accepted"]

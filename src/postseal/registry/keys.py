@@ -494,7 +494,7 @@ MESSAGES = {
     BlockerKind.NEXT: "it is the next signing key (revoke it first)",
     BlockerKind.ACTIVE: "it is active (rotate, retire or revoke it first)",
     BlockerKind.RETIRING: "it is accepted until {until} (retire or revoke it to end that now)",
-    BlockerKind.WINDOW: "its last envelope is too recent until {until}",
+    BlockerKind.WINDOW: "its last use keeps it until {until} (see the setting `key_removal_days`)",
     BlockerKind.PAYLOAD: "payloads in project {place} that it signed are kept until {until}",
     BlockerKind.GAPS: "its stream in project {place} has gaps (see `postseal stream show`)",
     BlockerKind.ON_HOLD: "its tenant has a legal hold (see `postseal hold list`)",
