@@ -160,8 +160,8 @@ async def test_closing_the_sender_closes_its_connections(script: Script):
 
 
 async def test_connection_with_an_unread_request_is_not_reused():
-    async with receiving(NO_CONTENT, parse=False) as receiver, local_sender() as sender:
-        assert await sender.send(to(receiver.url, body=bytes(32 << 20))) == DELIVERED
+    async with receiving(response(429), parse=False) as receiver, local_sender() as sender:
+        assert (await sender.send(to(receiver.url, body=bytes(32 << 20)))).code is Code.RATE_LIMITED
         assert not sender._pool.open
 
 

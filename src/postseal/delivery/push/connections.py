@@ -7,11 +7,13 @@ connection on unsolicited data. Such data could otherwise be read as the acknowl
 import asyncio
 import base64
 import errno
+import fcntl
 import os
 import re
 import socket
 import ssl
 import struct
+import termios
 import time
 from collections import deque
 from collections.abc import Generator, Mapping, Sequence
@@ -43,6 +45,9 @@ MAX_PARTS = 256
 """Headers, interim responses and chunks of one response. Each costs event loop time, however small it is."""
 MAX_DRAINING = 64
 DRAIN_TIMEOUT_S = 1.0
+FIRST_POLL_S = 0.01
+LONGEST_POLL_S = 0.5
+"""The kernel has no event for an empty send buffer, so a connection polls the buffer after an early success."""
 IDLE_TIMEOUT_S = 15.0
 MAX_AGE_S = 60.0  # Busy connections are replaced too, so that DNS changes take effect.
 ADDRESS_TIMEOUT_S = 1.0
@@ -221,7 +226,11 @@ class Connection(asyncio.Protocol):
         self._refusal = b""
 
     async def request(self, request: bytes) -> Response:
-        """Send a serialized request and return the response head. Raises OSError."""
+        """Send a serialized request and return the response head. Raises OSError.
+
+        A receiver may respond with 2xx before it reads the request. The call then waits until the receiver has the
+        whole request, or declines the rest by closing the connection. The caller limits that time.
+        """
         if self.transport.is_closing() and not self._refusal:
             raise NoResponse
         reader = self._reader = _ResponseReader(has_alternative=self.peers.has_alternative)
@@ -233,9 +242,19 @@ class Connection(asyncio.Protocol):
         else:
             self.transport.write(request)
         try:
-            return await reader.head
+            response, poll_s = await reader.head, FIRST_POLL_S
+            while reader.is_early and self._reader is reader:
+                await asyncio.sleep(poll_s)
+                poll_s = min(2 * poll_s, LONGEST_POLL_S)
+                if self._reader is reader and reader.is_early and not self._has_unsent():
+                    reader.has_unsent = False
+                    self._reuse_or_close(reader)
+            if reader.failure:
+                raise reader.failure
+            return response
         finally:
-            if reader.head.cancelled():  # Once the head has arrived, the next request may own the connection.
+            # After any other response, the next request may own the connection.
+            if reader.head.cancelled() or (reader.is_early and self._reader is reader):
                 # After a normal close, the kernel would keep sending the request, even after a later delivery.
                 with suppress(OSError, ValueError):  # The socket may be closed already.
                     self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
@@ -274,14 +293,26 @@ class Connection(asyncio.Protocol):
         if reader is None or reader.head.cancelled():
             self.close()
             return
+        reader.has_unsent = reader.has_unsent and not self._is_connect and self._has_unsent()
         try:
             reader.feed(data)
         except OSError as error:
             error.__traceback__ = error.__context__ = None  # Their frames have the reader and the data.
             self.close(error)
             return
-        if not reader.head.done():
-            return
+        if reader.head.done() and not reader.is_early:
+            self._reuse_or_close(reader)
+
+    def _has_unsent(self) -> bool:
+        """Whether the peer has yet to acknowledge some bytes. A close can discard those that the kernel holds too."""
+        if self.transport.get_write_buffer_size():
+            return True
+        try:
+            return any(fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(4)))
+        except (OSError, ValueError):  # The socket is closed, or the system is not Linux.
+            return False
+
+    def _reuse_or_close(self, reader: "_ResponseReader") -> None:
         if self._is_connect:
             self._reader = None  # The tunnel follows, not a body.
         elif reader.is_lenient:  # The end of the response is ambiguous, so the connection is not reused.
@@ -304,12 +335,21 @@ class _ResponseReader:
         self.head: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self.size = self._header_size = self._parts = 0
         self._status: int | None = None  # Of the head that is being read leniently.
-        self.is_complete = self.keep_alive = self.is_lenient = False
+        self.is_complete = self.keep_alive = self.is_lenient = self._is_success = False
+        self.has_unsent = True  # Whether a part of the request may still be on this machine.
+        self.failure: Exception | None = None  # The error that cut the request short after an early success.
         self._received = bytearray()
         self._headers: dict[str, str] = {}
         self._parser = httptools.HttpResponseParser(self)
 
+    @property
+    def is_early(self) -> bool:
+        """Whether the receiver has reported success for a request that is still being sent."""
+        return self._is_success and self.has_unsent
+
     def feed(self, data: bytes) -> None:
+        if self.is_complete:
+            raise OSError("The receiver sent data after its response.")
         self._received += data[: max(0, MAX_HEAD_BYTES + 1 - self.size)]
         self.size += len(data)
         try:
@@ -353,6 +393,8 @@ class _ResponseReader:
             self.head.set_exception(
                 (error or OSError("The response is incomplete.")) if self.size else NoResponse(error)
             )
+        elif self.is_early and not isinstance(error, ConnectionError):  # A reset is the receiver's own decision.
+            self.failure = error
 
     def on_message_begin(self) -> None:
         if self.is_complete:
@@ -383,6 +425,7 @@ class _ResponseReader:
         if status < HTTPStatus.CONTINUE or status == HTTPStatus.SWITCHING_PROTOCOLS:
             raise OSError("The status is neither interim nor final.")
         if status >= HTTPStatus.OK:
+            self._is_success = status < HTTPStatus.MULTIPLE_CHOICES
             self.head.set_result(Response(status, self._headers))
         self._headers = {}  # Keeps interim headers and trailers out of the final head.
 

@@ -237,6 +237,9 @@ class Layer(asyncio.Protocol, asyncio.Transport):
                 self._record_cost = 0  # The record has data, so the HTTP parser's limits apply instead.
                 if data:
                     self._protocol.data_received(data)
+                elif self.get_write_buffer_size():  # The peer has stopped sending, but it may still read.
+                    self.close()
+                    break
                 else:
                     self._close(None)
         except ssl.SSLError as error:
@@ -270,6 +273,10 @@ class Layer(asyncio.Protocol, asyncio.Transport):
     def is_closing(self) -> bool:
         """Whether the socket is closing or closed."""
         return self._transport.is_closing()
+
+    def close(self) -> None:
+        """Close the socket once it has accepted the buffered bytes."""
+        self._transport.close()
 
     def abort(self) -> None:
         """Close the socket at once."""
