@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache, partial, reduce
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get_origin
 
@@ -425,11 +425,14 @@ def _without_path_fields(operation: Operation[Any, Any]) -> type[Struct]:
 
 
 def _without_none(annotation: Any) -> Any:
-    """Turn `T | None` into `T`, also inside `Annotated`."""
+    """Remove `None` from a union, also inside `Annotated`."""
     if get_origin(annotation) is Annotated:
         inner, *metadata = get_args(annotation)
         return Annotated[_without_none(inner), *metadata]
-    return get_args(annotation)[0] if get_origin(annotation) in (Union, UnionType) else annotation
+    if get_origin(annotation) in (Union, UnionType):
+        members = [_without_none(each) for each in get_args(annotation) if each is not NoneType]
+        return reduce(lambda union, member: union | member, members)
+    return annotation
 
 
 class _RawData(Struct):
