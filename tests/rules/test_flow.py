@@ -180,6 +180,16 @@ def test_an_unreachable_receiver_is_probed_with_single_requests():
         assert flow.room(now_s, 0) == room
 
 
+def test_probes_become_rare_in_a_long_outage():
+    """Thousands of unreachable destinations each cost a refunded attempt every 30 seconds, for three days."""
+    flow, now_s, pauses = Flow(16, 0.0), 0.0, list[float]()
+    while now_s < 86_400:
+        flow.record(AttemptResult(Code.DNS_FAILED, ours=True), began_s=now_s, now_s=now_s)
+        pauses.append(flow.paused_until_s - now_s)
+        now_s = flow.paused_until_s
+    assert (pauses, pauses[10], pauses[-1]) == (sorted(pauses), LONGEST_PAUSE_S, 300)
+
+
 def test_an_isolated_timeout_causes_no_pause():
     flow = make_warm_flow()
     flow.record(AttemptResult(), began_s=0.0, now_s=10.0)

@@ -15,7 +15,9 @@ from postseal.rules.delivery import FIRST_PAUSE_S, MAX_RETRY_AFTER_S, UNREACHABL
 INITIAL_CONCURRENCY = 4  # a new worker does not know how many requests the receiver can take
 SHORT_PAUSE_S = 1.9  # a first pause stays below this, even if late responses extend it
 LONG_PAUSE_S = 5.0  # a pause above this counts as long: it loses more throughput than a rate that is too low
-LONGEST_PAUSE_S = 30.0  # unless `Retry-After` asks for more, or the receiver seems to block us
+LONGEST_PAUSE_S = 30.0  # unless `Retry-After` asks for more, the receiver seems to block us, or an outage is long
+OUTAGE_STEP_S = 3.0  # in a long outage, each pause is longer than the previous one by this time
+LONGEST_OUTAGE_PAUSE_S = 300.0
 BLOCKED_AFTER_429S = 8  # more 429s without `Retry-After` suggest a block that restarts with each request
 LONGEST_BLOCKED_PAUSE_S = 120.0
 FORGET_PAUSE_S = 600.0  # a pause after this long without pauses counts as a first pause
@@ -122,7 +124,8 @@ class Flow:
             self._limit = min(self._concurrency, self._limit + 1)
         elif not saw_success:
             self._limit = 1
-            self._pause(_grow_pause(self._pauses), now_s)
+            outage_pause_s = min(OUTAGE_STEP_S * self._pauses, LONGEST_OUTAGE_PAUSE_S)
+            self._pause(outage_pause_s if outage_pause_s > LONGEST_PAUSE_S else _grow_pause(self._pauses), now_s)
         return None
 
     def on_paused(self, pause_s: float, now_s: float) -> None:

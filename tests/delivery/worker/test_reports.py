@@ -6,6 +6,7 @@ from unittest.mock import DEFAULT, AsyncMock
 
 import pytest
 from queueing import (
+    FakeSender,
     answering,
     batch_worker,
     blocked,
@@ -24,6 +25,7 @@ from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import queue, worker
+from postseal.delivery.push.http import PushRequest
 from postseal.delivery.reports import Reports
 from postseal.delivery.worker import OutageDetector
 from postseal.errors import TenantFenced, Unavailable
@@ -107,6 +109,24 @@ async def test_a_429_pauses_the_destination_and_costs_no_attempt(access: Access,
     sql(access, "UPDATE destination_health SET paused_until = NULL")
     await batch_worker(database, answering(AttemptResult())).run_once()
     assert stages(access) == {"delivered": 10}
+
+
+@pytest.mark.parametrize(("failing_s", "accepts", "pause_s"), [(1_800, 0, 180), (86_400, 0, 300), (86_400, 1, 60)])
+async def test_the_pause_grows_while_a_receiver_accepts_nothing(
+    access: Access, database: Database, failing_s: int, accepts: int, pause_s: int
+):
+    """Thousands of destinations that always sent 429 each cost a refunded attempt every 30 seconds, for three days."""
+    make_destination(access, queued=2)
+    failing = "UPDATE destination_health SET last_failure_at = now(), failing_since = now() - make_interval(secs => %s)"
+    sql(access, failing, [failing_s])
+    results = [AttemptResult()] * accepts
+
+    async def throttle(_request: PushRequest) -> AttemptResult:
+        return results.pop() if results else AttemptResult(Code.RATE_LIMITED, 60.0)
+
+    await batch_worker(database, FakeSender(throttle)).run_once()
+    [(stored_s,)] = sql(access, "SELECT date_part('epoch', paused_until - last_failure_at) FROM destination_health")
+    assert stored_s == pytest.approx(pause_s, rel=0.1)
 
 
 def make_recovering(access: Access) -> Destination:
