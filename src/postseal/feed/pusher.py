@@ -413,8 +413,10 @@ async def claim(connection: Connection, webhook: DueWebhook, lease_s: float, tok
     return WebhookLease(*row) if row else None
 
 
+# The token is not in the WHERE clause, so that the statement waits for a claim whose commit is not visible yet.
 RELEASE: LiteralString = """
-UPDATE webhooks SET leased_until = NULL WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
+UPDATE webhooks SET leased_until = CASE WHEN token = %(token)s THEN NULL ELSE leased_until END
+WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import json
+import math
 import os
 import re
 import sys
@@ -742,6 +743,25 @@ async def test_a_claim_with_a_lost_response_is_released(project: Project, monkey
         monkeypatch.setattr(Database, "transact", transact)
         await project.drain()
     assert (positions(receiver), (await project.status()).failures) == ([[1, 2, 3]], 0)
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+async def test_a_release_waits_for_a_claim_that_is_still_committing(project: Project, is_own: bool):
+    """While the claim waited for a synchronous standby, the release missed it. The webhook stalled for a minute."""
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    database, token = project.pusher._database, uuid4()
+    [webhook] = await database.transact(pusher.find_due, tenant=None)
+    release = partial(pusher.release, webhook=webhook, token=token if is_own else uuid4())
+    with as_owner(project.access) as claiming, as_owner(project.access) as owner:
+        with claiming.transaction():
+            claiming.execute(pusher.CLAIM, webhook._asdict() | {"lease_s": 600, "token": token})
+            releasing = asyncio.create_task(project.pusher._end_lease(release, webhook.tenant, math.inf))
+            blocked = "SELECT FROM pg_locks WHERE %s = ANY (pg_blocking_pids(pid))"
+            await until_async(
+                lambda: releasing.done() or owner.execute(blocked, [claiming.info.backend_pid]).rowcount > 0
+            )
+        await releasing
+    assert await database.transact(pusher.find_due, tenant=None) == [webhook] * is_own
 
 
 async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatch: pytest.MonkeyPatch):
