@@ -56,6 +56,8 @@ MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _LIMIT_PARAMETER = re.compile(r"; *([rt])=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-10
+_LIMIT_MEMBER = re.compile(r"(?:^|,) *(remaining|reset)=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-07
+_LIMIT_PREFIXES = ("x-rate-limit-", "x-ratelimit-", "ratelimit-")  # A later one takes precedence.
 _MIN_UNIX_TIME_S = 1e9
 _NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR codes
 _UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
@@ -130,7 +132,7 @@ class _Attempt(Struct):
 class HttpSender:
     """Pushes deliveries. Use it as an async context manager. Raises StartupError for a bad `proxy` or `ca_file`.
 
-    `timeout_s` limits an attempt up to the response head, not counting DNS. `connect_timeout_s` limits connecting.
+    `timeout_s` limits the request and the response head, not counting DNS. `connect_timeout_s` limits connecting.
     A proxy is given a vetted address. With `proxy_resolves` it gets the name and must refuse internal addresses itself.
     """
 
@@ -331,27 +333,32 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
 
 
 def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:
-    """Read the longest Retry-After (seconds or a date), or else the time until an exhausted limit resets."""
+    """Read the longest Retry-After (seconds, Unix time or date), or else the time until an exhausted limit resets."""
     waits_s: list[float] = []
     for value in headers.get("retry-after", "").split(",")[:16]:  # A date still parses without its weekday.
         if number := _SECONDS.fullmatch(value.strip()):
-            waits_s.append(float(number[0]))
+            waits_s.append(_seconds_until(float(number[0]), receiver_now_s))
         elif (until_s := _parse_date(value)) is not None:
             waits_s.append(until_s - receiver_now_s)
     limits = [dict(_LIMIT_PARAMETER.findall(each)) for each in headers.get("ratelimit", "").split(",")[:16]]
     if waits_s := waits_s or [float(each["t"]) for each in limits if each.get("r") == "0" and "t" in each]:
         return min(max(0.0, *waits_s), MAX_RETRY_AFTER_S)
-    reset = headers.get("ratelimit-reset", headers.get("x-ratelimit-reset", "")).strip()
-    remaining = headers.get("ratelimit-remaining", headers.get("x-ratelimit-remaining", "")).strip()
+    limit = dict(_LIMIT_MEMBER.findall(headers.get("ratelimit", "")))
+    for prefix in _LIMIT_PREFIXES:
+        limit |= {name: headers[prefix + name].strip() for name in ("reset", "remaining") if prefix + name in headers}
+    reset, remaining = limit.get("reset", ""), limit.get("remaining")
     is_exhausted = status == HTTPStatus.TOO_MANY_REQUESTS or remaining == "0"
     if not (is_exhausted and _SECONDS.fullmatch(reset)):
         return None
-    seconds = float(reset)
-    if seconds >= _MIN_UNIX_TIME_S * 1000:  # Unix time in milliseconds.
-        seconds /= 1000
-    if seconds >= _MIN_UNIX_TIME_S:
-        seconds = max(0.0, seconds - receiver_now_s)
+    seconds = _seconds_until(float(reset), receiver_now_s)
     return seconds if seconds < MAX_RETRY_AFTER_S else None  # A larger number is probably in another unit.
+
+
+def _seconds_until(number: float, now_s: float) -> float:
+    """Read a number as a wait in seconds, or as a Unix time in seconds or milliseconds."""
+    if number >= _MIN_UNIX_TIME_S * 1000:
+        number /= 1000
+    return max(0.0, number - now_s) if number >= _MIN_UNIX_TIME_S else number
 
 
 def _parse_date(date: str) -> float | None:
