@@ -38,6 +38,7 @@ INTERRUPT_WAIT_S = 1.0
 INTERRUPT_STEPS = 50
 """INTERRUPT_WAIT_S is split into this many short waits, so that a stall of the process uses up only one of them."""
 
+# A standby refuses READ WRITE before any work is done, so the pool can repeat the work on the primary.
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
 # With `row_security` off, row-level security causes an error. Otherwise a hidden row, such as a legal hold, would look
 # absent. The policies of `intents` need the setting on. A role that reads `intents` therefore gets it on, unless
@@ -121,11 +122,11 @@ class CommitWitness:
     def require_commit(self, tag: str | None) -> None:
         """Raise Unavailable unless the command tag is COMMIT, no warning was seen, and the server is still in use."""
         if tag != "COMMIT":
-            raise Unavailable(f"the commit was answered with {tag}")
+            raise Unavailable(f"the commit was answered with {tag}: see PostgreSQL's log")
         if self._warned:
             raise Unavailable("the commit came back with a warning, which is in PostgreSQL's log")
         if is_discarded(self._connection):  # The response was already buffered when a later primary was found.
-            raise Unavailable("the connection was given up during the commit")
+            raise Unavailable("the connection was given up during the commit: check the database and the network")
 
 
 BEGIN_WITH_INDEX_PLANS: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS_AND_PLANS, if_unprepared=REPEAT_SESSION)())
@@ -298,7 +299,7 @@ async def within_deadline(connection: Connection, work: Coroutine[Any, Any, T], 
         raise
     if not done:
         await _interrupt(connection, task)
-        raise Unavailable(f"the database did not answer within {deadline_s:g} s")
+        raise Unavailable(f"the database did not answer within {deadline_s:g} s: check its load and the network")
     return task.result()
 
 

@@ -109,7 +109,7 @@ async def load_key(operator: Operator) -> DeploymentKey:
             raise
         # The message names files of the server, which a tenant must not see.
         _log.error("deployment_key_not_used", why=str(error))
-        raise Unavailable("the deployment key cannot be used") from None
+        raise Unavailable("the deployment key cannot be used: see `deployment_key_not_used` in the log") from None
 
 
 class DestinationSecret(SecretResult):
@@ -134,7 +134,7 @@ async def add_secrets(operator: Operator, stream: int, schemes: Sequence[Scheme]
     # Two processes with different keys can race to store the first fingerprint.
     await operator.connection.execute(INSERT_FINGERPRINT, [key.fingerprint])
     if await read_fingerprint(operator.connection) != key.fingerprint:
-        raise Unavailable("the deployment key does not match the database")
+        raise Unavailable("the deployment key does not match the database: give every process the same key")
     added: list[DestinationSecret] = []
     for scheme in schemes:
         name, secret = uuid4(), make_secret(scheme)

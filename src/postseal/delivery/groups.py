@@ -78,7 +78,8 @@ class Groups(Generic[Item, Outcome]):
             if submission.outcomes.cancelled():
                 continue
             if time.monotonic() - submission.submitted_s > POOL_WAIT_S:
-                submission.outcomes.set_exception(Unavailable("the request waited too long in the commit queue"))
+                problem = "the request waited too long in the commit queue: retry it"
+                submission.outcomes.set_exception(Unavailable(problem))
                 continue
             group.append(submission)
             size += len(submission.items)

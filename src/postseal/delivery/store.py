@@ -330,7 +330,7 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
     }
     [result] = await exchange(connection, [_INSERT_DELIVERIES(**parameters)])
     if result.tag != f"UPDATE {len({row.stream for row in rows})}":
-        raise Unavailable("the new sequences do not follow the destination's highest sequence")
+        raise Unavailable("the new sequences do not follow the destination's highest sequence: run `postseal verify`")
 
 
 async def finish_appending(connection: Connection, tenant: str, locked: Locked, replacing: dict[QueueKey, str]) -> None:

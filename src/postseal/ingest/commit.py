@@ -165,7 +165,7 @@ class Committer:
         share = QUEUE_ENTRIES // (len(self._queues) + (tenant not in self._queues))
         size = len(entries) + sum(len(entry.payload) // ENTRY_BYTES for entry in entries if isinstance(entry, Arrival))
         if self._is_stopping or (queue.size and queue.size + size > share):
-            raise Unavailable("the tenant's commit queue is full, or the service is stopping")
+            raise Unavailable("the tenant's commit queue is full, or the service is stopping: retry later")
         submission = _Submission(entries, size, asyncio.get_running_loop().create_future())
         self._queues[tenant] = queue
         queue.submissions.append(submission)
@@ -227,7 +227,7 @@ class Committer:
             if queue.submissions:
                 self._queues[tenant] = queue
             if now_s - submission.submitted_s > MAX_WAIT_S:
-                _fail([submission], Unavailable("the request waited too long in the commit queue"))
+                _fail([submission], Unavailable("the request waited too long in the commit queue: retry it"))
                 continue
             size += submission.size
             group.append(submission)
