@@ -4,18 +4,15 @@ import logging
 import threading
 from collections.abc import Generator
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Final
 
 MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper records would repeat that without end.
 
-
-class _ThreadState(threading.local):
-    deferred: list[logging.LogRecord] | None = None
-    depth = 0  # The number of records that the thread is handling.
-
-
-_thread: Final = _ThreadState()
+# Greenlets would share a `threading.local` that is older than their monkey patch.
+_deferred: Final = ContextVar[list[logging.LogRecord] | None]("deferred", default=None)
+_depth: Final = ContextVar("depth", default=0)  # The number of records that the thread is handling.
 
 
 def get_logger(name: str) -> logging.Logger:
@@ -28,22 +25,22 @@ def get_logger(name: str) -> logging.Logger:
 
 def defer_records() -> Generator[None]:
     """Hold back the thread's records until the generator ends, so that no handler runs while the thread has locks."""
-    outer, records = _thread.deferred, list[logging.LogRecord]()
+    outer, records = _deferred.get(), list[logging.LogRecord]()
     try:
-        _thread.deferred = records
+        _deferred.set(records)
         yield
     finally:
-        _thread.deferred = outer
+        _deferred.set(outer)
         for record in records:
             logging.getLogger(record.name).handle(record)
 
 
 def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
-    if _thread.deferred is not None:
-        _thread.deferred.append(record)
-    elif (depth := _thread.depth) < MAX_DEPTH:
+    if (deferred := _deferred.get()) is not None:
+        deferred.append(record)
+    elif (depth := _depth.get()) < MAX_DEPTH:
         try:
-            _thread.depth = depth + 1
+            _depth.set(depth + 1)
             type(logger).handle(logger, record)
         except BaseException as error:
             if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
@@ -51,7 +48,7 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
             with suppress(Exception):  # Stderr may be closed.
                 logging.Handler().handleError(record)
         finally:
-            _thread.depth = depth
+            _depth.set(depth)
 
 
 log: Final = get_logger("postseal.device")

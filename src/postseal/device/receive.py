@@ -17,6 +17,7 @@ device, and ignores `stop`. The handlers always run outside the calling thread.
 """
 
 import math
+import queue
 import random
 import threading
 import time
@@ -24,7 +25,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import Any, Final
 
 from postseal import tracing
@@ -134,9 +135,10 @@ class _Call:
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
-    ended: SimpleQueue[_Ended] = field(default_factory=SimpleQueue[_Ended])
+    ended: "queue.SimpleQueue[_Ended]" = field(default_factory=lambda: queue.SimpleQueue())  # noqa: PLW0108 - for gevent
     errors: dict[str, Unreachable] = field(default_factory=dict[str, Unreachable])  # Without threads, by project.
-    lock: threading.Lock = field(default_factory=threading.Lock)  # Guards the waiting results.
+    # Guards the waiting results.
+    lock: threading.Lock = field(default_factory=lambda: threading.Lock())  # noqa: PLW0108 - for gevent
 
 
 def full_of_results_condition(projects: set[str]) -> Condition:

@@ -10,6 +10,7 @@ If another process sends those events and the lock stays busy, the sync succeeds
 
 import math
 import os
+import queue
 import re
 import threading
 import time
@@ -18,7 +19,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
-from queue import Empty, SimpleQueue
 from typing import Final
 
 from postseal.device.batches import Pause
@@ -264,8 +264,8 @@ class Syncer:
         """
         streams = sorted(self._streams(), key=lambda each: not each[1].pending)  # Events go before mere checks.
         waiting = [sender for sender, stream in streams if sender.needs_sync(stream)]
-        awaited, jobs, ended = set(waiting), dict[Sender, Job](), SimpleQueue[Sender]()
-        started_s, round_ends_s, queue = time.monotonic(), time.monotonic() + ROUND_S, list[Job]()
+        awaited, jobs, ended = set(waiting), dict[Sender, Job](), queue.SimpleQueue[Sender]()
+        started_s, round_ends_s, turns = time.monotonic(), time.monotonic() + ROUND_S, list[Job]()
         watched_s = resumed_s = started_s
 
         def has_room() -> bool:
@@ -277,7 +277,7 @@ class Syncer:
 
         def start(sender: Sender) -> None:
             http = self._idle.pop() if self._idle else self._connect()
-            job = jobs[sender] = Job(http, Renewer(self._home, self._store, self._keys, http), queue, time.monotonic())
+            job = jobs[sender] = Job(http, Renewer(self._home, self._store, self._keys, http), turns, time.monotonic())
             job.start(partial(work, sender, job), partial(ended.put, sender))
 
         try:
@@ -288,7 +288,7 @@ class Syncer:
                 try:
                     awaited.discard(sender := ended.get(timeout=POLL_S))
                     self._end_job(jobs.pop(sender), report)
-                except Empty:
+                except queue.Empty:
                     for sender, stream in self._streams() if on_round else ():
                         is_free = sender not in jobs and sender not in awaited
                         if is_free and sender.has_due(stream) and has_room():
