@@ -107,7 +107,7 @@ class Transport:
         require_type(int | None, "True or False", allow_http=allow_http)  # The text "false" would allow it.
         require_seconds(retry_for_s=retry_for_s)
         if not is_allowed_url(url, allow_http=allow_http):
-            raise ValueError("Use an https:// URL without a login or query. Remote http:// needs allow_http=True.")
+            raise ValueError("Use a valid https:// URL without a login or query. Remote http:// needs allow_http=True.")
         if urlsplit(url).path.rstrip("/").endswith("/v1"):
             raise ValueError("The URL ends in /v1, which the client adds itself. Remove /v1 from the URL.")
         credential = credential.strip()

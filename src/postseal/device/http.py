@@ -567,6 +567,9 @@ def is_allowed_url(url: str, *, allow_http: bool = False) -> bool:
     """
     with suppress(ValueError):
         parts = urlsplit(url)
+        host = (parts.hostname or "").encode("idna").decode()  # An empty or overlong label raises a ValueError.
+        if not all("!" <= character <= "~" for character in host + parts.path):
+            return False
         allow_http = allow_http or parts.hostname in ("localhost", "127.0.0.1", "::1")
         if parts.hostname and parts.port != 0 and "@" not in parts.netloc and not {"?", "#"} & set(url):
             return parts.scheme == "https" or (parts.scheme == "http" and allow_http)
