@@ -23,6 +23,15 @@ class NotPrivate(ValueError):
     """Another user could read or write the file. The message never quotes the content."""
 
 
+def exists(path: Path) -> bool:
+    """Whether a path exists. Raises OSError if that is unknown, which `Path.exists` hides since Python 3.14."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
 def read_private(file: Path, max_bytes: int) -> bytes:
     """Read up to `max_bytes` of a regular file owned by this user or root. Raises NotPrivate.
 

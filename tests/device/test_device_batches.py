@@ -28,6 +28,7 @@ from postseal.device import (
     sender,
     sync,
 )
+from postseal.device.identity import read_identity
 from postseal.device.responses import LONGEST_PAUSE_S, Response
 from postseal.errors import OutboxFull
 from postseal.ingest import commit
@@ -710,7 +711,7 @@ def test_a_steady_flow_holds_up_nothing(plane: Plane, tmp_path: Path, opened: Op
     plane = plane.with_tenant("apollo", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
     device, requests = opened(tmp_path / "home"), list[bytes]()
-    credential = device.status().identity.credential
+    credential = read_identity(device._store).credential
 
     def produce(body: bytes) -> None:
         requests.append(body)
@@ -725,7 +726,7 @@ def test_a_steady_flow_holds_up_nothing(plane: Plane, tmp_path: Path, opened: Op
         assert device.sync().pending
         assert device.sync().pending
     assert plane.cursor("sensor", "zeus") == (1, 1)
-    assert device.status().identity.credential != credential
+    assert read_identity(device._store).credential != credential
 
 
 def test_a_backlog_is_sent_whole_and_delays_neither_status_nor_report(

@@ -16,6 +16,7 @@ from hostile import answer, between, forward, listening
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.device import Device, http, identity, receive, responses
+from postseal.device.identity import read_identity
 from postseal.wire.identity import generate_credential
 
 YEAR_S = 365 * 86_400
@@ -40,12 +41,12 @@ def test_device_works_with_a_wrong_clock(plane: Plane, home: Path, opened: Opene
     device = opened(home)
     send(device, 1)
     device.sync()
-    credential = device.status().identity.credential
+    credential = read_identity(device._store).credential
     plane.deliver("sensor", 2)
     run_program(home, f"shift = {shift_s}{WORKS}")
     assert plane.numbers("sensor") == [1, 2]
     assert plane.states("sensor") == ["delivered"] * 2
-    assert device.status().identity.credential == credential
+    assert read_identity(device._store).credential == credential
     assert len(device.outbox.entries("acknowledged")) == 4  # two heartbeats and two results
 
 

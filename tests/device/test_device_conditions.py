@@ -10,9 +10,11 @@ import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,6 +29,7 @@ from plane import Opened, Plane, program, run_program, send, set_url
 from postseal.device import Command, Device, OutboxFull, Unreachable, store, system
 from postseal.device import home as home_module
 from postseal.device.home import Conditions, FileLock
+from postseal.device.identity import read_identity
 from postseal.device.receive import Receiver
 from postseal.device.sender import SyncReport
 from postseal.errors import Busy
@@ -494,6 +497,19 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
         until(lambda: problems(device) == {"commands of apollo": "handler_failed"})
     assert plane.states("sensor") == ["pending"]
     assert "asyncio.run" in caplog.text
+
+
+@pytest.mark.parametrize("future", [Future, partial(asyncio.Future, loop=Mock())], ids=["concurrent", "asyncio"])
+def test_a_handler_that_returns_a_future_has_not_succeeded(plane: Plane, device: Device, future: Callable[[], object]):
+    plane.deliver("sensor")
+    assert device.receive(lambda _: future()).handled == 0
+    assert plane.states("sensor") == ["pending"]
+
+
+def test_the_status_has_no_credential(device: Device, home: Path):
+    secret = read_identity(device._store).credential
+    for status in (device.status(), Device.inspect(home)):
+        assert secret not in str(asdict(status))
 
 
 def test_a_handler_that_hangs_is_a_condition_also_on_a_full_disk(

@@ -16,6 +16,7 @@ from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import THROTTLED_REPEATS, HttpClient, Session
+from postseal.device.identity import read_identity
 from postseal.device.report import Reporter
 from postseal.device.responses import Response
 from postseal.errors import Busy, Reason
@@ -75,11 +76,11 @@ def test_interrupted_enrolment_can_be_retried_with_the_same_code(
 
 def test_a_refused_code_changes_nothing(plane: Plane, home: Path, device: Device):
     """A wrong or used code, or one for another device, leaves the home unchanged."""
-    before = device.status().identity
+    before = read_identity(device._store)
     for code, name in (("pse_" + "0" * 43, "sensor"), (plane.invite("other"), "sensor"), ("garbage", "../sensor")):
         with pytest.raises(NotEnrolled, match="ask an operator for a new one"):
             enrol_with(plane, home, code, name)
-    assert device.status().identity.credential == before.credential
+    assert read_identity(device._store).credential == before.credential
 
 
 def test_url_of_the_console_is_reported(home: Path):
@@ -94,8 +95,14 @@ def test_url_with_a_wrong_path_is_reported(plane: Plane, home: Path):
         enrol(Home(home), url=url, tenant=plane.tenant, device="sensor", code="x")
 
 
-@pytest.mark.parametrize("url", ["http://example.net", "ftp://127.0.0.1", "https://", "https://a:b", "example.net"])
-def test_insecure_url_is_refused(tmp_path: Path, url: str):
+@pytest.mark.parametrize(
+    "url",
+    [
+        *("http://example.net", "ftp://127.0.0.1", "https://", "https://a:b", "example.net"),
+        *("https://a..b", "https://a b", "http://127.0.0.1:1/ü", "http://127.0.0.1:1/a b"),
+    ],
+)
+def test_an_insecure_or_invalid_url_is_refused(tmp_path: Path, url: str):
     with pytest.raises(DeviceError, match="must be https"):
         enrol(Home(tmp_path), url=url, tenant="acme", device="sensor", code="x")
 

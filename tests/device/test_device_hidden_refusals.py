@@ -12,6 +12,7 @@ from plane import PROJECT, Opened, Plane, send, set_url
 from postseal.device import Device, Unreachable, claims, http, identity
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
+from postseal.device.identity import read_identity
 from postseal.wire.identity import generate_credential
 from until import until
 
@@ -40,7 +41,7 @@ def gateway(
 
 def use_unknown_credential(device: Device, *, keeps_previous: bool = False) -> None:
     """The service refuses this credential at once. Its cache would delay the refusal of a real one."""
-    update = "UPDATE device SET credential_before = iif(?, credential, NULL), credential = ?"
+    update = "UPDATE device SET credential_before = CASE WHEN ? THEN credential END, credential = ?"
     device._store.write(update, keeps_previous, generate_credential().reveal())
 
 
@@ -88,11 +89,11 @@ def test_a_credential_that_a_restore_has_lost_is_recovered(plane: Plane, device:
 def test_a_gateway_that_refuses_some_requests_does_not_bring_back_the_previous_credential(plane: Plane, device: Device):
     device._store.write("UPDATE device SET credential_renews_ms = 0")
     device.sync()
-    before = device.status().identity
+    before = read_identity(device._store)
     current = before.credential.encode()
     with gateway(plane, device, lambda request: 401 if current in request else None), suppress(Unreachable):
         device.receive(print)
-    after = device.status().identity
+    after = read_identity(device._store)
     assert (after.credential, after.credential_renews_ms) == (before.credential, before.credential_renews_ms)
     assert "pass the service's error responses through" in str(device.status().conditions)
 

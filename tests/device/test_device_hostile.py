@@ -17,6 +17,7 @@ from plane import BOOT_ID, Plane, beat, send, set_url
 from postseal.device import Device, DeviceError, Event, NotEnrolled, Unreachable
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
+from postseal.device.identity import read_identity
 from postseal.wire.envelope import unwrap
 
 LARGEST = 2**53 - 1
@@ -149,7 +150,7 @@ def test_logs_errors_and_reprs_contain_no_secrets(plane: Plane, tmp_path: Path, 
     code = plane.invite("sensor")
     plane.enrol(home, "other")
     with Device(home) as device:
-        me = device.status().identity
+        me = read_identity(device._store)
         secrets = [code, me.credential, *(file.read_text().splitlines()[1] for file in (home / "keys").iterdir())]
         sent = device.send("heartbeat", beat(1_234_567_891))
         output += [
@@ -190,7 +191,7 @@ def test_responses_from_other_servers_are_not_trusted(plane: Plane, device: Devi
     """They cannot change keys, credential or clock, acknowledge an event, or request a delay."""
     send(device, 1)
     device.receive(print)
-    me = device.status().identity
+    me = read_identity(device._store)
     with listening(
         responding(STRANGERS[stranger], answer("200 OK", LOGIN, "Date: Mon, 01 Jan 2040 00:00:00 GMT"))
     ) as port:
@@ -201,7 +202,7 @@ def test_responses_from_other_servers_are_not_trusted(plane: Plane, device: Devi
             assert caught.value.retry_after_s is None
         assert {condition.subject for condition in device.status().conditions} >= {"sending", "receiving"}
     device._store.write("UPDATE device SET url = ?, rotating = NULL", plane.url)
-    now = device.status().identity
+    now = read_identity(device._store)
     for name in ("credential", "keyid", "trusted", "contact_ms"):
         assert getattr(now, name) == getattr(me, name)
     assert device.sync().acknowledged == 1

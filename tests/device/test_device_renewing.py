@@ -13,7 +13,7 @@ from plane import Opened, Plane, require_once, send
 
 from postseal.device import Device, NotEnrolled, OutboxFull, Unreachable, identity
 from postseal.device.http import HttpClient
-from postseal.device.identity import KeyStore
+from postseal.device.identity import KeyStore, read_identity
 from postseal.device.repair import select_all
 from postseal.device.responses import Response
 from postseal.errors import HomeUnusable
@@ -100,7 +100,7 @@ def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane:
 def make_due(device: Device) -> str:
     """Age the credential by two thirds of its lifetime, and return it."""
     device._store.write("UPDATE device SET credential_renews_ms = contact_ms - 1")
-    return device.status().identity.credential
+    return read_identity(device._store).credential
 
 
 @pytest.mark.parametrize("use", [Device.sync, lambda device: device.receive(print)])
@@ -109,11 +109,11 @@ def test_the_credential_is_renewed_in_time(device: Device, use: Callable[[Device
     use(device)
     before = make_due(device)
     use(device)
-    after = device.status().identity
+    after = read_identity(device._store)
     assert after.credential != before
     assert after.credential_renews_ms > time.time() * 1000
     use(device)
-    assert device.status().identity.credential == after.credential
+    assert read_identity(device._store).credential == after.credential
 
 
 def expiries(plane: Plane) -> list[datetime]:
@@ -132,7 +132,7 @@ def test_occasional_refusals_renew_the_credential_once_in_12_hours(
     make_due(device)
     device.sync()
     for _ in range(3):
-        device._workers.session.switch_credential(device.status().identity.credential)
+        device._workers.session.switch_credential(read_identity(device._store).credential)
         send(device, 1)
         device.sync()
     assert (len(expiries(plane)), device.status().conditions) == (2, [])
@@ -147,12 +147,12 @@ def test_a_renewal_whose_answer_is_lost_shortens_nothing(plane: Plane, device: D
     cut_at(monkeypatch, CREDENTIAL, arrives=True)
     send(device, 1)
     assert device.sync().acknowledged == 1
-    assert device.status().identity.credential == before
+    assert read_identity(device._store).credential == before
     there = expiries(plane)
     assert (there[0], len(there)) == (expires_at, 2)
     device._workers.renewer._retry_at_s = 0.0
     device.sync()
-    assert device.status().identity.credential != before
+    assert read_identity(device._store).credential != before
     assert expiries(plane) == there
     send(device, 2)
     assert device.sync().acknowledged == 1
@@ -179,10 +179,10 @@ def test_a_full_disk_during_a_renewal_shortens_nothing(
     with monkeypatch.context() as full:
         full.setattr(device._store, "transaction", fail_on_change)
         device.sync()
-    assert device.status().identity.credential == before
+    assert read_identity(device._store).credential == before
     assert (expiries(plane)[0], len(expiries(plane))) == (expires_at, there)
     device.sync()
-    assert device.status().identity.credential != before
+    assert read_identity(device._store).credential != before
     assert len(expiries(plane)) == 2
     send(device, 1)
     assert device.sync().acknowledged == 1
@@ -197,11 +197,11 @@ def test_a_next_credential_that_was_revoked_is_replaced(plane: Plane, device: De
         UPDATE credentials SET revoked_at = now()
         WHERE credential_id = (SELECT credential_id FROM credentials WHERE tenant = %s ORDER BY created_at DESC LIMIT 1)
     """)
-    before = device.status().identity.credential
+    before = read_identity(device._store).credential
     for _ in range(2):
         device._workers.renewer._retry_at_s = 0.0
         device.sync()
-    assert device.status().identity.credential != before
+    assert read_identity(device._store).credential != before
 
 
 def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: pytest.MonkeyPatch):
@@ -212,7 +212,7 @@ def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: 
     send(device, 1)
     assert device.sync().acknowledged == 1
     device.receive(print)
-    assert device.status().identity.credential != before
+    assert read_identity(device._store).credential != before
     [condition] = device.status().conditions
     assert "the device's key is not renewed yet" in condition.text
     device.rotate_key()
@@ -249,9 +249,9 @@ def test_two_processes_renew_once(plane: Plane, home: Path, opened: Opened):
     other.sync()
     make_due(one)
     one.sync()
-    renewed = one.status().identity.credential
+    renewed = read_identity(one._store).credential
     other.sync()
-    assert other.status().identity.credential == renewed
+    assert read_identity(other._store).credential == renewed
     assert plane.query("SELECT count(*) FROM credentials WHERE tenant = %s") == [(2,)]
 
 
@@ -264,9 +264,9 @@ def test_the_first_call_after_a_long_absence_renews(
     if not has_date:
         monkeypatch.setattr("postseal.device.responses._date_ms", lambda _text: None)
     device._store.write("UPDATE device SET contact_ms = 1, credential_renews_ms = 2")
-    before = device.status().identity.credential
+    before = read_identity(device._store).credential
     device.sync() if call == "sync" else device.receive(print)
-    assert device.status().identity.credential != before
+    assert read_identity(device._store).credential != before
 
 
 def test_a_service_that_lost_two_rotations_learns_the_key(device: Device):

@@ -15,6 +15,7 @@ from plane import Opened, Plane, beat, pending, run_program, send
 from disks import in_own_namespace, mounted, with_bad_blocks, with_failing_calls
 from postseal.device import Device, DeviceError, Event, repair
 from postseal.device.database import create
+from postseal.device.identity import read_identity
 from postseal.device.store import WAL_FAILED
 
 
@@ -178,7 +179,8 @@ def test_a_repair_after_a_shrink_restores_no_dropped_event_and_loses_none(
     events = [Event("acme.unknown", {"text": "x" * text_bytes})] * 30
     with Device(home) as device:
         device.send_all(events)
-        device._store.write("UPDATE events SET state = iif(id < 25, 'acknowledged', 'rejected'), reason = 'x'")
+        state = "CASE WHEN id < 25 THEN 'acknowledged' ELSE 'rejected' END"
+        device._store.write(f"UPDATE events SET state = {state}, reason = 'x'")  # noqa: S608
     file = tmp_path / "crashed" / "device.db"
     with Device(home) as device, closing(sqlite3.connect(home / "device.db")) as reader:
         reader.executescript("BEGIN; SELECT * FROM device")  # The reader blocks the checkpoint.
@@ -466,7 +468,8 @@ def test_a_deleted_index_of_the_log_loses_nothing(home: Path, opened: Opened, *,
 
 def test_a_flipped_bit_in_the_credential_is_repaired(home: Path, opened: Opened):
     """Every command ended in a traceback that quoted the credential."""
-    credential, file = Device.inspect(home).identity.credential.encode(), home / "device.db"
+    with Device(home) as device:
+        credential, file = read_identity(device._store).credential.encode(), home / "device.db"
     file.write_bytes(file.read_bytes().replace(credential, b"\xf0" + credential[1:]))
     device = opened(home)
     send(device, 1)

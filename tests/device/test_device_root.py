@@ -52,6 +52,21 @@ def test_a_command_runs_as_the_owner_of_the_home(plane: Plane, foreign_home: Pat
         assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.parametrize(
+    ("variable", "module"), [("POSTSEAL_DEVICE_NATS", "nats"), ("OTEL_EXPORTER_OTLP_ENDPOINT", "opentelemetry")]
+)
+def test_optional_libraries_are_imported_before_the_switch(foreign_home: Path, variable: str, module: str):
+    """The owner may have no access to root's Python."""
+    program = f"""
+import os, sys
+from postseal.cli import own_device
+os.geteuid, os.setuid = lambda: 0, lambda _: os._exit({module!r} not in sys.modules)
+own_device.run(["sync", "--home", {str(foreign_home)!r}])
+sys.exit("the command has not switched")
+"""
+    subprocess.run([sys.executable, "-c", program], env=os.environ | {variable: "nats://127.0.0.1:1"}, check=True)
+
+
 @pytest.mark.parametrize("way", ["root's folder", "another group's folder", "link"])
 def test_a_command_remains_root_if_the_owner_cannot_reach_the_home(foreign_home: Path, way: str):
     (closed := foreign_home.with_name("closed")).mkdir(0o750)

@@ -17,6 +17,7 @@ from disks import in_own_namespace, mounted, read_only
 from postseal.device import Device, DeviceError, Event, HomeUnusable, OutboxFull, system
 from postseal.device.enrolment import enrol
 from postseal.device.home import DISK_ADVICE, FileLock, Home
+from postseal.device.identity import read_identity
 from postseal.errors import RequestLost
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
@@ -99,7 +100,7 @@ def test_a_restored_service_gets_the_events_of_an_unwritable_disk(plane: Plane, 
     with mounted(tmp_path / "disk", 2) as disk:
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
-            known = device.status().identity.credential
+            known = read_identity(device._store).credential
             renew = "UPDATE device SET credential_before = credential, credential = ?, keyid_before = keyid, keyid = ?"
             device._store.write(renew, generate_credential().reveal(), device._keys.generate().keyid)
             sent = send(device, 1, 2)
@@ -115,7 +116,7 @@ def test_a_restored_service_gets_the_events_of_an_unwritable_disk(plane: Plane, 
                 (disk / "others").unlink(missing_ok=True)
                 assert device.sync().pending == 0
                 require_once(plane, device, "sensor", sent)
-                assert device.status().identity.credential == known
+                assert read_identity(device._store).credential == known
                 assert device.status().identity.credential_renews_ms <= 0
 
 

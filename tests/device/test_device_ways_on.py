@@ -18,6 +18,7 @@ from plane import PROJECT, Plane, send, set_url
 from fleet import issue
 from postseal.consumer import Feed
 from postseal.device import Device, Unreachable, http, identity, report, responses, sender, sync
+from postseal.device.identity import read_identity
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -204,11 +205,11 @@ def test_a_feed_reads_on_while_its_cursor_cannot_be_saved(
 
 
 def test_a_date_beyond_the_credentials_expiry_causes_no_renewal(device: Device, monkeypatch: pytest.MonkeyPatch):
-    before = device.status().identity
+    before = read_identity(device._store)
     monkeypatch.setattr(responses, "_date_ms", lambda _: before.credential_expires_ms + 10**10)
     send(device, 1)
     device.sync()
-    assert (device.status().identity.credential, codes(device)) == (before.credential, [])
+    assert (read_identity(device._store).credential, codes(device)) == (before.credential, [])
 
 
 @pytest.mark.parametrize(

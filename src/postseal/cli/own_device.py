@@ -19,9 +19,10 @@ import threading
 import time
 from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import cache, partial
+from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Any, NoReturn, TypeVar, cast
@@ -46,7 +47,7 @@ from postseal.device.store import Store
 from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
 from postseal.errors import NEXT_RUN_RETRIES, RETRIES, DeviceError, EventInvalid, NotEnrolled, Reason, Unreachable
-from postseal.private_files import open_private
+from postseal.private_files import exists, open_private
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
@@ -93,7 +94,9 @@ def run(words: Sequence[str]) -> None:
     args = parser().parse_args(words)
     _configure_log(args)
     try:
-        with one_line_errors():
+        # Tracing starts first, because the home's owner may have no access to its libraries.
+        is_traced = args.handler in (_sync, _receive)
+        with one_line_errors(), tracing.enabled("postseal-device") if is_traced else nullcontext():
             _become_owner(args)
             try:
                 args.handler(args)
@@ -136,6 +139,10 @@ def _become_owner(args: Namespace) -> None:
     if uid == 0 or not all(each.st_mode & (0o010 if each.st_gid in groups else 0o001) for each in others):
         return
     load_lazy_modules()  # The owner may have no access to root's Python.
+    if os.environ.get("POSTSEAL_DEVICE_NATS"):
+        with suppress(ImportError):  # The device reports a missing library.
+            import_module("postseal.device.nats")
+            import_module("nats.aio.client")
     for change in (partial(os.setgroups, groups), partial(os.setgid, groups[0]), partial(os.setuid, uid)):
         with suppress(OSError):  # A confined root lacks the right, or its user namespace lacks the id.
             change()
@@ -258,7 +265,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE")
     home.create()
     is_repeat = old is not None and is_fleet_code and not args.restored
-    if enables_keyring := args.keyring and not home.keyring.exists():
+    if enables_keyring := args.keyring and not exists(home.keyring):
         refusal = DeviceError("the keys of this device are in files", "Choose another --home to use the keyring.")
         if not old:
             os.close(open_private(home.keyring))
@@ -320,7 +327,6 @@ def _open_or_report(home: Home, open_device: Callable[[], D]) -> D:
         raise
 
 
-@tracing.enabled("postseal-device")
 def _sync(args: Namespace) -> None:
     home = Home(args.home)
     earlier_losses = len(list_losses(home.database))
@@ -408,7 +414,6 @@ def _receive_waiting(device: Device, handler: Handler, wait_s: int) -> int:
     return sum(is_failed for (project, _), is_failed in has_failed.items() if project not in conflicts)
 
 
-@tracing.enabled("postseal-device")
 def _receive(args: Namespace) -> None:
     if args.timeout and not args.exec:
         args.usage_error("--timeout needs --exec")

@@ -31,6 +31,7 @@ from postseal.delivery.sweep import running_sweep
 from postseal.errors import StartupError
 from postseal.http.server import files_needed, listening
 from postseal.pids import read_pid_namespace
+from postseal.private_files import exists
 from postseal.process import (
     FORCED_EXIT_CODE,
     allow_open_files,
@@ -263,7 +264,7 @@ def _remove_stale_metrics(parent: Path) -> None:
     """Remove the metrics folders of killed supervisors in this PID namespace."""
     for folder in parent.glob(f"{METRICS_PREFIX}*-*"):
         pid = folder.name.removeprefix(METRICS_PREFIX).partition("-")[0]
-        if pid.isdecimal() and not Path(f"/proc/{pid}").exists() and Path("/proc/self").exists():
+        if pid.isdecimal() and not exists(Path(f"/proc/{pid}")) and exists(Path("/proc/self")):
             shutil.rmtree(folder, ignore_errors=True)
 
 

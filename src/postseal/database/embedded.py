@@ -39,7 +39,7 @@ from postseal.database.session import first_line
 from postseal.errors import StartupError
 from postseal.logs import logging_errors
 from postseal.pids import read_pid_namespace
-from postseal.private_files import close_to_group, replace_private, sync_folder, sync_path, write_private
+from postseal.private_files import close_to_group, exists, replace_private, sync_folder, sync_path, write_private
 from postseal.process import OUT_OF_RESOURCES, exit_if_signalled
 from postseal.settings import Settings
 
@@ -114,7 +114,7 @@ class Home:
         try:
             (self.root / "lock" / "holders").stat()
         except FileNotFoundError:
-            return self.data.exists()
+            return exists(self.data)
         except OSError:
             pass  # `start_or_join` explains why the directory is unusable
         return True
@@ -187,7 +187,7 @@ def account_for(data: Path) -> Account:
     """Return the current user. For root, which PostgreSQL refuses, return the owner of `data` or a system user."""
     if os.geteuid() != 0:
         return Account(os.geteuid(), os.getegid())
-    if data.exists():
+    if exists(data):
         owner = data.stat()
         if owner.st_uid == 0:
             raise StartupError(f"{data} belongs to root, and PostgreSQL does not run as root. Change its owner.")
@@ -219,7 +219,7 @@ def find_binaries(major: int | None) -> Binaries:
         wheel = importlib.util.find_spec(WHEEL_PACKAGE)
         folders = [Path(path, "pginstall", "bin") for path in (wheel and wheel.submodule_search_locations) or ()]
         system = (SYSTEM_ROOT / str(version) / "bin" for version in range(NEWEST_MAJOR, OLDEST_MAJOR - 1, -1))
-        folders += [folder for folder in system if (folder / "postgres").exists()]
+        folders += [folder for folder in system if exists(folder / "postgres")]
     for binaries in map(_inspect_binaries, folders):
         if major in {None, binaries.major}:
             return binaries
@@ -249,12 +249,12 @@ def _copy_binaries(binaries: Binaries, home: Home) -> Binaries:
     """Return a copy in the data directory, for an account that cannot read the installation."""
     install = binaries.bin.parent
     libraries = install.parent.parent / f"{WHEEL_PACKAGE}.libs"  # the wheel's programs find these by a relative path
-    top = libraries.parent if install.name == "pginstall" and libraries.exists() else install
+    top = libraries.parent if install.name == "pginstall" and exists(libraries) else install
     copy = home.root / f"pgsql-{binaries.version}"
-    if not copy.exists():
+    if not exists(copy):
         with _staging_folder(home) as staging:
             for path in (install / "bin", install / "lib", install / "share", libraries):
-                if path.exists() and path.is_relative_to(top):
+                if exists(path) and path.is_relative_to(top):
                     shutil.copytree(path, staging / "pgsql" / path.relative_to(top), symlinks=True, ignore=NOT_COPIED)
             for path in staging.rglob("*"):
                 if not path.is_symlink():
@@ -293,7 +293,7 @@ def start_postmaster(home: Home, binaries: Binaries, server_lock: int) -> int:
         )
     if not account.can_execute(binaries.bin / "postgres"):
         binaries = _copy_binaries(binaries, home)
-    if not home.data.exists():
+    if not exists(home.data):
         _initdb(home, binaries, account, server_lock)
     home.run.mkdir(mode=0o700, exist_ok=True)
     os.chown(home.run, account.uid, account.gid)
@@ -411,7 +411,7 @@ def recorded_pid(home: Home) -> int | None:
 def living_pid(home: Home) -> int | None:
     """Return the recorded process id if that process is this server. Without /proc, trust the record."""
     pid = recorded_pid(home)
-    if pid is None or not Path("/proc/self/fd").exists():
+    if pid is None or not exists(Path("/proc/self/fd")):
         return pid
     with suppress(OSError):  # the process has exited
         try:
@@ -428,7 +428,7 @@ def living_pid(home: Home) -> int | None:
 def rotate_log(home: Home) -> None:
     """Copy a long log to postgres.log.1 and truncate it, because the server keeps the file open."""
     with home.lock_file("log") as lock:  # one process at a time
-        if try_lock(lock) and home.log_file.exists() and home.log_file.stat().st_size > MAX_LOG_BYTES:
+        if try_lock(lock) and exists(home.log_file) and home.log_file.stat().st_size > MAX_LOG_BYTES:
             with suppress(OSError):  # on a full disk, free space matters more than the copy
                 shutil.copyfile(home.log_file, f"{home.log_file}.1")
             os.truncate(home.log_file, 0)
@@ -625,16 +625,16 @@ def _ensure_running(home: Home, log: FilteringBoundLogger) -> bool:
 
 
 def _start_server(home: Home, log: FilteringBoundLogger) -> None:
-    if home.data.is_symlink() and not home.data.exists():  # initdb would replace the cluster's password file
+    if home.data.is_symlink() and not exists(home.data):  # initdb would replace the cluster's password file
         raise StartupError(f"{home.data} links to a missing directory. Mount its disk, or remove the link.")
     try:
-        major = int((home.data / "PG_VERSION").read_bytes()) if home.data.exists() else None
+        major = int((home.data / "PG_VERSION").read_bytes()) if exists(home.data) else None
     except (OSError, ValueError):
         raise StartupError(f"{home.data} is not a PostgreSQL cluster. Move it or choose another --data-dir.") from None
     binaries = find_binaries(major)
     log.info("embedded_database_starting", home=str(home.root), version=binaries.version, new=major is None)
     rotate_log(home)
-    log_offset = home.log_file.stat().st_size if home.log_file.exists() else 0
+    log_offset = home.log_file.stat().st_size if exists(home.log_file) else 0
     with home.lock_file("server") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # waits only for another process's `server_lives`
         pid = start_postmaster(home, binaries, lock)

@@ -77,7 +77,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The locally known state of a device. `identity` is None if no readable file contains it."""
+    """The locally known state of a device. `identity` has an empty `credential`, and is None if it is unreadable."""
 
     identity: Identity | None
     streams: Sequence[Stream]
@@ -341,11 +341,13 @@ class Device:
 
         Leaving the block waits for the handlers, and a few seconds for pending events. A short block also waits for
         its first claim, so that a waiting command runs. After an exception, no further command starts.
-        Forked children get no threads.
+        Forked children get no threads. A thread that a handler starts needs `daemon=False` to finish before the exit.
         Raises DeviceError if the process cannot start a thread or open a file.
         """
         if handler is not None:
             _require_handlers(handler)
+        if type(self._wakeup) is not type(threading.Lock()):  # A wait for this lock would stop all greenlets.
+            raise DeviceError("this Device was opened before gevent or eventlet patched Python", "Open it afterwards.")
         try:
             load_lazy_modules()  # A child that is forked during a thread's import deadlocks on it.
         except OSError as error:
@@ -441,7 +443,7 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
     if condition.subject == "recovery":
         return any(stream.blocked == Reason.SEQUENCE_CONFLICT for stream in streams)
     if condition.subject == "renaming":
-        return os.path.exists(home.enrolling)  # noqa: PTH110 - `Path.exists` raises on an I/O error
+        return os.path.exists(home.enrolling)  # noqa: PTH110 - an I/O error must not end the status
     if prefix == "program in":
         return FileLock(home.program_lock(project)).is_held()
     if (condition.subject, condition.code) == ("outbox", "outbox_full"):  # Only the application knows its limit.
@@ -508,7 +510,7 @@ def _status(
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
     if identity:
         conditions += _derived_conditions(identity, rejected)
-        if os.path.exists(home.enrolling):  # noqa: PTH110 - `Path.exists` raises on an I/O error
+        if os.path.exists(home.enrolling):  # noqa: PTH110 - an I/O error must not end the status
             text = "an enrolment did not finish, so the device may lose its access within a week"
             advice = (
                 "Run `postseal device init` again, with the same code or one from `postseal device invite --add-key`."
@@ -531,6 +533,7 @@ def _status(
         # A sync that is killed leaves no condition.
         text = "by this machine's clock, no sync has had a response for over an hour, although events are pending"
         conditions.append(Condition("sending", "interrupted", text, INTERRUPTED_ADVICE))
+    identity = identity and replace(identity, credential="")  # Applications log the status, or send it elsewhere.
     return Status(identity, streams, rejected, [*conditions, *past_repairs(home.database)])
 
 

@@ -16,14 +16,16 @@ import msgspec
 from postseal.device import repair, system
 from postseal.device.home import DISK_ADVICE, INODE_ADVICE, file_error
 from postseal.errors import HomeUnusable, OutboxFull
-from postseal.private_files import open_private, sync_folder
+from postseal.private_files import exists, open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
 VERSION: Final = 8  # Change it only together with SCHEMA: another version with this schema counts as damage.
 BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
-READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
+MIN_SQLITE: Final = (3, 26)  # With 3.22, a repair or a failed fsync can lose events.
+IOERR_CORRUPTFS: Final = 8458  # A Python that was built with SQLite before 3.34 lacks this constant.
+READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, IOERR_CORRUPTFS}
 MESSAGES: Final = {
     sqlite3.SQLITE_NOTADB: ("is damaged", DISK_ADVICE[errno.EIO]),
     sqlite3.SQLITE_CORRUPT: ("is damaged", DISK_ADVICE[errno.EIO]),
@@ -34,7 +36,6 @@ MESSAGES: Final = {
     sqlite3.SQLITE_PROTOCOL: ("is locked by another process", "If it hangs, stop it."),
 }
 
-# Devices in the field run SQLite versions without STRICT and RETURNING.
 SCHEMA: Final = """
 CREATE TABLE device (
     one integer PRIMARY KEY CHECK (one = 1),
@@ -129,7 +130,7 @@ class Damaged(Exception):
 def create(file: Path) -> None:
     """Create an empty private database atomically. The caller excludes other processes. Raises HomeUnusable."""
     for suffix in repair.SIDECARS:
-        if Path(f"{file}{suffix}").exists():
+        if exists(Path(f"{file}{suffix}")):
             raise HomeUnusable(f"{file}{suffix} belongs to a missing database", "Restore it, or move this file away.")
     system.turn_off_copy_on_write(file.parent)
     temporary = Path(f"{file}.new")
@@ -144,7 +145,13 @@ def create(file: Path) -> None:
             connection.execute(f"PRAGMA user_version = {VERSION}")
             connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
             connection.execute("PRAGMA wal_checkpoint").fetchall()  # Closing would hide a failure.
-        os.link(temporary, file)  # A rename would overwrite an existing database.
+        try:
+            os.link(temporary, file)  # A rename would overwrite an existing database.
+        except OSError as error:
+            if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS):
+                raise
+            advice = "Put the device's home on a file system that supports hard links."
+            raise HomeUnusable(f"{file} cannot be created as a hard link: {error.strerror}", advice) from None
         sync_folder(file.parent)
     except OSError as error:
         raise file_error(file, "created", error) from None
@@ -154,6 +161,9 @@ def create(file: Path) -> None:
 
 def connect(file: Path, mode: str = "rw") -> sqlite3.Connection:
     """Open an existing database in autocommit mode."""
+    if sqlite3.sqlite_version_info < MIN_SQLITE:
+        problem = "a device needs SQLite {}.{} or newer, but this Python has {}"
+        raise HomeUnusable(problem.format(*MIN_SQLITE, sqlite3.sqlite_version), "Use a Python with a newer SQLite.")
     # Without mode=rw, SQLite would create a missing database, and the streams would restart at 1.
     uri = f"{file.absolute().as_uri()}?mode={mode}"
     connection = sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
@@ -275,6 +285,8 @@ def database_error(file: Path, code: int) -> HomeUnusable:
         for path in (file, *filter(os.path.exists, sidecars)):
             if not os.access(path, os.R_OK | os.W_OK):
                 return file_error(path, "used", PermissionError(errno.EACCES, os.strerror(errno.EACCES)))
+    if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL) and system.refuses_locks(file.parent):
+        return file_error(file, "locked", OSError(errno.ENOLCK, os.strerror(errno.ENOLCK)))
     problem, advice = MESSAGES[code]
     return HomeUnusable(f"{file} {problem}", advice)
 
@@ -301,7 +313,7 @@ def are_files_intact(file: Path) -> bool:
     with suppress(sqlite3.DatabaseError, UnicodeDecodeError, OSError):
         if file.stat().st_size < repair.PAGE:  # Any connection deletes the WAL of an empty file.
             return False
-        has_wal = wal.exists() and wal.stat().st_size > 0
+        has_wal = exists(wal) and wal.stat().st_size > 0
         # A full disk has no room for a WAL index, and an immutable file needs none.
         with closing(connect(file, mode="ro" if has_wal else "ro&immutable=1")) as database:
             if is_intact(database) and not (has_wal and repair.has_gap(wal)):

@@ -44,7 +44,7 @@ from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
 from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason, Unreachable
-from postseal.private_files import replace_private
+from postseal.private_files import exists, replace_private
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
@@ -94,7 +94,10 @@ def enrol(
     if a restored service lacks the device.
     """
     if not is_allowed_url(url):
-        raise DeviceError("the service's URL must be https://… without a login or query (http:// only for localhost)")
+        raise DeviceError(
+            "the service's URL must be https://… with a valid host and path, and without a login or query"
+            " (http:// only for localhost)"
+        )
     home.create()
     with translate_disk_errors(home.root), closing(_open_store(home)) as store:
         is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code, restored=restored)
@@ -171,7 +174,7 @@ def _enrol(
 @contextmanager
 def _marking_unfinished(home: Home) -> Generator[None]:
     """Mark the enrolment as unfinished, unless the service refuses the block's code."""
-    was_unfinished = home.enrolling.exists()
+    was_unfinished = exists(home.enrolling)
     replace_private(home.enrolling, b"")
     try:
         yield
@@ -200,7 +203,7 @@ def _finish(home: Home, store: Store, projects: Collection[str], *, is_same_devi
     store.finish_enrolment()
     # Create the lock files in advance, because a full XFS refuses even empty files.
     for file in (home.root / "receiving", *map(home.program_lock, projects)):
-        if not file.exists():  # Opening it would release this process's lock.
+        if not exists(file):  # Opening it would release this process's lock.
             stamp(file)  # A stamp lies far in the past. The current time would suggest that a receiver runs.
     home.enrolling.unlink(missing_ok=True)
     home.attempts.unlink(missing_ok=True)
@@ -223,7 +226,7 @@ def _dismiss_failed_attempts(home: Home, store: Store) -> None:
 
     The attempts stay recorded, because their keys may be registered under another name or at another service.
     """
-    if not home.enrolling.exists():
+    if not exists(home.enrolling):
         return
     with suppress(DeviceError), home.lock("renewing", waits=False):
         identity, keys = read_identity(store), KeyStore(home)
@@ -420,7 +423,7 @@ def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
         except KeyUnreadable:
             raise
         except KeyUnusable as error:
-            option = "without --keyring" if home.keyring.exists() else "with --keyring"
+            option = "without --keyring" if exists(home.keyring) else "with --keyring"
             advice = (
                 f"If the first attempt with this code ran {option}, run it that way again. Otherwise use a new code."
             )

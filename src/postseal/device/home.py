@@ -24,7 +24,7 @@ from postseal.device.logs import get_logger
 from postseal.device.system import NO_SPACE
 from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
 from postseal.pids import read_pid_namespace
-from postseal.private_files import close_to_group, make_private_folder, open_private, sync_path
+from postseal.private_files import close_to_group, exists, make_private_folder, open_private, sync_path
 
 HOME_VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
 LOCK_POLL_S: Final = 0.1
@@ -63,6 +63,7 @@ DISK_ADVICE: Final = {
     errno.EPERM: OWNER_ADVICE,
     errno.EIO: "Check this disk: see `dmesg`.",
     errno.ENOENT: "Check that the disk with the device's home is mounted. If the home is lost, enrol again.",
+    errno.ENOLCK: "Put the device's home on a local file system that supports locks.",
     errno.EMFILE: "Close files in this process, or raise its limit: `ulimit -n`.",
 }
 
@@ -253,7 +254,7 @@ class Home:
     def is_new(self) -> bool:
         """Whether the directory has neither a database nor keys. Raises HomeUnusable."""
         try:
-            return not any(path.exists() for path in (self.database, self.keys, self.keyring))
+            return not any(exists(path) for path in (self.database, self.keys, self.keyring))
         except OSError as error:
             raise file_error(self.root, "read", error) from None
 
@@ -286,7 +287,7 @@ class Home:
         """Close the directory to other users if possible. A restore may have lost its mode."""
         with suppress(OSError):
             # A shared folder may have been named by mistake. It has no database, or is sticky like /tmp.
-            is_own = self.database.exists() and not self.root.stat().st_mode & stat.S_ISVTX
+            is_own = exists(self.database) and not self.root.stat().st_mode & stat.S_ISVTX
             close_to_group(self.root, and_others=is_own)
 
     def show_activity(self, activity: str) -> None:

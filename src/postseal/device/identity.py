@@ -33,7 +33,7 @@ from postseal.errors import (
     RequestLost,
     Unreachable,
 )
-from postseal.private_files import NotPrivate, make_private_folder, open_private, read_private, write_private
+from postseal.private_files import NotPrivate, exists, make_private_folder, open_private, read_private, write_private
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae, to_base64url
 from postseal.wire.identity import PlainCredential, generate_credential, parse_credential, recovery_code, sign_proof
@@ -85,7 +85,7 @@ class KeyStore:
         self._folder = home.keys
         self._cache: dict[str, SigningKey] = {}
         try:
-            self._keyring: Any = import_module("keyring") if home.keyring.exists() else None
+            self._keyring: Any = import_module("keyring") if exists(home.keyring) else None
         except ModuleNotFoundError:
             raise HomeUnusable("the system's keyring needs a library: pip install keyring") from None
         except OSError as error:
@@ -334,8 +334,8 @@ class StoredSession(Session):
         # `3 * renews - 2 * expires` inverts `renewal_time_ms`, and gives the time of the last renewal.
         swap = """
             UPDATE device SET credential = credential_before, credential_before = credential,
-                credential_renews_ms = iif(credential_renews_ms <= 0, credential_renews_ms,
-                    -max(0, min(credential_renews_ms, 3 * credential_renews_ms - 2 * credential_expires_ms + ?)))
+                credential_renews_ms = CASE WHEN credential_renews_ms <= 0 THEN credential_renews_ms ELSE
+                    -max(0, min(credential_renews_ms, 3 * credential_renews_ms - 2 * credential_expires_ms + ?)) END
             WHERE credential = ? AND credential_before IS NOT NULL"""
         try:
             self._store.write(swap, MIN_RENEWAL_INTERVAL_MS, refused)

@@ -155,7 +155,7 @@ class Outbox:
             raise ValueError(f"state must be one of {get_args(State)}")
         select = f"""
             SELECT id, CAST(project AS text),  -- A type may be damaged.
-                iif(state = 'rejected' OR sequence < 0, NULL, sequence), state,
+                CASE WHEN state = 'rejected' OR sequence < 0 THEN NULL ELSE sequence END, state,
                 CAST(reason AS text), CAST(detail AS text), CAST(idempotency_key AS text), payload
             FROM events WHERE state = '{state}' AND id > ? ORDER BY id LIMIT ?
         """  # noqa: S608 - SQLite needs the literal to use the partial index
@@ -415,7 +415,7 @@ class Outbox:
             LEFT JOIN events e NOT INDEXED
                 ON e.id = i.id AND e.project = i.project AND e.sequence = i.sequence AND e.state = 'pending'
             WHERE i.project = ? AND i.state = 'pending' AND i.sequence > ? ORDER BY i.sequence LIMIT ?"""
-        select_stream = "SELECT pending, iif(blocked IS NULL, ?, 1) FROM streams WHERE project = ?"
+        select_stream = "SELECT pending, CASE WHEN blocked IS NULL THEN ? ELSE 1 END FROM streams WHERE project = ?"
         with self._store.reading() as database:
             pending, limit = database.execute(select_stream, [limit, project]).fetchone() or (0, 0)
             sizes = dict(database.execute(select, [project, after, limit]).fetchall())

@@ -41,7 +41,7 @@ from postseal.device.home import (
     read_file,
 )
 from postseal.errors import HomeUnusable
-from postseal.private_files import make_private_folder, open_private, replace_private, sync_folder
+from postseal.private_files import exists, make_private_folder, open_private, replace_private, sync_folder
 from postseal.wire.envelope import KEYID
 
 SIDECARS: Final = ("-wal", "-shm", "-journal")  # Leftovers would corrupt a new database of the same name.
@@ -73,7 +73,7 @@ class _Pages:
     """Reads a file for a repair. A missing file is empty. Page numbers start at 1."""
 
     def __init__(self, file: Path) -> None:
-        self._file = (file if file.exists() else Path(os.devnull)).open("rb")
+        self._file = (file if exists(file) else Path(os.devnull)).open("rb")
         self.unreadable = set(self.list_numbers())  # The pages that no call of `retry` could read.
         self.changed = dict[int, bytes]()  # These replace or extend the file's pages. The file may refuse writes.
 
@@ -156,7 +156,7 @@ def delete_unfinished(file: Path) -> None:
 def can_repair(file: Path) -> bool:
     """Whether anything is left of the database."""
     names = (file.name, f"{file.name}-copy", f"{file.name}-wal", f"damaged/{file.name}")
-    return any((file.parent / name).exists() for name in names)
+    return any(exists(file.parent / name) for name in names)
 
 
 def has_unknown_write_version(file: Path) -> bool:
@@ -222,7 +222,7 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
     """Replace the damaged database. The caller holds the write lock. Raises OSError, HomeUnusable, sqlite3.Error."""
     folder, rebuilt = file.with_name("damaged"), Path(f"{file}.repaired")
     damaged = folder / file.name
-    if not (damaged.exists() and file.exists()):  # Otherwise only the folder's rename is left to do.
+    if not (exists(damaged) and exists(file)):  # Otherwise only the folder's rename is left to do.
         _move_aside(file, damaged)
         with ExitStack() as stack:
             paths = (damaged, Path(f"{damaged}-wal"), Path(f"{file}-copy"))
@@ -253,7 +253,7 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
 def finish(file: Path) -> Condition:
     """Rename the folder of a repair whose new database is in place. The caller holds the write lock. Raises OSError."""
     number = 1
-    while (final := file.with_name(f"damaged-{number}")).exists():
+    while exists(final := file.with_name(f"damaged-{number}")):
         number += 1
     file.with_name("damaged").rename(final)
     sync_folder(file.parent)
@@ -277,9 +277,9 @@ def has_gap(wal: Path) -> bool:
 
 def _move_aside(file: Path, damaged: Path) -> None:
     make_private_folder(damaged.parent)
-    if file.exists():
+    if exists(file):
         file.rename(damaged)
-    elif not damaged.exists():
+    elif not exists(damaged):
         os.close(open_private(damaged))
     for suffix in SIDECARS:
         with suppress(FileNotFoundError):

@@ -32,7 +32,7 @@ from postseal.errors import (
     Repaired,
     Unreachable,
 )
-from postseal.private_files import replace_private
+from postseal.private_files import exists, replace_private
 from postseal.wire import report
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.report import DeviceReport, Fault, FaultReport, OutboxReport, RejectedEvent, ReportReceipt
@@ -128,7 +128,7 @@ class Reporter:
     def _find_fault(self) -> Fault | None:
         """Test whether the device could store an event. A stored condition alone can outlast its cause."""
         try:
-            if not self._home.keyring.exists():  # A keyring may prompt the user each time.
+            if not exists(self._home.keyring):  # A keyring may prompt the user each time.
                 KeyStore(self._home).find(read_identity(self._store).keyid)  # A new KeyStore has no cached key.
             self._store.require_writable()
         except (HomeUnusable, OutboxFull) as error:
@@ -140,7 +140,7 @@ class Reporter:
         """Describe the outboxes that need attention most, if not all fit."""
         outboxes, fault = list[OutboxReport](), self._find_fault()
         keys = self._home.conditions.get("signing keys")
-        if keys and keys.code == "signing_keys_replaced" and self._home.polled.exists():  # Many devices only send.
+        if keys and keys.code == "signing_keys_replaced" and exists(self._home.polled):  # Many devices only send.
             fault = fault or keys.code
         idle_s = 0.0 if self._home.is_locked("syncing") else min(self._home.idle_s("syncing"), SYNC_PAUSE_S)
         for each in streams:

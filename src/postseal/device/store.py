@@ -10,6 +10,7 @@ import atexit
 import errno
 import math
 import os
+import queue
 import random
 import sqlite3
 import sys
@@ -20,7 +21,6 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 from weakref import WeakSet
 
@@ -62,7 +62,7 @@ from postseal.device.home import (
 from postseal.device.logs import defer_records, log
 from postseal.device.system import NO_SPACE
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
-from postseal.private_files import open_private, rewrite_in_place
+from postseal.private_files import exists, open_private, rewrite_in_place
 
 STOPPING_TIMEOUT_S: Final = 3.0  # Replaces BUSY_TIMEOUT_S during a shutdown, for all waits together.
 STALLED_S: Final = 1.0  # If a queue for the write lock stands still for this long, its threads ignore their order.
@@ -128,7 +128,7 @@ class Store:
         self._probe_again_s = -math.inf
         self._lock_file = file.with_name("writing")
         self._file_lock = FileLock(self._lock_file, self._explain_lock)
-        self._writers = defaultdict[bool, list[SimpleQueue[None]]](list)  # The queues of `_write_lock`.
+        self._writers = defaultdict[bool, list["queue.SimpleQueue[None]"]](list)  # The queues of `_write_lock`.
         self._writes = Counter[bool]()  # How often a thread of each queue got the file lock.
         self._has_secured_wal = False  # Reset for each connection, because SQLite hides a failed fsync on close.
         self.is_stopping = False  # A shutdown waits for the threads that use the store.
@@ -198,7 +198,7 @@ class Store:
             self._connected() as current,
         ):
             with suppress(OSError):
-                if self._file.with_name("damaged").exists():  # A process died just before the end of its repair.
+                if exists(self._file.with_name("damaged")):  # A process died just before the end of its repair.
                     repair.finish(self._file)
             if (spare_bytes := self.spare_bytes()) < RESERVE_BYTES:
                 repair.delete_damaged(self._file)
@@ -552,12 +552,12 @@ class Store:
             is_late = time.monotonic() - lock.refused_since_s > STOPPING_TIMEOUT_S
             return is_late and self.is_stopping and not ignores_shutdown
 
-        writers, wakeup, writes = self._writers[ignores_shutdown], SimpleQueue[None](), None
+        writers, wakeup, writes = self._writers[ignores_shutdown], queue.SimpleQueue[None](), None
         try:
             writers.append(wakeup)
             while writers[0] is not wakeup and writes != self._writes[ignores_shutdown] and not gives_up():
                 writes = self._writes[ignores_shutdown]
-                with suppress(Empty):
+                with suppress(queue.Empty):
                     wakeup.get(timeout=STALLED_S)
             with lock.hold(BUSY_TIMEOUT_S, poll_s, gives_up=gives_up):
                 self._writes[ignores_shutdown] += 1
@@ -736,7 +736,7 @@ class Store:
     def _release_files(self) -> None:
         """Windows neither renames nor deletes an open file. The database must be closed, and its WAL must stay."""
         if sys.platform == "win32":
-            with self._translate_repair_errors(), self._wal.open("rb") if self._wal.exists() else nullcontext():
+            with self._translate_repair_errors(), self._wal.open("rb") if exists(self._wal) else nullcontext():
                 self._disconnect()
 
     @interruptible

@@ -420,6 +420,16 @@ def find_write_errno(folder: Path) -> int | None:
     return None
 
 
+def refuses_locks(folder: Path) -> bool:
+    """Whether a folder's file system is known to grant no locks. SQLite then reports a busy database."""
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            try_lock(file.fileno())
+    except OSError as error:
+        return error.errno == errno.ENOLCK
+    return False
+
+
 def refuses_new_files(folder: Path) -> bool:
     """Whether a folder's disk has no room even for an empty file. A full XFS has none, although it reports inodes."""
     try:

@@ -34,7 +34,7 @@ from postseal.database.pool import connect
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import AdminError, ArchiveError, Reason, StorageError
 from postseal.ingest.store import LOOK_UP_ARCHIVED
-from postseal.private_files import sync_folder
+from postseal.private_files import exists, sync_folder
 from postseal.recovery import backup
 from postseal.recovery.cells import Cell, TenantLocked, open_cell
 from postseal.recovery.invariants import Invariant
@@ -64,7 +64,7 @@ class Folder:
     """Parts on a file system."""
 
     def __init__(self, root: Path) -> None:
-        if not root.is_dir():
+        if not (exists(root) and root.is_dir()):
             raise StorageError(f"There is no folder {root}. Create it, or mount its disk.")
         self._root = root
 

@@ -48,7 +48,7 @@ from postseal.database.pool import Part, connect
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
 from postseal.delivery.failover import begin_timeline
 from postseal.errors import ArchiveError
-from postseal.private_files import sync_folder, write_private
+from postseal.private_files import exists, sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
 from postseal.recovery.cells import allow_long_work, skip_stream_ids
 from postseal.recovery.invariants import ADVANCE_SEQUENCES
@@ -293,7 +293,7 @@ def unfinished_folder(archive: Path) -> Generator[Path]:
         if os.fstat(lock).st_uid != os.geteuid() or os.fstat(lock).st_mode & 0o022:
             raise ArchiveError(f"Other accounts can write to {folder}. Remove it, or choose another folder.")
         # Another backup may have finished and renamed the folder since we opened it.
-        if not (try_lock(lock) and folder.exists() and os.path.samestat(os.fstat(lock), folder.lstat())):
+        if not (try_lock(lock) and exists(folder) and os.path.samestat(os.fstat(lock), folder.lstat())):
             raise ArchiveError(f"Another backup is writing to {folder}. Wait until it ends.")
         leftovers = sorted(folder.iterdir())  # of a killed backup
         if others := [file.name for file in leftovers if file.name != MANIFEST and not file.name.endswith(ROWS_SUFFIX)]:

@@ -18,6 +18,7 @@ from msgspec import Meta
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
 from postseal.limits import Cache, pause_if_busy
+from postseal.private_files import exists
 from postseal.registry.kind_schemas import (
     MAX_KINDS,
     MAX_SCHEMA_BYTES,
@@ -96,7 +97,7 @@ async def is_known(operator: Operator, name: str) -> bool:
 
 
 def _is_in_kinds_dir(operator: Operator, name: str) -> bool:
-    return bool((folder := operator.settings.kinds_dir) and Path(folder, f"{name}.json").exists())
+    return bool((folder := operator.settings.kinds_dir) and exists(Path(folder, f"{name}.json")))
 
 
 def _read_schema(name: str) -> Any:

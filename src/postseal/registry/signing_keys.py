@@ -30,7 +30,7 @@ from postseal.database.pool import Connection, Database
 from postseal.errors import AdminError, PostsealError, Reason, Refused, Unavailable
 from postseal.limits import Cache
 from postseal.logs import where
-from postseal.private_files import read_private, sync_folder, write_private
+from postseal.private_files import exists, read_private, sync_folder, write_private
 from postseal.registry import keys
 from postseal.registry.operation import Operator, Request, Result, milliseconds, operation
 from postseal.registry.retention import is_on_hold
@@ -284,7 +284,7 @@ async def rotate_signing_key(operator: Operator, request: SigningRotation) -> Ro
             raise _no_active_key(tenant)
         with _new_key_file(operator) as (key, _):
             next_keyid = await operator.transact(add, key, KeyState.NEXT)
-    if not (file := path_of(folder, tenant, next_keyid)).exists():
+    if not exists(file := path_of(folder, tenant, next_keyid)):
         raise AdminError(
             Reason.CONFLICT,
             f"the file of the next signing key is missing. Copy it to {file} on every machine. "

@@ -21,7 +21,7 @@ from nacl.secret import Aead
 
 from postseal.errors import PostsealError, StartupError
 from postseal.limits import pause_in_background
-from postseal.private_files import NotPrivate, read_private, sync_folder, write_private
+from postseal.private_files import NotPrivate, exists, read_private, sync_folder, write_private
 from postseal.wire import ed25519
 
 ID, TIMESTAMP, SIGNATURE = "webhook-id", "webhook-timestamp", "webhook-signature"
@@ -171,7 +171,7 @@ def load_deployment_key(file: Path, *, make: bool, fingerprint: bytes | None = N
     With the database's `fingerprint`, only the matching key is accepted and no file is created.
     """
     try:
-        if make and fingerprint is None and not file.exists():
+        if make and fingerprint is None and not exists(file):
             _create_key_file(file)
         raw = read_private(file, KEY_BYTES + 1)
     except FileNotFoundError:

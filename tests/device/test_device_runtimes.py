@@ -1,0 +1,142 @@
+"""The device with an old SQLite, a new Python, green threads and unusual file systems."""
+
+import ast
+import errno
+import fcntl
+import os
+import queue
+import re
+import socket
+import sqlite3
+import threading
+import traceback
+from collections.abc import Callable
+from contextlib import closing
+from contextvars import Context
+from pathlib import Path
+from types import SimpleNamespace
+from typing import NoReturn
+
+import pytest
+from plane import Plane, send
+
+import postseal
+from postseal.device import Device, DeviceError, HomeUnusable, connection, database, logs
+from postseal.device.enrolment import enrol
+from postseal.device.home import Home
+
+SOURCE = Path(postseal.__file__).parent
+# SQLite 3.26 has these functions, and a Python that was built with it has these constants. Check before adding one.
+FUNCTIONS = "abs coalesce count hex ifnull instr length lower max min nullif substr total"
+OTHER_CALLS = "incremental_vacuum integrity_check table_info wal_checkpoint route"  # Pragmas, and our own function.
+CONSTANTS = """BUSY CANTOPEN CONSTRAINT CORRUPT ERROR FULL IOERR IOERR_FSYNC IOERR_READ IOERR_SHMSIZE IOERR_SHORT_READ
+    IOERR_WRITE NOTADB OK PROTOCOL READONLY"""
+NEWER_SYNTAX = re.compile(
+    r"\b(RETURNING|STRICT|FILTER|NULLS|MATERIALIZED|GENERATED|DROP COLUMN|VACUUM INTO"
+    r"|(RIGHT|FULL)( OUTER)? JOIN|DISTINCT FROM|sqlite_schema|table_list)\b|->"
+    r"|\bSET\b((?!SELECT|;).)*\bFROM\b",
+    re.DOTALL,
+)
+
+
+def failing(number: int) -> Callable[..., NoReturn]:
+    def fail(*_arguments: object, **_options: object) -> NoReturn:
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+def test_the_device_uses_nothing_that_the_oldest_sqlite_lacks():
+    """Regression: before SQLite 3.32, `iif` let the device store events but never send them."""
+    for file in (SOURCE / "device").glob("*.py"):
+        text = file.read_text()
+        assert set(re.findall(r"sqlite3\.SQLITE_(\w+)", text)) <= {*CONSTANTS.split()}, file
+        for node in ast.walk(ast.parse(text)):
+            sql = node.value if isinstance(node, ast.Constant) else None
+            if isinstance(sql, str) and re.search(r"\b(SELECT|INSERT|UPDATE|WHERE|AND|PRAGMA|TABLE|VACUUM)\b", sql):
+                assert set(re.findall(r"(\w+)\(", sql)) <= {*FUNCTIONS.split(), *OTHER_CALLS.split(), "CAST"}, sql
+                assert not NEWER_SYNTAX.search(sql), sql
+
+
+def test_an_older_sqlite_is_refused_before_the_code_is_used(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    options = {"url": plane.url, "tenant": plane.tenant, "device": "sensor", "code": plane.invite("sensor")}
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 25, 3))
+    with pytest.raises(HomeUnusable, match=r"needs SQLite 3\.26"):
+        enrol(Home(tmp_path / "home"), **options)
+    assert not (tmp_path / "home" / "keys").exists()
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 26, 0))
+    enrol(Home(tmp_path / "home"), **options)
+
+
+def test_an_unreadable_home_is_not_taken_for_a_missing_one(home: Path, monkeypatch: pytest.MonkeyPatch):
+    with monkeypatch.context() as patched:
+        patched.setattr(Path, "exists", os.path.exists)  # As in Python 3.14.
+        patched.setattr(os, "stat", failing(errno.EACCES))
+        with pytest.raises(HomeUnusable, match="Run this as the owner"):
+            Device(home)
+
+
+def test_no_module_calls_path_exists():
+    """Since Python 3.14, it hides every error. `private_files.exists` does not."""
+    assert [file for file in SOURCE.rglob("*.py") if ".exists()" in file.read_text()] == []
+
+
+def test_a_file_system_without_hard_links_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(os, "link", failing(errno.EPERM))
+    with pytest.raises(HomeUnusable, match="hard links"):
+        database.create(tmp_path / "device.db")
+
+
+def test_a_file_system_without_locks_is_named(device: Device, home: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(fcntl, "lockf", failing(errno.ENOLCK))
+    with pytest.raises(HomeUnusable, match="supports locks"):
+        send(device, 1)
+    assert "supports locks" in database.database_error(home / "device.db", sqlite3.SQLITE_BUSY).advice
+
+
+def test_queues_that_gevent_patches_after_the_import_are_used(home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a wait on a native queue stopped all greenlets."""
+    callers = set[str]()
+
+    class Patched(queue.Queue[object]):
+        def __init__(self) -> None:
+            super().__init__()
+            callers.add(Path(traceback.extract_stack(limit=2)[0].filename).name)
+
+    monkeypatch.setattr(queue, "SimpleQueue", Patched)
+    with Device(home) as device:
+        send(device, 1)
+        device.sync()
+        device.receive(print)
+    assert callers >= {"store.py", "sync.py", "receive.py"}
+
+
+def test_no_class_binds_a_lock_at_its_import():
+    """Gevent and eventlet may replace `threading.Lock` later."""
+    assert [file for file in SOURCE.glob("device/*.py") if re.search(r"=threading\.R?Lock\b", file.read_text())] == []
+
+
+def test_greenlets_that_defer_their_logs_in_turn_lose_no_later_record(caplog: pytest.LogCaptureFixture):
+    greenlets = [(Context(), logs.defer_records()) for _ in range(2)]
+    for context, block in greenlets * 2:
+        context.run(next, block, None)
+    logs.get_logger("postseal.device").error("later")
+    assert caplog.messages == ["later"]
+
+
+def test_a_device_from_before_the_patch_refuses_to_connect(device: Device, monkeypatch: pytest.MonkeyPatch):
+    with monkeypatch.context() as patched:
+        patched.setattr(threading, "Lock", threading.RLock)
+        with pytest.raises(DeviceError, match="gevent"):
+            device.connected()
+
+
+def test_an_abort_shuts_down_a_socket_of_eventlet(monkeypatch: pytest.MonkeyPatch):
+    near, far = socket.socketpair()
+    with closing(near), closing(far), monkeypatch.context() as patched:
+        patched.setattr(socket, "socket", SimpleNamespace)  # Like GreenSocket, this class has no `shutdown`.
+        (aborted := connection.Connection(None))._socket = SimpleNamespace(fd=near)
+        aborted.abort()
+        assert far.recv(1, socket.MSG_DONTWAIT) == b""
