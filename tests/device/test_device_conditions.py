@@ -500,10 +500,11 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
 
 
 @pytest.mark.parametrize("future", [Future, partial(asyncio.Future, loop=Mock())], ids=["concurrent", "asyncio"])
-def test_a_handler_that_returns_a_future_has_not_succeeded(plane: Plane, device: Device, future: Callable[[], object]):
+def test_a_handler_that_returns_a_future_is_not_repeated(plane: Plane, device: Device, future: Callable[[], object]):
+    """The future's work has started, so each retry would start it again."""
     plane.deliver("sensor")
-    assert device.receive(lambda _: future()).handled == 0
-    assert plane.states("sensor") == ["pending"]
+    assert device.receive(lambda _: future()).handled == 1
+    assert plane.states("sensor") == ["delivered"]
 
 
 def test_the_status_has_no_credential(device: Device, home: Path):

@@ -3,8 +3,7 @@
 import hashlib
 import os
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
-from concurrent.futures import Future
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
@@ -113,11 +112,8 @@ def _describe_value(command: Command, value: Any) -> dict[str, Any]:
         return {}
     if isinstance(value, Coroutine | Generator):
         value.close()
-    if isinstance(value, Awaitable | Future | Generator | AsyncGenerator):  # The work has not ended, and may fail.
-        raise TypeError(
-            "the handler must return its result: wait for a future with `.result()`,"
-            " and wrap an async function: lambda c: asyncio.run(handle(c))"
-        )
+    if isinstance(value, Coroutine | Generator | AsyncGenerator):  # The handler's body has not run.
+        raise TypeError("the handler must be a plain function; wrap an async one: lambda c: asyncio.run(handle(c))")
     try:
         return {"value": msgspec.json.decode(encode_value(value))}
     except Exception as error:  # noqa: BLE001 - the command has taken effect, so its value must not cause a retry
