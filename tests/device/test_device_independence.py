@@ -2,6 +2,7 @@
 
 import base64
 import json
+import os
 import re
 import resource
 import select
@@ -122,6 +123,38 @@ with Device(home).connected(lambda _: both.wait()):
             may_return.set()
         until(lambda: plane.states("sensor") == ["delivered"] * 3)
     assert device.status().conditions == []
+
+
+def test_a_project_whose_crashed_command_has_ended_does_not_wait_for_another(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: for two hours after the crash, the project's commands waited for each slow handler."""
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.02)
+    plane.deliver("sensor", project="zeus")
+    with pytest.raises(SystemExit):
+        device.receive(Mock(side_effect=SystemExit))
+    assert "wait for other projects' handlers" in device.status().conditions[0].advice
+    plane.query("UPDATE queue SET attempt_limit = 1 WHERE tenant = %s")
+    plane.make_due()
+    [crash] = home.glob("condition.command *")
+    os.utime(crash, (crashed_s := time.time() - 2 * 60, crashed_s))
+    device.receive(print)
+    assert (plane.states("sensor"), device.status().conditions) == (["dead"], [])
+    has_started, may_return = threading.Event(), threading.Event()
+
+    def handle(command: Command) -> None:
+        if command.project == "apollo":
+            has_started.set()
+            may_return.wait(60)
+
+    plane.deliver("sensor")
+    with device.connected(handle):
+        try:
+            until(has_started.is_set)
+            plane.deliver("sensor", project="zeus")
+            until(lambda: "delivered" in plane.states("sensor"))
+        finally:
+            may_return.set()
 
 
 def test_a_hanging_handler_does_not_hold_up_a_left_project(

@@ -27,6 +27,7 @@ from postseal.wire.payload import Id
 
 HANG_REPORT_S: Final = 5.0  # The time between reports of a hang. A full disk or an enrolment may lose a report.
 KILL_WAIT_S: Final = 1.0  # How long a claim waits for a killed program to end.
+DELAYED_FROM: Final = 10  # If the lease of this or a later attempt runs out, the service may delay the retry.
 MARKER: Final = re.compile(r"handling\.(\d+)\.([0-9a-f]{32})\.(.+)")  # Attempt, delivery and project.
 CRASH_SUBJECT: Final = re.compile(r"command (\S+) in (.+)")  # Delivery and project.
 
@@ -100,11 +101,12 @@ class Watcher:
                 self._crashed.pop(subject, None)
                 self._conditions.clear(subject)
 
-    def expire_crashes(self, unchecked: set[str], age_s: float) -> None:
-        """Forget the crashes that have not recurred for `age_s` seconds, except in the `unchecked` projects."""
+    def expire_crashes(self, unchecked: set[str], prompt_s: float, delayed_s: float) -> None:
+        """Forget the crashes whose prompt or delayed retry is overdue, except in the `unchecked` projects."""
         for subject, project in self._crashed.copy().items():
             if project not in unchecked:
-                self._conditions.expire(subject, age_s)
+                crash = self._conditions.get(subject)  # A full disk stores no attempt.
+                self._conditions.expire(subject, prompt_s if crash and 0 < crash.attempt < DELAYED_FROM else delayed_s)
                 if not self._conditions.get(subject):
                     self._crashed.pop(subject, None)
 
@@ -162,9 +164,11 @@ def _report_crashes(home: Home) -> list[str]:
 def _report_crash(home: Home, attempt: Attempt, problem: str) -> None:
     advice = (
         "Unless the command has ended since, the service retries it."
+        " Meanwhile, this project's commands may wait for other projects' handlers, for up to one lease."
         " If this repeats, see the application's log. An operator can cancel the command."
     )
-    home.conditions.report(_crash_subject(attempt), "handler_died", f"{problem}: {attempt}", advice)
+    text = f"{problem}: {attempt}"
+    home.conditions.report(_crash_subject(attempt), "handler_died", text, advice, attempt=attempt.attempt)
 
 
 def _crash_subject(attempt: Attempt) -> str:

@@ -390,8 +390,8 @@ class Receiver:
 
     def _forget_ended_commands(self, unchecked: set[str]) -> None:
         """After an empty claim, clear the conditions about overdue commands outside the `unchecked` projects."""
-        self._watcher.expire_crashes(unchecked, RETRY_OVERDUE_S)
         unsettled_s = self._claims.lease_s + LEASE_MARGIN_S  # An unsettled command is due as soon as its lease ends.
+        self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
         for condition in self._conditions.current():
             prefix, _, project = condition.subject.rpartition(" ")
             if prefix == "settling in" and project not in {*unchecked, *self._settlements.unconfirmed}:
@@ -456,8 +456,9 @@ class Receiver:
         return {stream.project for stream in self._outbox.streams(with_retained=True)}
 
     def _find_waiting_projects(self) -> set[str]:
-        """Return the crashed projects while a thread runs. They wait unclaimed, because a crash costs an attempt.
+        """Return the crashed projects while a thread runs, because another crash would interrupt that thread's command.
 
+        These projects wait unclaimed, because a crash costs each leased command an attempt.
         Threads may hang or overlap forever, so the wait ends after one lease.
         It starts again whenever the thread of a crashed project starts.
         """
