@@ -26,7 +26,7 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, program, run_program, send, set_url
 
-from postseal.device import Command, Device, OutboxFull, Unreachable, store, system
+from postseal.device import Command, Device, HomeUnusable, OutboxFull, Unreachable, store, system
 from postseal.device import home as home_module
 from postseal.device.home import Conditions, FileLock
 from postseal.device.identity import read_identity
@@ -297,6 +297,21 @@ def test_a_handler_that_drops_the_locks_leaves_no_crash_after_its_success(plane:
 
     plane.deliver("sensor")
     assert (device.receive(read_lock_file).handled, problems(device)) == (1, {})
+
+
+def test_a_handler_that_returns_while_the_home_is_absent_is_no_crash(plane: Plane, home: Path, device: Device):
+    """Regression: the handler's marker came back with the home, and the status reported that a process had ended."""
+    away = home.with_name("away")
+
+    def move_home(_command: Command) -> None:
+        home.rename(away)
+
+    plane.deliver("sensor")
+    with suppress(HomeUnusable):
+        device.receive(move_home)
+    away.rename(home)
+    device.receive(print)
+    assert "handler_died" not in problems(device).values()
 
 
 def test_an_orphaned_program_is_a_condition_only_while_it_has_its_lock(device: Device):

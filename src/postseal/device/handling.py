@@ -49,6 +49,7 @@ class Watcher:
     def __init__(self, home: Home) -> None:
         self._home, self._conditions = home, home.conditions
         self._crashed: dict[str, str] = {}  # The project of each `handler_died` condition, by subject.
+        self._leftovers: list[Path] = []  # Markers of ended handlers. The home was absent or read-only at their end.
         self.running: set[str] = set()  # The projects whose handler runs.
 
     @property
@@ -59,6 +60,8 @@ class Watcher:
     def resume(self) -> None:
         """Load the crashes of earlier receivers. Call this after taking the `receiving` lock."""
         self.running.clear()  # A forked child inherits this set, but not the handlers.
+        while self._leftovers:
+            _remove_marker(self._leftovers.pop())
         matches = map(CRASH_SUBJECT.fullmatch, _report_crashes(self._home))
         self._crashed = {match[0]: match[2] for match in matches if match}
 
@@ -78,7 +81,8 @@ class Watcher:
             raise
         finally:
             self._home.show_receiving()
-            _remove_marker(marker)
+            if not _remove_marker(marker):
+                self._leftovers.append(marker)
             self._home.show_activity("receiving")
             self.running.discard(attempt.project)
             has_ended.set()
@@ -175,6 +179,8 @@ def _crash_subject(attempt: Attempt) -> str:
     return f"command {attempt.delivery} in {attempt.project}"
 
 
-def _remove_marker(marker: Path) -> None:
+def _remove_marker(marker: Path) -> bool:
     with suppress(OSError):
         marker.unlink()
+        return True
+    return False
