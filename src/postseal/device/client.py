@@ -182,7 +182,7 @@ class Device:
         """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled.
 
         If batches time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
-        A request times out within 40 s, or 70 s if such a request has timed out in an earlier run.
+        A request times out within 40 s, or 70 s after a timeout in an earlier run.
         Repeated timeouts extend that to 4 minutes.
         At its end, the call waits up to 50 s for a renewal or report.
         A large event that timed out gets another attempt of up to 10 minutes.
