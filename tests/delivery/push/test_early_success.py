@@ -10,7 +10,7 @@ import pytest
 from receivers import DELIVERED, local_sender, response, to
 
 from certificates import Authority
-from postseal.delivery.push.connections import Connection
+from postseal.delivery.push.connections import MAX_BODY_BYTES, MAX_HEAD_BYTES, Connection
 from postseal.delivery.push.http import HttpSender
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
@@ -64,8 +64,12 @@ def count_received(peer: socket.socket, size: int) -> int:
 @pytest.mark.parametrize("size", [IN_KERNEL, BEYOND_KERNEL])
 @pytest.mark.parametrize(
     ("answer", "is_reused"),
-    [(ACCEPTED, True), (response(202, "Connection: close"), False), (response(202, "Irregular Name: 1"), False)],
-    ids=["keep-alive", "close", "irregular"],
+    [
+        pytest.param(ACCEPTED, True, id="keep-alive"),
+        pytest.param(response(202, "Connection: close"), False, id="close"),
+        pytest.param(response(202, "Irregular Name: 1"), False, id="irregular"),
+        pytest.param(response(204, body=b"ok"), False, id="surplus"),
+    ],
 )
 async def test_a_push_succeeds_only_when_the_receiver_has_the_whole_body(
     authority: Authority, scheme: str, answer: bytes, is_reused: bool, size: int
@@ -101,10 +105,19 @@ async def test_a_receiver_may_decline_the_body_by_closing(authority: Authority, 
         assert await sending == DELIVERED
 
 
+async def test_a_second_response_does_not_undo_the_success(authority: Authority, scheme: str):
+    """Regression: Python's http.server answers an unread body with 414, so every attempt failed after its 200."""
+    async with responding_early(authority, scheme, ACCEPTED, BEYOND_KERNEL) as (peer, sending, sender):
+        peer.sendall(response(414))
+        assert await asyncio.to_thread(count_received, peer, BEYOND_KERNEL) == BEYOND_KERNEL
+        assert (await sending, sender.pool.open) == (DELIVERED, set())
+
+
 async def test_a_push_fails_if_the_sender_cuts_the_body_short(authority: Authority, scheme: str):
     async with responding_early(authority, scheme, ACCEPTED, BEYOND_KERNEL) as (peer, sending, _):
-        peer.sendall(ACCEPTED)
-        assert (await sending).code is Code.ANSWER_INVALID
+        with suppress(OSError):
+            await asyncio.to_thread(peer.sendall, bytes(MAX_HEAD_BYTES + MAX_BODY_BYTES))
+        assert (await sending).code is Code.ANSWER_TOO_LARGE
 
 
 async def test_a_timeout_after_the_response_resets_the_connection(authority: Authority, scheme: str):

@@ -348,8 +348,8 @@ class _ResponseReader:
         return self._is_success and self.has_unsent
 
     def feed(self, data: bytes) -> None:
-        if self.is_complete:
-            raise OSError("The receiver sent data after its response.")
+        # After an early success, surplus or invalid data only prevents reuse. Closing would cut the request short.
+        self.is_lenient |= self.is_complete
         self._received += data[: max(0, MAX_HEAD_BYTES + 1 - self.size)]
         self.size += len(data)
         try:
@@ -358,7 +358,7 @@ class _ResponseReader:
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
             if self._header_size > MAX_HEAD_BYTES or self._parts > MAX_PARTS:
                 raise ResponseTooLarge from None
-            if self.head.done() or not _STATUS_LINE.match(self._received):
+            if (self.head.done() and not self.is_early) or not _STATUS_LINE.match(self._received):
                 raise OSError("The response is not valid HTTP.") from None
             self.is_lenient, self._headers, self._header_size, self._parts = True, {}, 0, 0
         if self.is_lenient:
