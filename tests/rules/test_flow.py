@@ -180,14 +180,28 @@ def test_an_unreachable_receiver_is_probed_with_single_requests():
         assert flow.room(now_s, 0) == room
 
 
-def test_probes_become_rare_in_a_long_outage():
-    """Thousands of unreachable destinations each cost a refunded attempt every 30 seconds, for three days."""
+@pytest.mark.parametrize("result", [AttemptResult(Code.DNS_FAILED, ours=True), AttemptResult(Code.RATE_LIMITED, 1.0)])
+def test_probes_become_rare_in_a_long_outage(result: AttemptResult):
+    """Thousands of failing destinations each cost a refunded attempt every 30 seconds, for three days."""
     flow, now_s, pauses = Flow(16, 0.0), 0.0, list[float]()
     while now_s < 86_400:
-        flow.record(AttemptResult(Code.DNS_FAILED, ours=True), began_s=now_s, now_s=now_s)
-        pauses.append(flow.paused_until_s - now_s)
+        stored = flow.record(result, began_s=now_s, now_s=now_s)
+        assert stored is None or stored.seconds <= LONGEST_PAUSE_S  # Another worker may be succeeding.
+        pauses.append(round(flow.paused_until_s - now_s))
         now_s = flow.paused_until_s
     assert (pauses, pauses[10], pauses[-1]) == (sorted(pauses), LONGEST_PAUSE_S, 300)
+    flow.record(AttemptResult(), began_s=now_s, now_s=now_s)
+    flow.record(result, began_s=now_s, now_s=now_s)
+    assert not flow.is_paused(now_s + 2)
+
+
+def test_many_short_pauses_are_not_a_long_outage():
+    """Regression: one refused connection after two minutes of 503s paused the destination for five minutes."""
+    flow = Flow(16, 0.0)
+    for now_s in range(120):
+        flow.record(AttemptResult(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
+    flow.record(AttemptResult(Code.CONNECT_FAILED), began_s=120, now_s=120)
+    assert flow.paused_until_s == 120 + LONGEST_PAUSE_S
 
 
 def test_an_isolated_timeout_causes_no_pause():
@@ -331,14 +345,14 @@ def test_a_limit_that_counts_refused_requests_does_not_lock_the_destination_out(
 
 
 def test_pauses_outgrow_a_block_that_restarts_with_each_request():
-    """Pauses of at most 30 seconds never ended a block of 45 seconds. An earlier outage does not lengthen them."""
+    """Pauses of at most 30 seconds never ended a block of 45 seconds. A short outage does not lengthen them."""
     flow, now_s, pauses = make_warm_flow(), 1.0, list[float]()
     limited = AttemptResult(Code.RATE_LIMITED)
-    for result in [REFUSED] * 20 + [limited] * 12 + [AttemptResult(), limited, limited]:
+    for result in [REFUSED] * 10 + [limited] * 12 + [AttemptResult(), limited, limited]:
         flow.record(result, began_s=now_s, now_s=now_s)
         pauses.append(max(0.0, flow.paused_until_s - now_s))
         now_s += pauses[-1] + 1
-    assert pauses[20:] == [0] + [30] * 8 + [60, 90, 120, 0, 1, 2]
+    assert pauses[10:] == [0] + [30] * 8 + [60, 90, 120, 0, 1, 2]
 
 
 @pytest.mark.parametrize(("poison", "within_s"), [(30, 1), (250, 100), (1_000, 450)])

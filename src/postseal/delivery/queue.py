@@ -427,13 +427,7 @@ WITH presented AS MATERIALIZED (
         last_success_at = CASE WHEN f.delivered THEN clock_timestamp() ELSE h.last_success_at END,
         last_failure_at = CASE WHEN f.last_code IS NULL THEN h.last_failure_at ELSE clock_timestamp() END,
         last_code = coalesce(f.last_code, h.last_code),
-        -- A requested pause lasts at least a tenth of the time that the destination has been failing, up to five
-        -- minutes. Throttled attempts are refunded, so nothing else limits the cost of a receiver that accepts nothing.
-        paused_until = greatest(
-            h.paused_until, clock_timestamp() + f.pause_ms * interval '1 ms',
-            CASE WHEN f.pause_ms IS NOT NULL AND f.ongoing_since IS NOT NULL AND NOT f.delivered
-                 THEN clock_timestamp() + least((clock_timestamp() - f.ongoing_since) / 10, interval '5 minutes') END
-        )
+        paused_until = greatest(h.paused_until, clock_timestamp() + f.pause_ms * interval '1 ms')
     FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
 SELECT stream, sequence, NULL AS state, NULL AS lasted_s FROM owned WHERE has_new_url IS NOT TRUE

@@ -16,7 +16,7 @@ INITIAL_CONCURRENCY = 4  # a new worker does not know how many requests the rece
 SHORT_PAUSE_S = 1.9  # a first pause stays below this, even if late responses extend it
 LONG_PAUSE_S = 5.0  # a pause above this counts as long: it loses more throughput than a rate that is too low
 LONGEST_PAUSE_S = 30.0  # unless `Retry-After` asks for more, the receiver seems to block us, or an outage is long
-OUTAGE_STEP_S = 3.0  # in a long outage, each pause is longer than the previous one by this time
+OUTAGE_SHARE = 0.05  # a pause lasts at least this fraction of all pauses since the last success
 LONGEST_OUTAGE_PAUSE_S = 300.0
 BLOCKED_AFTER_429S = 8  # more 429s without `Retry-After` suggest a block that restarts with each request
 LONGEST_BLOCKED_PAUSE_S = 120.0
@@ -65,6 +65,7 @@ class Flow:
         self._concurrency = concurrency
         self._limit = min(INITIAL_CONCURRENCY, concurrency)
         self._pauses = self._failures = 0  # since the last success
+        self._outage_s = 0.0  # the total length of those pauses
         self._untimed_429s = 0  # 429s without `Retry-After` since the last success
         self._paused_s = self._succeeded_s = self._refused_s = -inf  # the time of the latest of each
         self._limited_s = -inf  # the time of the first success after the latest pause for a refusal
@@ -74,6 +75,11 @@ class Flow:
     def is_probing(self) -> bool:
         """Whether the circuit breaker is open."""
         return self._failures in BREAKER_OPEN
+
+    @property
+    def _outage_pause_s(self) -> float:
+        """The shortest pause in a long outage. It is not stored, because another worker may be succeeding."""
+        return min(OUTAGE_SHARE * self._outage_s, LONGEST_OUTAGE_PAUSE_S)
 
     def is_rate_limit(self, attempted: AttemptResult, now_s: float, *, is_ordered: bool) -> bool:
         """Return whether a recorded result is a 503 from a receiver that recently accepted a request after a pause.
@@ -124,8 +130,7 @@ class Flow:
             self._limit = min(self._concurrency, self._limit + 1)
         elif not saw_success:
             self._limit = 1
-            outage_pause_s = min(OUTAGE_STEP_S * self._pauses, LONGEST_OUTAGE_PAUSE_S)
-            self._pause(outage_pause_s if outage_pause_s > LONGEST_PAUSE_S else _grow_pause(self._pauses), now_s)
+            self._pause(max(_grow_pause(self._pauses), self._outage_pause_s), now_s)
         return None
 
     def on_paused(self, pause_s: float, now_s: float) -> None:
@@ -137,6 +142,7 @@ class Flow:
         if self._pacer.slowed_s > self._succeeded_s:
             self._limited_s = now_s
         self._pauses, self._failures, self._untimed_429s, self._succeeded_s = 0, 0, 0, now_s
+        self._outage_s = 0.0
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, self._limit + 1)
         self._pacer.on_success(now_s)
@@ -158,12 +164,13 @@ class Flow:
             if (excess := self._untimed_429s - BLOCKED_AFTER_429S) > 0:
                 pause_s = min(LONGEST_BLOCKED_PAUSE_S, pause_s + excess * LONGEST_PAUSE_S)
         is_first = now_s - self._paused_s > FORGET_PAUSE_S
-        self._pause(pause_s, now_s)
+        self._pause(max(pause_s, self._outage_pause_s) if attempted.throttled else pause_s, now_s)
         self._pacer.slowed_s = now_s
         return Pause(pause_s, is_first) if attempted.throttled else None
 
     def _pause(self, pause_s: float, now_s: float) -> None:
         self._pauses, self._paused_s, self.paused_until_s = self._pauses + 1, now_s, now_s + pause_s
+        self._outage_s += pause_s
 
     def _end_pause(self, now_s: float) -> None:
         """After a refusal's pause, resume at a lower rate, or with a single probe request if nothing was accepted."""

@@ -111,22 +111,23 @@ async def test_a_429_pauses_the_destination_and_costs_no_attempt(access: Access,
     assert stages(access) == {"delivered": 10}
 
 
-@pytest.mark.parametrize(("failing_s", "accepts", "pause_s"), [(1_800, 0, 180), (86_400, 0, 300), (86_400, 1, 60)])
-async def test_the_pause_grows_while_a_receiver_accepts_nothing(
-    access: Access, database: Database, failing_s: int, accepts: int, pause_s: int
+async def test_a_429_that_overtakes_the_first_success_after_an_outage_causes_no_long_pause(
+    access: Access, database: Database
 ):
-    """Thousands of destinations that always sent 429 each cost a refunded attempt every 30 seconds, for three days."""
+    """Regression: the 429 paused all workers for five minutes, although the receiver was accepting deliveries."""
     make_destination(access, queued=2)
-    failing = "UPDATE destination_health SET last_failure_at = now(), failing_since = now() - make_interval(secs => %s)"
-    sql(access, failing, [failing_s])
-    results = [AttemptResult()] * accepts
+    sql(access, "UPDATE destination_health SET last_failure_at = now(), failing_since = now() - interval '1 day'")
 
-    async def throttle(_request: PushRequest) -> AttemptResult:
-        return results.pop() if results else AttemptResult(Code.RATE_LIMITED, 60.0)
+    async def accept_one_slowly(_request: PushRequest) -> AttemptResult:
+        if len(sender.begun) > 1:
+            return AttemptResult(Code.RATE_LIMITED, 1.0)
+        await until_async(lambda: sql(access, "SELECT 1 FROM destination_health WHERE paused_until IS NOT NULL"))
+        return AttemptResult()
 
-    await batch_worker(database, FakeSender(throttle)).run_once()
+    sender = FakeSender(accept_one_slowly)
+    assert (await run_batch(batch_worker(database, sender))).delivered == 1
     [(stored_s,)] = sql(access, "SELECT date_part('epoch', paused_until - last_failure_at) FROM destination_health")
-    assert stored_s == pytest.approx(pause_s, rel=0.1)
+    assert stored_s < 60
 
 
 def make_recovering(access: Access) -> Destination:
