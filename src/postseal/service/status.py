@@ -148,6 +148,7 @@ FROM (
 """
 
 # A loose index scan visits each stream once. Time during which a receiver asked for a pause does not count.
+# A failing destination gets only rare probes, so its wait starts at the last one.
 READ_OVERDUE: LiteralString = """
 WITH RECURSIVE streams AS (
     (
@@ -162,9 +163,9 @@ WITH RECURSIVE streams AS (
         ORDER BY q.tenant, q.stream LIMIT 1
     ) AS n
 )
-SELECT coalesce(greatest(
-           extract(epoch FROM clock_timestamp() - min(greatest(first.due_at, h.paused_until))), 0
-       ), 0)::float8 AS overdue_s
+SELECT coalesce(greatest(extract(epoch FROM clock_timestamp() - min(greatest(
+           first.due_at, h.paused_until, CASE WHEN h.failing_since IS NOT NULL THEN h.last_failure_at END
+       ))), 0), 0)::float8 AS overdue_s
 FROM (SELECT * FROM streams LIMIT %(limit)s) AS s
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d

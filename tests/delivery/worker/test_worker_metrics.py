@@ -109,6 +109,20 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
         assert 30 <= (shown(service, "intent_age_seconds") or 0) < 3600
 
 
+@pytest.mark.parametrize("tried_s", [0, 1_800])
+async def test_a_failing_destination_is_overdue_only_since_its_last_attempt(
+    access: Access, tmp_path: Path, tried_s: int
+):
+    """Regression: deliveries that waited for the rare probes of a dead receiver raised the alert to add workers."""
+    make_destination(access, queued=2, due_in_s=-3600)
+    failing = "UPDATE destination_health SET failing_since = now() - interval '1 day', last_failure_at = now() - %s"
+    sql(access, failing + " * interval '1 s'", [tried_s])
+    settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
+    async with running_service(settings, access) as service:
+        await service.sampler.sample_backlog()
+        assert tried_s <= (shown(service, "overdue_seconds") or 0) < tried_s + 1_800
+
+
 async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Path):
     make_destination(access, queued=3, stage="retry", due_in_s=3600)
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
