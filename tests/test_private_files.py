@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from postseal.private_files import read_private, replace_private
+from postseal.private_files import exists, read_private, replace_private
 
 
 def test_a_key_of_root_stays_readable_for_its_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,3 +53,9 @@ def test_no_file_is_replaced_through_a_link_of_another_user(
     monkeypatch.setattr(os, "geteuid", lambda: user_id)
     replace_private(link, b"new")
     assert (victim.read_bytes(), link.read_bytes()) == (b"original", b"new")
+
+
+def test_a_link_to_itself_counts_as_a_missing_file(tmp_path: Path) -> None:
+    """Callers have advice for a link that leads nowhere, but none for this error."""
+    (link := tmp_path / "link").symlink_to("link")
+    assert not exists(link)

@@ -3,6 +3,7 @@
 Windows has no modes. There, a file inherits the access list of its folder, and this module does not check that list.
 """
 
+import errno
 import os
 import stat
 import sys
@@ -27,8 +28,10 @@ def exists(path: Path) -> bool:
     """Whether a path exists. Raises OSError if that is unknown, which `Path.exists` hides since Python 3.14."""
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
-        return False
+    except OSError as error:
+        if isinstance(error, FileNotFoundError | NotADirectoryError) or error.errno == errno.ELOOP:
+            return False
+        raise
     return True
 
 
