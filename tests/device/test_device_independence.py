@@ -157,6 +157,30 @@ def test_a_project_whose_crashed_command_has_ended_does_not_wait_for_another(
             may_return.set()
 
 
+@pytest.mark.parametrize("code", ["handler_died", "command_blocked"])
+def test_a_command_stays_in_the_status_while_the_service_delays_its_retry(
+    plane: Plane, home: Path, device: Device, opened: Opened, code: str
+):
+    """Regression: after its tenth lease, a blocked command held up its project for an hour without a condition."""
+
+    def refuse(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return FORBIDDEN if code == "command_blocked" and b'"envelope"' in response else response
+
+    plane.deliver("sensor")
+    plane.query("UPDATE queue SET attempt = 9, attempt_limit = 20 WHERE tenant = %s")
+    with listening(between(plane.url, refuse)) as port, suppress(SystemExit):
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.receive(Mock(side_effect=SystemExit))
+    set_url(device, plane.url)
+    plane.make_due()
+    for age_s, codes in ((3_600, [code]), (3 * 3_600, [])):
+        for file in home.glob("condition.command*"):
+            os.utime(file, (failed_s := time.time() - age_s, failed_s))
+        assert opened(home).receive(print).claimed == 0
+        assert [each.code for each in device.status().conditions] == codes
+
+
 def test_a_hanging_handler_does_not_hold_up_a_left_project(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):

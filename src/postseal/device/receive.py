@@ -34,7 +34,7 @@ from postseal.device.commands import Command, Handlers, HandlerUnusable, fingerp
 from postseal.device.connection import TimedOut
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
-from postseal.device.handling import Attempt, Watcher, end_overdue_orphan
+from postseal.device.handling import DELAYED_FROM, Attempt, Watcher, end_overdue_orphan
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged
 from postseal.device.http import Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
@@ -397,7 +397,8 @@ class Receiver:
             if prefix == "settling in" and project not in {*unchecked, *self._settlements.unconfirmed}:
                 self._conditions.expire(condition.subject, unsettled_s)
             if prefix.startswith(("commands of", "failed command ")) and project not in unchecked:
-                overdue_s = unsettled_s if condition.code == "command_blocked" else RETRY_OVERDUE_S
+                is_prompt = condition.code == "command_blocked" and condition.attempt < DELAYED_FROM
+                overdue_s = unsettled_s if is_prompt else RETRY_OVERDUE_S
                 if condition.code == "handler_failed" and condition.attempt:
                     overdue_s = min(unsettled_s + 2 * ServiceBackoff().delay_s(condition.attempt, 0), RETRY_OVERDUE_S)
                 self._conditions.expire(condition.subject, overdue_s)
