@@ -12,7 +12,7 @@ import threading
 import traceback
 from collections.abc import Callable
 from contextlib import closing
-from contextvars import Context
+from contextvars import copy_context
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NoReturn
@@ -118,19 +118,39 @@ def test_no_class_binds_a_lock_at_its_import():
     assert [file for file in SOURCE.glob("device/*.py") if re.search(r"=threading\.R?Lock\b", file.read_text())] == []
 
 
-def test_greenlets_that_defer_their_logs_in_turn_lose_no_later_record(caplog: pytest.LogCaptureFixture):
-    greenlets = [(Context(), logs.defer_records()) for _ in range(2)]
-    for context, block in greenlets * 2:
-        context.run(next, block, None)
-    logs.get_logger("postseal.device").error("later")
+def test_greenlets_that_defer_their_logs_in_turn_lose_no_later_record(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+):
+    class Local:
+        __dict__ = property(lambda _: state)  # Like the class of gevent, it has one state for each greenlet.
+
+    greenlets = [(dict[str, object](), logs.defer_records()) for _ in range(2)]
+    monkeypatch.setattr(threading, "local", Local)
+    for state, block in greenlets * 2:  # noqa: B007 - `Local` reads it
+        next(block, None)
+    logs.log.error("later")
+    assert caplog.messages == ["later"]
+
+
+def test_a_context_that_is_copied_while_logs_are_deferred_loses_no_record(caplog: pytest.LogCaptureFixture):
+    """Regression: a task that a signal handler had scheduled during a `send` never logged."""
+    [context] = [copy_context() for _ in logs.defer_records()]
+    context.run(logs.log.error, "later")
     assert caplog.messages == ["later"]
 
 
 def test_a_device_from_before_the_patch_refuses_to_connect(device: Device, monkeypatch: pytest.MonkeyPatch):
     with monkeypatch.context() as patched:
-        patched.setattr(threading, "Lock", threading.RLock)
+        patched.setattr(threading, "local", SimpleNamespace)
         with pytest.raises(DeviceError, match="gevent"):
             device.connected()
+
+
+def test_a_device_from_before_a_lock_profiler_connects(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the wrapped locks of ddtrace were taken for those of gevent."""
+    with monkeypatch.context() as patched:
+        patched.setattr(threading, "Lock", threading.RLock)
+        device.connected()
 
 
 def test_an_abort_shuts_down_a_socket_of_eventlet(monkeypatch: pytest.MonkeyPatch):

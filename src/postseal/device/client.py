@@ -110,6 +110,7 @@ class Device:
         self._keys = keys = KeyStore(self._home)
         self._store = store = Store(self._home.database)
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
+        self._local_class = threading.local  # Gevent and eventlet replace it. Profilers also replace `threading.Lock`.
         self.outbox = Outbox(store, keys, max_pending=max_pending)
         finalize(self.outbox, store.disconnect_if_idle)  # The application may drop the device without closing it.
         self._results = Results(self._home, self.outbox, partial(background.wake, self._wakeup))
@@ -346,7 +347,7 @@ class Device:
         """
         if handler is not None:
             _require_handlers(handler)
-        if type(self._wakeup) is not type(threading.Lock()):  # A wait for this lock would stop all greenlets.
+        if self._local_class is not threading.local:  # A wait for an earlier lock would stop all greenlets.
             raise DeviceError("this Device was opened before gevent or eventlet patched Python", "Open it afterwards.")
         try:
             load_lazy_modules()  # A child that is forked during a thread's import deadlocks on it.

@@ -4,15 +4,17 @@ import logging
 import threading
 from collections.abc import Generator
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper records would repeat that without end.
 
-# Greenlets would share a `threading.local` that is older than their monkey patch.
-_deferred: Final = ContextVar[list[logging.LogRecord] | None]("deferred", default=None)
-_depth: Final = ContextVar("depth", default=0)  # The number of records that the thread is handling.
+_locals: Final[dict[type, threading.local]] = {}  # Greenlets would share an instance from before their monkey patch.
+
+
+def _thread_state() -> dict[str, Any]:
+    """Return the state of this thread or greenlet. A new task or thread could inherit a ContextVar, and keep it."""
+    return vars(_locals.get(threading.local) or _locals.setdefault(threading.local, threading.local()))
 
 
 def get_logger(name: str) -> logging.Logger:
@@ -25,22 +27,24 @@ def get_logger(name: str) -> logging.Logger:
 
 def defer_records() -> Generator[None]:
     """Hold back the thread's records until the generator ends, so that no handler runs while the thread has locks."""
-    outer, records = _deferred.get(), list[logging.LogRecord]()
+    state = _thread_state()
+    outer, records = state.get("deferred"), list[logging.LogRecord]()
     try:
-        _deferred.set(records)
+        state["deferred"] = records
         yield
     finally:
-        _deferred.set(outer)
+        state["deferred"] = outer
         for record in records:
             logging.getLogger(record.name).handle(record)
 
 
 def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
-    if (deferred := _deferred.get()) is not None:
+    state = _thread_state()
+    if (deferred := state.get("deferred")) is not None:
         deferred.append(record)
-    elif (depth := _depth.get()) < MAX_DEPTH:
+    elif (depth := state.get("depth", 0)) < MAX_DEPTH:  # The number of records that the thread is handling.
         try:
-            _depth.set(depth + 1)
+            state["depth"] = depth + 1
             type(logger).handle(logger, record)
         except BaseException as error:
             if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
@@ -48,7 +52,7 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
             with suppress(Exception):  # Stderr may be closed.
                 logging.Handler().handleError(record)
         finally:
-            _depth.set(depth)
+            state["depth"] = depth
 
 
 log: Final = get_logger("postseal.device")
