@@ -6,11 +6,15 @@ import select
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from threading import Event
+from typing import LiteralString
+from unittest.mock import Mock
 
 import psycopg
 import pytest
+from psycopg.conninfo import make_conninfo
 from structlog.testing import capture_logs
 
 from fleet import as_owner
@@ -73,6 +77,29 @@ def test_the_server_ends_a_command_that_froze_in_a_copy(
         client.pgconn.send_query(statement)
         client.pgconn.flush()
         until(lambda: (client.info.backend_pid,) not in owner.execute(sessions).fetchall())
+
+
+@pytest.mark.parametrize(
+    "restriction", ["ALTER ROLE nightly CONNECTION LIMIT 1", "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC"]
+)
+def test_a_backup_without_its_guard_warns_once_and_succeeds(
+    archive: Path, monkeypatch: pytest.MonkeyPatch, restriction: LiteralString
+):
+    monkeypatch.setattr(watchdog, "GUARD_EVERY_S", 0.01)
+    watchdog._report_missing_guard.cache_clear()
+    with own_server() as server, ThreadPoolExecutor() as threads, as_owner(server.access) as owner:
+        owner.execute("RESET ROLE; CREATE ROLE nightly LOGIN PASSWORD 'x' BYPASSRLS IN ROLE pg_read_all_data")
+        owner.execute(restriction)
+        access = replace(server.access, owner=make_conninfo(server.access.owner, user="nightly", password="x"))
+        connect = Mock(wraps=psycopg.connect)
+        monkeypatch.setattr(psycopg, "connect", connect)
+        with capture_logs() as logged:
+            with owner.transaction():
+                owner.execute("LOCK TABLE queue")
+                backup = threads.submit(back_up, access, archive)
+                until(lambda: connect.call_count > 4 or backup.done())
+            backup.result(WAIT_LIMIT_S)
+    assert [(entry["event"], entry["log_level"]) for entry in logged] == [("freeze_guard_missing", "error")]
 
 
 def test_short_commands_leave_no_connection(access: Access):

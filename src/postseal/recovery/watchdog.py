@@ -10,6 +10,7 @@ import socket
 import threading
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from functools import cache
 from typing import Any, LiteralString
 
 import psycopg
@@ -34,6 +35,10 @@ SLOW_COMMIT_S = 10.0
 SLOW_COMMIT_ADVICE = (
     "The commit is still waiting, probably for a synchronous standby. Start the standby, and the command continues. "
     "If you interrupt the command, the commit may still take effect."
+)
+MISSING_GUARD_ADVICE = (
+    "The command continues, but it may keep its locks if it freezes. "
+    "Allow its login a second connection (CONNECTION LIMIT, max_connections) and the use of plpgsql."
 )
 
 # Terminates the command's session if a statement waits too long for its client. No timeout of PostgreSQL covers COPY,
@@ -123,15 +128,25 @@ def _guard(conninfo: str, pid: int, stop: threading.Event) -> None:
     """Keep GUARD running on a second connection until `stop` is set. The command also works without that connection."""
     statement = sql.SQL(GUARD).format(pid=pid, after_s=FROZEN_AFTER_S, every_s=GUARD_EVERY_S)
     while not stop.is_set():
+        is_ready = False
         with suppress(psycopg.Error, OSError), closing(psycopg.connect(conninfo, autocommit=True)) as connection:
-            connection.execute("SET statement_timeout = 0")
+            connection.execute("SET statement_timeout = 0; DO 'BEGIN END'")  # The login may lack plpgsql.
+            is_ready = True
             if stop.is_set():
                 return
             connection.pgconn.send_query(statement.as_bytes(connection))
             while connection.pgconn.is_busy() and not stop.wait(GUARD_EVERY_S):
                 connection.pgconn.consume_input()
             connection.cancel_safe()
+        if not (is_ready or stop.is_set()):
+            _report_missing_guard()
         stop.wait(GUARD_EVERY_S)
+
+
+@cache
+def _report_missing_guard() -> None:
+    """Log once per process, because a command may open a connection for each tenant. Commands show only errors."""
+    _log.error("freeze_guard_missing", advice=MISSING_GUARD_ADVICE)
 
 
 async def _wait_for_silence(conninfo: str) -> None:
