@@ -146,6 +146,13 @@ groups:
         annotations:
           summary: Expired payloads are not being deleted. Check that a sweep runs.
 
+      - alert: PostsealTenantPaused
+        expr: max without (instance) (postseal_tenant_pause_seconds) > 900
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A move or deletion keeps a tenant paused. Run `postseal tenant list`. If `tenant move` or `tenant delete` is no longer running, repeat it.
+
   # These rules need the node exporter and postseal-backup.service. Remove the group if you use neither.
   - name: postseal-host
     rules:

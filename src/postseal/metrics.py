@@ -148,6 +148,7 @@ class Metrics:
             "subscription_lag_s": gauge("subscription_lag_seconds", "Age of the oldest unacknowledged feed position"),
             "failing_webhooks": gauge("failing_webhooks", "Webhooks that are behind and failing"),
             "tenants_on_hold": gauge("tenants_on_hold", "Tenants under a legal hold"),
+            "tenant_pause_s": gauge("tenant_pause_seconds", "Longest pause of a tenant for a move or deletion"),
             "expired_payloads": gauge("expired_payloads", "Expired payloads awaiting deletion, excluding legal holds"),
             "expired_age_s": gauge("expired_payload_age_seconds", "Longest wait of an expired payload for deletion"),
         }

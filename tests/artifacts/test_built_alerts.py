@@ -32,6 +32,7 @@ CASES = {
     "WebhookFailing": ("postseal_failing_webhooks", "0+0x60 1+0", "1+0"),
     "StreamGaps": ("postseal_streams_with_gaps", "0+0x30 1+0", "1+0"),
     "SweepBehind": ("postseal_expired_payload_age_seconds", "3000+0", "4000+0"),
+    "TenantPaused": ("postseal_tenant_pause_seconds", "800+0", "1000+0"),
     "BackupMissing": ('node_textfile_mtime_seconds{file="postseal-backup.prom"}', "-86400+0", "-93600+0"),
     "DiskLow": ('node_filesystem_avail_bytes{job="postseal-host",fstype="ext4"}', "20+0", "10+0"),
 }

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
+from uuid import uuid4
 
 import pytest
 from prometheus_client import values
@@ -25,6 +26,7 @@ from postseal.database.access import Access
 from postseal.errors import Outcome, Reason
 from postseal.http import app, responses
 from postseal.metrics import FOLDER_VARIABLE, Metrics, mark_dead, share_as
+from postseal.recovery.move import SET_FENCE
 from postseal.registry import authentication
 from postseal.service import status
 from postseal.service.compose import running_service
@@ -203,6 +205,23 @@ def test_database_gauges_cover_all_tenants(fresh: Site, monkeypatch: pytest.Monk
     assert on_hold["postseal_expired_payloads"] == on_hold["postseal_expired_payload_age_seconds"] == 0
     monkeypatch.setattr("postseal.service.status.MAX_STREAMS", 1)
     assert scrape(fresh.port)["postseal_streams_read"] == 1
+
+
+def test_a_gauge_shows_how_long_a_move_or_deletion_has_paused_a_tenant(fresh: Site) -> None:
+    name = "postseal_tenant_pause_seconds"
+    assert scrape(fresh.port)[name] == 0
+    with as_owner(fresh.access) as owner:
+
+        def read_after(state: str) -> float:
+            move, peer = (None, None) if state in ("deleting", "deleted") else (uuid4(), 1)
+            owner.execute(SET_FENCE, {"tenant": "umbrella", "state": state, "move": move, "peer": peer})
+            return scrape(fresh.port)[name]
+
+        for state in ("leaving", "moved", "arriving", "deleting", "deleted"):
+            assert read_after(state) < 3600
+            owner.execute("UPDATE fences SET since = since - interval '1 hour'")
+            age_s = read_after(state)  # A repeated command does not restart the count.
+            assert age_s == 0 if state in ("moved", "deleted") else age_s >= 3600
 
 
 def test_slow_database_does_not_block_the_scrape(fresh: Site) -> None:

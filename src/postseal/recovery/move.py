@@ -316,7 +316,8 @@ async def delete_tenant(cell: Cell, account: str, reason: str, *, is_forced: boo
 HAS_DATA: LiteralString = "SELECT 1 FROM audit_events WHERE tenant = %(tenant)s LIMIT 1"
 SET_FENCE: LiteralString = """
 INSERT INTO fences (tenant, state, move, peer) VALUES (%(tenant)s, %(state)s, %(move)s, %(peer)s)
-ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move, peer = excluded.peer
+ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move, peer = excluded.peer,
+    since = CASE WHEN fences.state = excluded.state THEN fences.since ELSE excluded.since END
 """
 DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
 # Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.

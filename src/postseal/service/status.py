@@ -117,15 +117,22 @@ SELECT coalesce(max(lag), 0) AS subscription_lag,
 FROM ({subscriptions} LIMIT %(limit)s) AS described
 """.replace("{subscriptions}", subscriptions.DESCRIBE)
 
+# A move that ends between the switch and the activation shows only in the target, as `arriving`.
+READ_PAUSE: LiteralString = """
+SELECT coalesce(extract(epoch FROM clock_timestamp() - min(since)), 0)::float8 AS tenant_pause_s
+FROM (SELECT since FROM fences WHERE state IN ('leaving', 'arriving', 'deleting') LIMIT %(limit)s) AS paused
+"""
+
 
 async def read_backlog(connection: Connection) -> Gauges:
     """Read the inbound backlog. Each statement times out after one second."""
     await connection.execute(LIMIT_TIME)
     gaps = await _one_row(connection, READ_GAPS, {"limit": MAX_STREAMS})
+    pause = await _one_row(connection, READ_PAUSE, {"limit": MAX_TENANTS})
     await connection.execute(f"SELECT {SET_PLANS}")
     expiry = await _one_row(connection, READ_EXPIRY, {"limit": MAX_EXPIRED, "tenants": MAX_TENANTS})
     lag = await _one_row(connection, READ_LAG, {"limit": MAX_SUBSCRIPTIONS})
-    return gaps | expiry | lag
+    return gaps | pause | expiry | lag
 
 
 # Each destination has counters, so no delivery is read.

@@ -44,7 +44,9 @@ CREATE TABLE fences (
     state  text NOT NULL CHECK (state IN ('leaving', 'arriving', 'moved', 'deleting', 'deleted')),
     move   uuid CHECK ((move IS NULL) = (state IN ('deleting', 'deleted'))),
     -- The number of the other cell.
-    peer   integer CHECK ((peer IS NULL) = (move IS NULL))
+    peer   integer CHECK ((peer IS NULL) = (move IS NULL)),
+    -- When the tenant entered this state.
+    since  timestamptz NOT NULL DEFAULT now()
 );
 GRANT SELECT ON fences TO {prefix}_admin, {prefix}_delivery, {prefix}_ingest, {prefix}_sweep;
 
