@@ -23,7 +23,7 @@ from postseal.database.access import Access
 from postseal.delivery.destinations import MAX_TESTS_PER_TENANT
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.push.secrets import SignatureInvalid, Verifier
-from postseal.rules.delivery import AttemptResult, Code
+from postseal.rules.delivery import ADVICE, AttemptResult, Code
 
 DESTINATIONS = "/v1/admin/projects/apollo/destinations"
 DEAD_LETTERS = "/v1/admin/projects/apollo/dead-letters"
@@ -380,7 +380,7 @@ def test_destination_test_sends_one_signed_request_and_changes_nothing(publisher
         for status, code in ((500, "status_5xx"), (302, "status_3xx"), (410, "status_410")):
             receiver.status = status
             answer = publisher.order(test, credential=operator)
-            assert answer.document == {"delivered": False, "code": code}
+            assert answer.document == {"delivered": False, "code": code, "status": status}
         assert publisher.order(f"{DESTINATIONS}/bills/disable", credential=operator).status == 204
         receiver.status = 204
         assert publisher.order(test, credential=operator).document["delivered"] is True
@@ -458,6 +458,13 @@ def test_destination_test_does_not_blame_the_receiver_for_the_proxy(
     assert "10.0.0.1" not in advice
 
 
+def test_remote_advice_covers_a_port_without_tls(publisher: Publisher, operator: str, site: Site) -> None:
+    create(publisher, operator, url=f"https://127.0.0.1:{site.port}/")
+    document = publisher.order(f"{DESTINATIONS}/bills/test", credential=operator).document
+    assert document == {"delivered": False, "code": "tls_failed"}
+    assert "port uses TLS" in ADVICE[document["code"]]
+
+
 @pytest.mark.parametrize(
     ("url", "result", "advice"),
     [
@@ -475,7 +482,7 @@ def test_destination_test_keeps_advice_that_reveals_no_address(
     create(publisher, operator, url=url)
     document = publisher.order(f"{DESTINATIONS}/bills/test", credential=operator).document
     assert advice in document["advice"]
-    assert "status" not in document
+    assert document.get("status") == result.status
 
 
 def test_old_and_new_secrets_both_sign_during_the_overlap(publisher: Publisher, operator: str) -> None:

@@ -634,7 +634,7 @@ _running_tests: list[str] = []  # The tenant of each test.
 
 
 class TestResult(Result, omit_defaults=True):
-    """`code` says why the test failed. `status` and detailed `advice` need direct access to the database."""
+    """`code` and the HTTP `status` say why the test failed. Detailed `advice` needs direct access to the database."""
 
     delivered: bool
     code: str | None
@@ -715,6 +715,5 @@ async def _probe(operator: Operator, name: DestinationName) -> TestResult:
         result = await sender.send(
             PushRequest(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1, is_test=True)
         )
-    status = result.status if operator.is_local else None
     advice = _advise(result, target.url, is_local=operator.is_local)
-    return TestResult(result.delivered, result.code, status, advice, target.disabled)
+    return TestResult(result.delivered, result.code, result.status, advice, target.disabled)

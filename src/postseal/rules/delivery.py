@@ -50,7 +50,7 @@ ADVICE: Final[dict[str, str]] = {
     Code.CONNECT_TIMEOUT: "check its URL, the network and firewalls",
     Code.CONNECT_FAILED: "check its URL, and whether the receiver is running",
     Code.TLS_FAILED: (
-        "check the receiver's certificate, and turn off its TLS renegotiation; "
+        "check that the URL's port uses TLS, with a valid certificate and without renegotiation; "
         "for a private CA, set ca_file and restart postseal"
     ),
     Code.SEND_TIMEOUT: "the receiver took longer than send_timeout_s: it should store the event and process it later",
