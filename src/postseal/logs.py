@@ -97,7 +97,9 @@ def configure(level: str) -> None:
     )
     renderers: list[structlog.typing.Processor] = [structlog.stdlib.ProcessorFormatter.remove_processors_meta]
     if sys.stderr.isatty():
-        renderers += [structlog.dev.ConsoleRenderer(repr_native_str=True)]  # `repr` escapes control characters.
+        # `repr` escapes control characters. With rich or better-exceptions, the default traceback shows variables.
+        plain = structlog.dev.plain_traceback
+        renderers += [structlog.dev.ConsoleRenderer(repr_native_str=True, exception_formatter=plain)]
     else:
         renderers += [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     handler = _DroppingHandler(sys.stderr)

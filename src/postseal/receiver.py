@@ -23,6 +23,7 @@ from postseal.client_tls import create_client_context
 from postseal.delivery.push.secrets import ID, PROBE, SignatureInvalid, Verifier
 from postseal.errors import PostsealError, Reason, Refused
 from postseal.limits import Cache
+from postseal.sensitive import hides_locals
 from postseal.wire import ed25519
 from postseal.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, canonical_json, from_base64url, unwrap
 from postseal.wire.payload import NO_KINDS, Kinds, open_delivery
@@ -41,6 +42,7 @@ class KeysUnreadable(PostsealError):
 class EnvelopeKeys:
     """A thread-safe cache of the JWK Set that `read` returns. It loads at once, and raises KeysUnreadable."""
 
+    @hides_locals
     def __init__(self, read: Callable[[], bytes], clock: Callable[[], float] = time.monotonic) -> None:
         self._read, self._clock = read, clock
         self._keys = parse_key_set(read())
@@ -67,6 +69,7 @@ class EnvelopeKeys:
             return self._keys.get(keyid)
 
 
+@hides_locals
 def fetch_key_set(source: str, authorization: str | None = None) -> bytes:
     """Read a key set from a file or a URL, without following redirects. Raises KeysUnreadable."""
     if not source.startswith(("http://", "https://")):

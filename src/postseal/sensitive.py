@@ -1,4 +1,13 @@
-"""The pattern of secrets that must stay out of stderr and the audit log."""
+"""Keeps secrets out of stderr, the audit log, and the tracebacks that applications report with local variables."""
+
+from collections.abc import Callable, Iterator
+from functools import wraps
+from traceback import walk_stack
+from types import FrameType, FunctionType, TracebackType
+from typing import Final, ParamSpec, TypeVar, cast
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 # Credentials, codes, webhook secrets, private keys and passwords. The captured prefix of a match is not masked.
 SENSITIVE = (
@@ -6,3 +15,69 @@ SENSITIVE = (
     r"|(BEGIN PRIVATE KEY-----)(?:[\w\s+/=]|\\n)+"
     r"""|((?i:password) ?= ?)(?:'[^'"]*'|[^\s"\\]+)|(:/+[^\s:/]*:)[^\s"]{1,256}(?=@)"""
 )
+# The frame of a coroutine has no link to its caller, so the NATS library is named too.
+OWN_PACKAGES: Final = ("postseal", "nats")
+# These functions call the application's handlers and iterators, and pass no secret to a library.
+CALLERS_OF_APPLICATION: Final = ("dispatch", "_Reader._take", "Device.send_all", "Commands.send_many")
+
+
+def hides_locals(function: Callable[P, T]) -> Callable[P, T]:
+    """Apply `hide_locals` to the exceptions of a plain function. Use this on each public path to a secret."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return function(*args, **kwargs)
+        except BaseException as error:
+            hide_locals(error)
+            raise  # A bare `raise` does not add this frame, with its arguments, to the traceback again.
+
+    return call
+
+
+def hide_locals(error: BaseException) -> None:
+    """Remove the variables of postseal, and of libraries that it called, from the tracebacks of an exception chain.
+
+    The application's frames keep their variables. The others are replaced, because `traceback.clear_frames` skips
+    running frames and closes suspended generators.
+    """
+    waiting, seen = list[BaseException | None]([error]), set[int]()
+    while waiting:
+        if (each := waiting.pop()) is not None and id(each) not in seen:
+            seen.add(id(each))
+            BaseException.with_traceback(each, _replace_frames(each.__traceback__))  # The class may be frozen.
+            waiting += [each.__cause__, each.__context__]
+            if isinstance(each, BaseExceptionGroup):
+                waiting += cast("BaseExceptionGroup[BaseException]", each).exceptions
+
+
+def _replace_frames(entry: TracebackType | None) -> TracebackType | None:
+    stack = walk_stack(entry.tb_frame) if entry else ()
+    caller = next((frame for frame, _ in stack if _is_own(frame)), None)  # The nearest frame of postseal.
+    entries, result = list[tuple[FrameType, int, int]](), None
+    while entry:
+        frame, line = entry.tb_frame, entry.tb_lineno or 0
+        caller = frame if _is_own(frame) else caller
+        is_hidden = caller and (caller is frame or caller.f_code.co_qualname not in CALLERS_OF_APPLICATION)
+        entries.append((_make_empty_frame(frame, line), 0, line) if is_hidden else (frame, entry.tb_lasti, line))
+        entry = entry.tb_next
+    for arguments in reversed(entries):
+        result = TracebackType(result, *arguments)
+    return result
+
+
+def _is_own(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in OWN_PACKAGES
+
+
+def _make_empty_frame(frame: FrameType, line: int) -> FrameType:
+    """Return a frame with the same module, function name and line. A generator has a frame without having run."""
+    real = frame.f_code
+    code = _template.__code__.replace(
+        co_filename=real.co_filename, co_name=real.co_name, co_qualname=real.co_qualname, co_firstlineno=max(line, 0)
+    )
+    return FunctionType(code, frame.f_globals)().gi_frame
+
+
+def _template() -> Iterator[None]:
+    yield

@@ -15,6 +15,7 @@ from msgspec.json import encode
 from postseal.consumer.transport import Transport, cancellation, log, run_in_thread
 from postseal.device.failover import LastResponse
 from postseal.errors import PATTERNS, PostsealError, Reason, Refused, Unavailable, require_seconds, require_type
+from postseal.sensitive import hides_locals
 from postseal.wire.envelope import MAX_ENQUEUE_BYTES
 from postseal.wire.payload import IDEMPOTENCY_KEY
 
@@ -138,6 +139,7 @@ class Commands:
 
     """
 
+    @hides_locals
     def __init__(
         self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False
     ) -> None:
@@ -362,6 +364,7 @@ class AsyncCommands:
     A cancelled call ends after its current request. That does not cancel its command.
     """
 
+    @hides_locals
     def __init__(
         self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False
     ) -> None:

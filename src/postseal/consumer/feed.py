@@ -24,6 +24,7 @@ from postseal.device.failover import LastResponse
 from postseal.device.http import upkeep_pause_s
 from postseal.device.system import start_timer
 from postseal.errors import REPEATED_PAGE, Refused, Unavailable, Unreachable, require_type
+from postseal.sensitive import hides_locals
 
 PAGE_ITEMS: Final = 1_000
 LONG_POLL_S: Final = 30
@@ -56,6 +57,7 @@ def _warn_of_missing(item: Missing) -> None:
 
 
 class _Reader:
+    @hides_locals
     def __init__(
         self,
         url: str,

@@ -33,6 +33,7 @@ from postseal.errors import (
     require_seconds,
     require_type,
 )
+from postseal.sensitive import hides_locals
 from postseal.wire.payload import ID
 
 T = TypeVar("T")
@@ -93,6 +94,7 @@ class Transport:
     Transports with the same `last_response` start at the address that works.
     """
 
+    @hides_locals
     def __init__(
         self,
         url: str,
@@ -127,6 +129,7 @@ class Transport:
         self.closed.set()
         self._client.close()
 
+    @hides_locals
     def call(
         self,
         method: str,

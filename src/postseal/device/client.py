@@ -58,6 +58,7 @@ from postseal.errors import (
     require_seconds,
     require_type,
 )
+from postseal.sensitive import hides_locals
 
 UPLOAD_WAIT_S: Final = 10.0  # How long pending events may delay a command that has crashed before.
 UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `receive` uploads.
@@ -94,6 +95,7 @@ class Device:
 
     """
 
+    @hides_locals
     def __init__(
         self, home: Path | str | None = None, *, max_pending: int = MAX_PENDING, nats: str | None = None
     ) -> None:
@@ -160,6 +162,7 @@ class Device:
         """
         return self.send_all([Event(kind, data, idempotency_key, project)])[0]
 
+    @hides_locals
     def send_all(self, events: Iterable[Event]) -> list[Sent]:
         """Store several events atomically. This is much faster than calling `send` for each, and has its errors."""
         conditions, events = self._home.conditions, list(events)
@@ -179,6 +182,7 @@ class Device:
         background.wake(self._wakeup)
         return sent
 
+    @hides_locals
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
         """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled.
 
@@ -225,6 +229,7 @@ class Device:
     def _receive(self, handler: Handlers, **options: Any) -> ReceiveReport:
         return self._with_workers(lambda workers: workers.receiver.receive(handler, **options))
 
+    @hides_locals
     def receive(self, handler: Handlers, *, wait_s: float = 0) -> ReceiveReport:
         """Handle due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
 
@@ -377,6 +382,7 @@ class Device:
                 text = f"sending: a sync was stopped before it had a result (pending events: {pending})"
                 self._home.conditions.report("sending", "interrupted", text, INTERRUPTED_ADVICE)
 
+    @hides_locals
     def status(self) -> Status:
         """Return the state and all current problems, without using the network. Raises NotEnrolled."""
         try:
@@ -397,6 +403,7 @@ class Device:
         return replace(status, conditions=[*status.conditions, full_of_results_condition(full)]) if full else status
 
     @classmethod
+    @hides_locals
     def inspect(cls, home: Path | str | None = None) -> Status:
         """Return the status of the device in `home`, even if it cannot be opened. Raises NotEnrolled."""
         try:
@@ -405,10 +412,12 @@ class Device:
         except (HomeUnusable, OutboxFull) as error:
             return _status(Home(home), *read_saved_state(Home(home)), error)
 
+    @hides_locals
     def rotate_key(self) -> str:
         """Switch to a new signing key and return its id. Raises Unreachable and NotEnrolled."""
         return self._with_workers(lambda workers: workers.renewer.rotate_key())
 
+    @hides_locals
     def recover(self) -> None:
         """After a restore or a clone, rotate the key and resume the streams. Raises Unreachable and NotEnrolled."""
         with self._home.pause_syncing():  # A device has a limited number of keys, so the lock comes first.

@@ -45,6 +45,7 @@ from postseal.device.system import start_timer
 from postseal.device.trust import fetch_keyset
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason, Unreachable
 from postseal.private_files import exists, replace_private
+from postseal.sensitive import hides_locals
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
@@ -74,6 +75,7 @@ class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):
     expires_at_ms: int
 
 
+@hides_locals
 @retry_repaired
 def enrol(
     home: Home, *, url: str, tenant: str, device: str, code: str, skip_sync: bool = False, restored: bool = False

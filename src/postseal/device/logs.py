@@ -7,6 +7,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from postseal.sensitive import hide_locals
+
 MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper records would repeat that without end.
 
 _locals: Final[dict[type, threading.local]] = {}  # Greenlets would share an instance from before their monkey patch.
@@ -45,6 +47,9 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
     elif (depth := state.get("depth", 0)) < MAX_DEPTH:  # The number of records that the thread is handling.
         try:
             state["depth"] = depth + 1
+            if record.exc_info and (logged := record.exc_info[1]) is not None:
+                hide_locals(logged)
+                record.exc_info = (type(logged), logged, logged.__traceback__)
             type(logger).handle(logger, record)
         except BaseException as error:
             if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():

@@ -25,6 +25,7 @@ from postseal.device.repair import PAGE
 from postseal.device.store import COPY_RATIO, RESERVE_BYTES, Store, retry_repaired
 from postseal.errors import DeviceError, EventInvalid, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction
+from postseal.sensitive import hides_locals
 from postseal.wire.envelope import KEYID, MAX_INTEGER, MAX_PAYLOAD_BYTES, wrap
 
 MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project: about 900 MB if they are small.
@@ -163,6 +164,7 @@ class Outbox:
         return [Entry(*row[:-1], data=read_member(row[-1], "data") or {}) for row in rows]
 
     @retry_repaired
+    @hides_locals
     def retry(self, number: int) -> Sent:
         """Queue a rejected event under the next sequence. Raises DeviceError if it is not rejected, or damaged."""
         with self._store.transaction() as database:
@@ -385,6 +387,7 @@ class Outbox:
         self._retry_selected(select, kind)
 
     @retry_repaired
+    @hides_locals
     def retry_rejected(self, project: str, number: int | None = None) -> int:
         """Queue a project's rejected events again, or only event `number`. Return how many events matched."""
         select = """

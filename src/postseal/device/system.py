@@ -19,6 +19,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 from postseal.errors import RETRIES, Unreachable
 from postseal.private_files import open_private
+from postseal.sensitive import hides_locals
 
 if sys.platform == "win32":
     import _winapi
@@ -149,7 +150,7 @@ register_at_fork(after_in_child=_delaying_threads.clear)
 
 def start_timer(delay_s: float, function: Callable[..., object], *arguments: object) -> threading.Timer:
     """Call `function` in a daemon thread after `delay_s`. Raises Unreachable if no thread can start."""
-    timer = threading.Timer(delay_s, function, arguments)
+    timer = threading.Timer(delay_s, hides_locals(function), arguments)
     timer.daemon = True
     try:
         timer.start()
@@ -164,8 +165,9 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
 def is_interruption(error: BaseException) -> bool:
     """Whether Ctrl-C or the application's own handler of a signal has raised the error."""
     on_signal = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
-    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-    return isinstance(error, KeyboardInterrupt) or any(frame.f_code in on_signal for frame in frames)
+    names = {(code.co_filename, code.co_qualname) for code in on_signal if code}  # `hide_locals` keeps only the names.
+    codes = (frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__))
+    return isinstance(error, KeyboardInterrupt) or any((code.co_filename, code.co_qualname) in names for code in codes)
 
 
 @contextmanager

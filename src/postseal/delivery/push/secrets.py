@@ -22,6 +22,7 @@ from nacl.secret import Aead
 from postseal.errors import PostsealError, StartupError
 from postseal.limits import pause_in_background
 from postseal.private_files import NotPrivate, exists, read_private, sync_folder, write_private
+from postseal.sensitive import hides_locals
 from postseal.wire import ed25519
 
 ID, TIMESTAMP, SIGNATURE = "webhook-id", "webhook-timestamp", "webhook-signature"
@@ -94,6 +95,7 @@ async def sign(
 class Verifier:
     """Verifies requests with `whsec_…` and `whpk_…` keys. Raises ValueError for an invalid key, or without any."""
 
+    @hides_locals
     def __init__(self, keys: Iterable[str]) -> None:
         self._shared: list[bytes] = []
         self._public: list[bytes] = []
@@ -110,6 +112,7 @@ class Verifier:
         if not self._shared and not self._public:
             raise ValueError("A shared secret or a public key is required.")
 
+    @hides_locals
     def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> None:
         """Raise SignatureInvalid unless a signature is valid and recent. Header names must be in lower case."""
         webhook_id, timestamp, signatures = (headers.get(name, "") for name in (ID, TIMESTAMP, SIGNATURE))
