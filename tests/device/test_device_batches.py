@@ -27,6 +27,7 @@ from postseal.device import (
     http,
     sender,
     sync,
+    workers,
 )
 from postseal.device.identity import read_identity
 from postseal.device.responses import LONGEST_PAUSE_S, Response
@@ -272,6 +273,43 @@ def test_batches_shrink_only_if_the_link_is_slow(
         assert all(3 < size / 1_200 <= 5 for size in sizes[1:-1]), sizes
     else:
         assert sizes[1] > sizes[0]
+
+
+@pytest.mark.parametrize(
+    ("latency_s", "bytes_per_s", "grows"),
+    [(6, 1e7, True), (20, 1e7, True), (35, 1e7, True), (0, 1_200, False), (0, 3_000, False), (20, 2_000, False)],
+)
+def test_slow_batches_grow_only_if_latency_is_the_cause(
+    device: Device, monkeypatch: pytest.MonkeyPatch, latency_s: int, bytes_per_s: float, *, grows: bool
+):
+    """Regression: behind a gateway with a fixed delay, batches kept their first size, and the backlog never drained."""
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
+    batcher, sizes = batches.Batcher(device.outbox, "apollo"), list[int]()
+    for _ in range(12):
+        sizes.append(batches.count_bytes(events := batcher.next()))
+        batcher.on_delivered(events, latency_s + sizes[-1] / bytes_per_s)
+    assert len(events) == 100 if grows else max(sizes) <= batches.FIRST_BATCH_BYTES
+
+
+def test_large_events_share_a_batch_behind_a_slow_gateway(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
+    for module in (sync, sender, batches):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(http.system, "uptime_s", clock.monotonic)
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+    monkeypatch.setattr(workers._Upkeep, "start", lambda *_, **__: None)  # Its requests would also move the clock.
+    monkeypatch.setattr(connection, "SUSPENSION_S", 600.0)
+
+    def delay(_body: bytes) -> None:
+        clock.now_s += 6
+
+    device.send_all([Event("acme.unknown", {"text": "x" * 20_000})] * 8)
+    with through(device, plane, delay, call=b"") as sizes:
+        device.sync(retry_for_s=0)
+    assert max(sizes) > 40_000
 
 
 def test_an_abandoned_attempt_keeps_the_error_of_its_project(plane: Plane, device: Device):
@@ -820,6 +858,7 @@ def test_a_failed_project_is_retried_after_a_short_round(
 def test_batches_grow_again_on_a_link_with_high_latency(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Regression: after one outage, every request carried a single event."""
     monkeypatch.setattr(batches, "FAST_BATCH_S", 0.0)
+    monkeypatch.setattr(batches, "SAME_TIME_S", 0.0)  # The latency varies too much for a comparison.
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 61)])
     with through(device, plane, lambda _body: answer("502 X", PAGE)), pytest.raises(Unreachable):
         device.sync(retry_for_s=0)

@@ -431,6 +431,7 @@ class Sender:
             path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
             advice = advise_on_request(error, f"GET {path}", is_sync=True)
             raise RequestLost(problem, None, advice, code=error.code) from None
+        self.batcher.size.previous = (0, job.http.latency_s)  # A batch of one large event cannot be halved.
         self.is_retired = bool(remote and remote.retired)
         if remote is None or remote.highest > max(stream.next - 1, remote.replay_floor):
             self._outbox.block(project, Reason.SEQUENCE_CONFLICT if remote else Reason.ROUTE_MISMATCH)
