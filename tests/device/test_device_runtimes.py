@@ -8,22 +8,26 @@ import queue
 import re
 import socket
 import sqlite3
+import sys
 import threading
 import traceback
 from collections.abc import Callable
 from contextlib import closing
 from contextvars import copy_context
+from itertools import chain, repeat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NoReturn
+from unittest.mock import Mock
 
 import pytest
 from plane import Plane, send
 
 import postseal
-from postseal.device import Device, DeviceError, HomeUnusable, connection, database, logs
+from postseal.device import Device, DeviceError, HomeUnusable, background, connection, database, logs, system
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
+from until import until
 
 SOURCE = Path(postseal.__file__).parent
 # SQLite 3.26 has these functions, and a Python that was built with it has these constants. Check before adding one.
@@ -137,6 +141,29 @@ def test_a_context_that_is_copied_while_logs_are_deferred_loses_no_record(caplog
     [context] = [copy_context() for _ in logs.defer_records()]
     context.run(logs.log.error, "later")
     assert caplog.messages == ["later"]
+
+
+@pytest.mark.parametrize("place", ["step", "timer", "handler", "log"])
+def test_the_exit_of_a_signal_handler_reaches_the_main_greenlet(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, place: str
+):
+    """Regression: the signal handler ran in a background greenlet, which discarded the exception."""
+    gevent, error = Mock(), KeyboardInterrupt()
+    monkeypatch.setitem(sys.modules, "gevent", gevent)
+    monkeypatch.setitem(sys.modules, "gevent.monkey", gevent.monkey)
+    interrupt = Mock(side_effect=chain([error], repeat(1)))
+    if place == "step":
+        monkeypatch.setattr(background.Background, "receive", lambda *_: interrupt() and False)
+    elif place == "handler":
+        plane.deliver("sensor")
+    elif place == "timer":
+        system.start_timer(0, interrupt)
+    else:
+        monkeypatch.setattr(logs.log, "filters", [SimpleNamespace(filter=interrupt)])
+        system.start_timer(0, logs.log.error, "any")
+    with device.connected(interrupt):
+        until(lambda: gevent.kill.called)
+    gevent.kill.assert_called_once_with(gevent.get_hub().parent, error)
 
 
 def test_a_device_from_before_the_patch_refuses_to_connect(device: Device, monkeypatch: pytest.MonkeyPatch):

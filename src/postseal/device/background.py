@@ -13,7 +13,7 @@ from postseal.device.identity import read_identity
 from postseal.device.outbox import Outbox
 from postseal.device.receive import ReceiveReport
 from postseal.device.store import Store
-from postseal.device.system import start_timer
+from postseal.device.system import forward_exit, is_interruption, start_timer
 from postseal.device.workers import Workers, log_internal
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Unreachable
 
@@ -129,8 +129,11 @@ class Background:
                 has_work = step()
                 backoff, failures = Backoff(), 0
             except BaseException as error:  # noqa: BLE001 - a dead thread would go unnoticed
+                is_forwarded = forward_exit(error)
                 if self.draining.is_set():
                     return
+                if is_forwarded:  # The application may catch the exception, and stay connected.
+                    continue
                 has_work, failures = False, failures + 1
                 until_s = time.monotonic() + pause_after(error, backoff, failures)
                 while (left_s := until_s - time.monotonic()) > 0 and not self.draining.wait(min(left_s, POLL_S)):
@@ -184,6 +187,8 @@ class Background:
             except Exception:
                 raise
             except BaseException as error:  # SystemExit would end only this thread, not the program.
+                if is_interruption(error):
+                    forward_exit(error)
                 raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
         # No long poll while commands may wait: a shutdown aborts it at once, which costs its commands an attempt.

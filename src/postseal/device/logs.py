@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from postseal.device.system import forward_exit, is_interruption
 from postseal.sensitive import hide_locals
 
 MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper records would repeat that without end.
@@ -54,6 +55,8 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
         except BaseException as error:
             if not isinstance(error, Exception) and threading.current_thread() is threading.main_thread():
                 raise  # A signal handler may be ending the program.
+            if is_interruption(error) and forward_exit(error):
+                return
             with suppress(Exception):  # Stderr may be closed.
                 logging.Handler().handleError(record)
         finally:

@@ -150,7 +150,15 @@ register_at_fork(after_in_child=_delaying_threads.clear)
 
 def start_timer(delay_s: float, function: Callable[..., object], *arguments: object) -> threading.Timer:
     """Call `function` in a daemon thread after `delay_s`. Raises Unreachable if no thread can start."""
-    timer = threading.Timer(delay_s, hides_locals(function), arguments)
+
+    def run() -> None:
+        try:
+            function(*arguments)
+        except BaseException as error:
+            if not forward_exit(error):
+                raise
+
+    timer = threading.Timer(delay_s, hides_locals(run))
     timer.daemon = True
     try:
         timer.start()
@@ -160,6 +168,19 @@ def start_timer(delay_s: float, function: Callable[..., object], *arguments: obj
             advice = "Finish this work before the main thread returns, or use Python 3.12.3 or later."
         raise Unreachable(f"a thread is needed: {error}", advice=advice, code="no_thread") from None
     return timer
+
+
+def forward_exit(error: BaseException) -> bool:
+    """Under gevent, raise SystemExit or KeyboardInterrupt in the main greenlet. Return whether that applies.
+
+    A signal handler runs in the current greenlet. `threading` would discard its exception before gevent sees it.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    if not (isinstance(error, SystemExit | KeyboardInterrupt) and monkey and monkey.is_module_patched("threading")):
+        return False
+    gevent = sys.modules["gevent"]
+    gevent.kill(gevent.get_hub().parent, error)
+    return True
 
 
 def is_interruption(error: BaseException) -> bool:
