@@ -134,6 +134,18 @@ def test_rejection_reaches_the_sender(device: Device, commands: Commands, argume
     assert (raised.value.code, raised.value.text) == (code, text)
 
 
+@pytest.mark.parametrize(("others", "state"), [([], "rejected"), ([OSError()], "pending")])
+def test_a_group_of_only_rejections_rejects(device: Device, commands: Commands, others: list[Exception], state: str):
+    """Regression: a rejection inside an asyncio.TaskGroup was retried."""
+
+    def reject(_command: Command) -> None:
+        raise ExceptionGroup("outer", [ExceptionGroup("inner", [Reject("no")]), *others])
+
+    command = send(commands)
+    device.receive(reject)
+    assert commands.status(command).state == state
+
+
 def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, commands: Commands):
     answered = send(commands)
     device.receive(echo)

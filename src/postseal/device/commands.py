@@ -75,6 +75,13 @@ def dispatch(handlers: Handlers, command: Command) -> object:
     pid = os.getpid()
     try:
         return handler(command)
+    except ExceptionGroup as group:  # An asyncio.TaskGroup wraps the exceptions of its tasks.
+        rejection, others = group.split(Reject)
+        if others or not rejection:
+            raise
+        while isinstance(rejection, ExceptionGroup):
+            rejection = rejection.exceptions[0]
+        raise rejection from None
     finally:
         if os.getpid() != pid:
             _exit_child(sys.exception())
