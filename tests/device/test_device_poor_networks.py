@@ -17,6 +17,7 @@ import pytest
 from hostile import answer, between, forward, listening, problem, recording
 from plane import Plane, pending, send, set_url
 
+from postseal.consumer import Unavailable, transport
 from postseal.device import Device, HomeUnusable, Unreachable, background, claims, client, http, sender, workers
 from postseal.device.batches import Batcher, Pause
 from postseal.device.connection import Connection, LoginRefused, TimedOut
@@ -273,6 +274,21 @@ def test_runs_wait_longer_from_a_timeout_until_a_quick_response(
     gateway.timeouts_s.clear()
     run(1)
     assert set(gateway.timeouts_s) == {http.RESPONSE_TIMEOUT_S}
+
+
+@pytest.mark.parametrize(("retries", "longest_s"), [(True, 70), (False, 30)])
+def test_the_timeouts_of_a_consumer_grow_by_at_most_its_time_for_retries(
+    plane: Plane, monkeypatch: pytest.MonkeyPatch, *, retries: bool, longest_s: int
+):
+    """Regression: a consumer never got through a gateway that took 35 s."""
+    gateway = Gateway(monkeypatch, math.inf)
+    monkeypatch.setattr(transport, "time", http.time)
+    monkeypatch.setattr(Backoff, "pause_s", lambda *_: 0.001)
+    with closing(transport.Transport(plane.url, "ps_x", None, retry_for_s=40, allow_http=False)) as consumer:
+        for _ in range(6):
+            with pytest.raises(Unavailable):
+                consumer.call("GET", "/v1/keys", object, retries=retries)
+    assert (gateway.timeouts_s[:3], max(gateway.timeouts_s)) == ([30] * 3, longest_s)
 
 
 def test_an_outage_leaves_no_long_timeout_once_another_request_works(plane: Plane, monkeypatch: pytest.MonkeyPatch):

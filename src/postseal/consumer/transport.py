@@ -160,6 +160,7 @@ class Transport:
         if document is not None:
             body, fields["Content-Type"] = msgspec.json.encode(document), "application/json"
 
+        self._client.max_extra_s = self._retry_for_s if retries else 0.0  # An outage must not hold a caller for long.
         backoff, deadline_s, doubt = Backoff(), None, ""
         wait_ends_s = time.monotonic() + wait_s
         cancelled = cancellation.get() or self.closed

@@ -244,6 +244,7 @@ class HttpClient:
     def __init__(self, session: Session) -> None:
         self.failed_s = -math.inf  # When a request last got no response from the service.
         self.max_timeout_s = math.inf  # Limits the time without progress, including the duration of a long poll.
+        self.max_extra_s = math.inf  # Limits EXTRA_TIMEOUTS_S.
         self.latency_s = 0.0  # The latest wait for the head of a response, outside long polls.
         self.upload_s = 0.0  # Extends the timeout. Buffers along the way hide the progress of an upload.
         self.flow = ""  # Separates the timeouts of POST requests with the same path.
@@ -400,7 +401,7 @@ class HttpClient:
             except Unreachable as error:
                 outcome = error
             self.may_skip_pause = not self.session.refusals.record(outcome)
-            if isinstance(outcome, TimedOut) and self.may_repeat:
+            if isinstance(outcome, TimedOut):
                 self.on_activity()
                 self._extend_timeouts(steps)
             if _may_be_limit(outcome):
@@ -419,9 +420,9 @@ class HttpClient:
 
     def _read_timeout_steps(self, method: str, path: str) -> dict[str, int]:
         """Return the steps that apply to a request, by kind."""
-        if not self.may_repeat:  # A consumer's timeouts do not grow, and its paths are unbounded.
-            return {}
         own_kind = path if method == "GET" else f"{path} {self.flow}"
+        if not self.may_repeat:  # A consumer's paths are unbounded.
+            own_kind = method
         return {kind: self.session.read_timeout_step(kind) for kind in (ALL_KINDS, own_kind)}
 
     def _extend_timeouts(self, steps: dict[str, int]) -> None:
@@ -449,7 +450,7 @@ class HttpClient:
             self.connection.preferred = self.session.last_response.working_address
             opened, requested_s = self.connection.open(url), system.uptime_s()
             usual_s = min(RESPONSE_TIMEOUT_S + wait_s + self.upload_s, self.max_timeout_s)
-            extra_s = EXTRA_TIMEOUTS_S[max(steps.values(), default=0)]
+            extra_s = min(EXTRA_TIMEOUTS_S[max(steps.values())], self.max_extra_s)
             if sys.platform == "win32":  # See `Connection._open_socket`.
                 opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s + extra_s)
             with self.connection.deadline(usual_s + extra_s) as on_progress:
