@@ -607,6 +607,7 @@ def test_a_handler_that_ends_the_call_is_a_condition_until_its_queue_moves_on(
     [condition] = device.status().conditions
     assert condition.code == "handler_died"
     assert f"attempt 1 of {first.delivery} in apollo" in condition.text
+    assert "destination disable" in condition.advice  # A leased command cannot be cancelled.
     plane.query("UPDATE queue SET attempt_limit = 1 WHERE tenant = %s")
     plane.make_due()
     until(lambda: device.receive(print).handled)
@@ -685,6 +686,18 @@ def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device):
     device.receive(print)
     assert problems(device) == {"destination": "destination_disabled"}
     assert "--add-key" in device.status().conditions[0].advice  # Nobody can enable a deleted destination.
+
+
+@pytest.mark.parametrize("has_events", [True, False])
+def test_a_retired_device_is_not_advised_to_enable_its_destination(plane: Plane, device: Device, *, has_events: bool):
+    plane.retire("sensor")
+    if has_events:
+        send(device, 1)
+    device.sync()
+    device.receive(print)
+    [advice] = [each.advice for each in device.status().conditions if each.code == "destination_disabled"]
+    assert "new name" in advice
+    assert "enable" not in advice
 
 
 def test_a_stop_costs_no_attempt_of_deliveries_not_begun(plane: Plane, device: Device):

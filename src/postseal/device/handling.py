@@ -30,6 +30,11 @@ KILL_WAIT_S: Final = 1.0  # How long a claim waits for a killed program to end.
 DELAYED_FROM: Final = 10  # If the lease of this or a later attempt runs out, the service may delay the retry.
 MARKER: Final = re.compile(r"handling\.(\d+)\.([0-9a-f]{32})\.(.+)")  # Attempt, delivery and project.
 CRASH_SUBJECT: Final = re.compile(r"command (\S+) in (.+)")  # Delivery and project.
+# A leased command cannot be cancelled. If the device settles no attempt, each lease follows the last one at once.
+CANCEL_ADVICE: Final = (
+    "To cancel the command, an operator runs `postseal destination disable`, waits for the lease to end, cancels the"
+    " command, and enables the destination again."
+)
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -169,7 +174,7 @@ def _report_crash(home: Home, attempt: Attempt, problem: str) -> None:
     advice = (
         "Unless the command has ended since, the service retries it."
         " Meanwhile, this project's commands may wait for other projects' handlers, for up to one lease."
-        " If this repeats, see the application's log. An operator can cancel the command."
+        f" If this repeats, see the application's log. {CANCEL_ADVICE}"
     )
     text = f"{problem}: {attempt}"
     home.conditions.report(_crash_subject(attempt), "handler_died", text, advice, attempt=attempt.attempt)

@@ -321,7 +321,10 @@ class HttpClient:
                 return response
             refused.append(credential)
             self.session.switch_credential(credential)
-        advice = f"Check that no proxy changes the Authorization header. Otherwise: {NEW_CODE}"
+        advice = (
+            f"Check that no proxy changes the Authorization header. Otherwise: {NEW_CODE}"
+            " If a restore of the service has lost this device, omit --add-key."
+        )
         raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
 
     def probe(self, url: str, path: str, credential: str | None, json: bytes | None = None) -> Response | None:

@@ -34,9 +34,9 @@ from postseal.device.commands import Command, Handlers, HandlerUnusable, fingerp
 from postseal.device.connection import TimedOut
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
-from postseal.device.handling import DELAYED_FROM, Attempt, Watcher, end_overdue_orphan
+from postseal.device.handling import CANCEL_ADVICE, DELAYED_FROM, Attempt, Watcher, end_overdue_orphan
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged
-from postseal.device.http import Backoff, HttpClient
+from postseal.device.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import log
 from postseal.device.outbox import Outbox
@@ -71,11 +71,6 @@ DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored se
 INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
     " A large command on a slow link can need ten minutes."
-)
-# The device cannot settle a command that it has not seen. Each lease runs out, and the next one follows at once.
-CANCEL_ADVICE: Final = (
-    "To cancel the command, an operator runs `postseal destination disable`, waits for the lease to end, cancels the"
-    " command, and enables the destination again."
 )
 
 _Ended = tuple[str, Claim | None]  # A thread's project, and the claim that it has downloaded.
@@ -442,6 +437,8 @@ class Receiver:
                 "Ask an operator to enable the destination. If it was deleted, enrol again with a code from"
                 " `postseal device invite --add-key`. A retired device needs a new name and code."
             )
+            codes = [stream.blocked for stream in streams] + [each.code for each in self._conditions.current()]
+            advice = NEW_NAME if Reason.STREAM_RETIRED in codes else advice
             self._conditions.report("destination", "destination_disabled", problem, advice)
         else:
             self._conditions.clear("destination")
