@@ -1,5 +1,7 @@
 """Keeps secrets out of stderr, the audit log, and the tracebacks that applications report with local variables."""
 
+import signal
+import sys
 from collections.abc import Callable, Iterator
 from functools import wraps
 from traceback import walk_stack
@@ -26,38 +28,50 @@ def hides_locals(function: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        handled = sys.exception()
         try:
             return function(*args, **kwargs)
         except BaseException as error:
-            hide_locals(error)
+            hide_locals(error, handled)
             raise  # A bare `raise` does not add this frame, with its arguments, to the traceback again.
 
     return call
 
 
-def hide_locals(error: BaseException) -> None:
+def hide_locals(error: BaseException, handled: BaseException | None = None) -> None:
     """Remove the variables of postseal, and of libraries that it called, from the tracebacks of an exception chain.
 
     The application's frames keep their variables. The others are replaced, because `traceback.clear_frames` skips
-    running frames and closes suspended generators.
+    running frames and closes suspended generators. The chain ends at `handled`, which belongs to the caller.
     """
-    waiting, seen = list[BaseException | None]([error]), set[int]()
+    waiting, seen = list[BaseException | None]([error]), {id(handled)} - {id(error)}
+    on_signal = set[object]()
     while waiting:
         if (each := waiting.pop()) is not None and id(each) not in seen:
             seen.add(id(each))
-            BaseException.with_traceback(each, _replace_frames(each.__traceback__))  # The class may be frozen.
+            try:
+                on_signal = on_signal or list_signal_handlers()
+                entry = _replace_frames(each.__traceback__, on_signal)
+            except (RecursionError, MemoryError):  # The error matters more than its traceback.
+                entry = None
+            BaseException.with_traceback(each, entry)  # The class may be frozen.
             waiting += [each.__cause__, each.__context__]
             if isinstance(each, BaseExceptionGroup):
                 waiting += cast("BaseExceptionGroup[BaseException]", each).exceptions
 
 
-def _replace_frames(entry: TracebackType | None) -> TracebackType | None:
+def list_signal_handlers() -> set[object]:
+    """Return the code objects of the current signal handlers. `hide_locals` keeps their frames."""
+    return {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+
+
+def _replace_frames(entry: TracebackType | None, on_signal: set[object]) -> TracebackType | None:
     stack = walk_stack(entry.tb_frame) if entry else ()
     caller = next((frame for frame, _ in stack if _is_own(frame)), None)  # The nearest frame of postseal.
     entries, result = list[tuple[FrameType, int, int]](), None
     while entry:
         frame, line = entry.tb_frame, entry.tb_lineno or 0
-        caller = frame if _is_own(frame) else caller
+        caller = None if frame.f_code in on_signal else frame if _is_own(frame) else caller
         is_hidden = caller and (caller is frame or caller.f_code.co_qualname not in CALLERS_OF_APPLICATION)
         entries.append((_make_empty_frame(frame, line), 0, line) if is_hidden else (frame, entry.tb_lasti, line))
         entry = entry.tb_next

@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from pathlib import Path
-from types import TracebackType
+from types import FunctionType, TracebackType
 from typing import Any
 from unittest.mock import Mock
 
@@ -21,6 +21,7 @@ from ports import free_port
 from postseal.consumer import AsyncCommands, AsyncFeed, Commands, Feed, Trimmed
 from postseal.delivery.push.secrets import SignatureInvalid, Verifier
 from postseal.device import Device, system
+from postseal.device.commands import dispatch
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.identity import read_identity
@@ -170,6 +171,7 @@ def test_a_signal_inside_a_public_call_still_counts_as_an_interruption():
         with pytest.raises(ValueError, match="kept") as raised:
             hides_locals(signal.raise_signal)(signal.SIGUSR1)
         assert system.is_interruption(raised.value)
+        assert innermost_locals(raised.value).get("own") == "kept"
     finally:
         signal.signal(signal.SIGUSR1, previous)
 
@@ -189,3 +191,44 @@ except ZeroDivisionError:
     shown = subprocess.run([sys.executable, "-c", code, SECRET], capture_output=True, text=True, check=True).stderr
     assert "ZeroDivisionError" in shown
     assert SECRET[:12] not in shown
+
+
+def test_a_lambda_is_not_mistaken_for_the_signal_handler():
+    previous = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(1))
+    try:
+        with pytest.raises(SystemExit) as raised:
+            dispatch(lambda _: sys.exit(2), Mock())
+        assert not system.is_interruption(raised.value)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+
+def test_the_exception_that_the_application_handles_stays_unchanged():
+    """Regression: it lost its variables in a callback of the application's own NATS client."""
+
+    def on_message() -> None:
+        try:
+            fail_in_application()
+        except ValueError:
+            Commands("ftp://host", SECRET, PROJECT)
+
+    with pytest.raises(ValueError, match="valid https") as raised:
+        FunctionType((lambda call: call()).__code__, {"__name__": "nats.aio"})(on_message)
+    assert raised.value.__context__
+    assert innermost_locals(raised.value.__context__).get("own") == "kept"
+
+
+@pytest.mark.parametrize("failure", [RecursionError, MemoryError])
+def test_a_failure_to_hide_variables_keeps_the_error(monkeypatch: pytest.MonkeyPatch, failure: type[Exception]):
+    monkeypatch.setattr("postseal.sensitive._make_empty_frame", Mock(side_effect=failure))
+    with pytest.raises(ValueError, match="valid https") as raised:
+        Commands("ftp://host", SECRET, PROJECT)
+    assert SECRET not in show_locals(raised.value)
+
+
+def test_an_exit_for_the_main_greenlet_holds_no_credential(device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setitem(sys.modules, "gevent", gevent := Mock())
+    monkeypatch.setitem(sys.modules, "gevent.monkey", gevent.monkey)
+    monkeypatch.setattr("http.client.HTTPConnection.putheader", Mock(side_effect=KeyboardInterrupt))
+    system.start_timer(0, device._workers.down.get, "/").join()
+    assert read_identity(device._store).credential not in show_locals(gevent.kill.call_args.args[1])

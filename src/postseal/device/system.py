@@ -19,7 +19,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 from postseal.errors import RETRIES, Unreachable
 from postseal.private_files import open_private
-from postseal.sensitive import hides_locals
+from postseal.sensitive import hide_locals, hides_locals, list_signal_handlers
 
 if sys.platform == "win32":
     import _winapi
@@ -178,6 +178,7 @@ def forward_exit(error: BaseException) -> bool:
     monkey = sys.modules.get("gevent.monkey")
     if not (isinstance(error, SystemExit | KeyboardInterrupt) and monkey and monkey.is_module_patched("threading")):
         return False
+    hide_locals(error)
     gevent = sys.modules["gevent"]
     gevent.kill(gevent.get_hub().parent, error)
     return True
@@ -185,10 +186,8 @@ def forward_exit(error: BaseException) -> bool:
 
 def is_interruption(error: BaseException) -> bool:
     """Whether Ctrl-C or the application's own handler of a signal has raised the error."""
-    on_signal = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
-    names = {(code.co_filename, code.co_qualname) for code in on_signal if code}  # `hide_locals` keeps only the names.
     codes = (frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__))
-    return isinstance(error, KeyboardInterrupt) or any((code.co_filename, code.co_qualname) in names for code in codes)
+    return isinstance(error, KeyboardInterrupt) or not list_signal_handlers().isdisjoint(codes)
 
 
 @contextmanager
