@@ -226,6 +226,16 @@ def test_a_failure_to_hide_variables_keeps_the_error(monkeypatch: pytest.MonkeyP
     assert SECRET not in show_locals(raised.value)
 
 
+def test_a_repair_is_logged_as_an_error_without_frames(home: Path, caplog: pytest.LogCaptureFixture):
+    (home / "device.db").write_bytes(b"damaged" * 1000)
+    Device(home).close()
+    [record] = [record for record in caplog.records if "is repaired" in record.message]
+    assert record.levelname == "ERROR"
+    assert record.exc_info
+    assert record.exc_info[1]
+    assert record.exc_info[2] is None
+
+
 def test_an_exit_for_the_main_greenlet_holds_no_credential(device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(sys.modules, "gevent", gevent := Mock())
     monkeypatch.setitem(sys.modules, "gevent.monkey", gevent.monkey)

@@ -717,5 +717,5 @@ class _StderrHandler(logging.StreamHandler[Any]):
     def format(self, record: logging.LogRecord) -> str:
         _, error, _ = record.exc_info or (None, None, None)
         message = record.getMessage().replace(RETRIES, self.retries)
-        line = " ".join(f"postseal: {message}{f': {error}' if error else ''}".split())[:MAX_LOG_CHARACTERS]
+        line = " ".join(f"postseal: {message}: {error or ''}".removesuffix(": ").split())[:MAX_LOG_CHARACTERS]
         return f"{line} (log lines dropped before this one: {self._dropped})" if self._dropped else line

@@ -778,7 +778,7 @@ class Store:
             with self._translate_repair_errors():
                 result = repair.rebuild(self._file, create, keeps_acknowledged=False)
         self._set_wal_state(WAL_SAFE)
-        log.warning("%s", result)  # For an error without an exception, trackers report the running frames' variables.
+        log.error("%s", result, exc_info=Damaged())  # Without an exception, trackers report the running frames.
 
     @contextmanager
     def _translate_repair_errors(self) -> Generator[None]:
