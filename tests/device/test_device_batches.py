@@ -286,15 +286,26 @@ def test_slow_batches_grow_only_if_latency_is_the_cause(
     monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
     batcher, sizes = batches.Batcher(device.outbox, "apollo"), list[int]()
+    batcher.size.latency_s = latency_s
     for _ in range(12):
         sizes.append(batches.count_bytes(events := batcher.next()))
         batcher.on_delivered(events, latency_s + sizes[-1] / bytes_per_s)
-    assert len(events) == 100 if grows else max(sizes) <= batches.FIRST_BATCH_BYTES
+        batcher.on_delivered([], 0.0)  # The sender reports its control requests like this.
+    assert len(events) == 100 if grows else set(sizes) == {sizes[0]}
 
 
-def test_large_events_share_a_batch_behind_a_slow_gateway(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-):
+def test_batches_keep_their_size_on_a_slow_link_with_jitter(monkeypatch: pytest.MonkeyPatch):
+    """Regression: a smaller and a larger batch took as long by chance, and the next one missed the 15 s deadline."""
+    monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
+    size = batches.BatchSize()
+    for size_bytes, elapsed_s in [(16_000, 8), (8_000, 7.5), (16_000, 8), (16_000, 8)]:
+        size.on_delivered(size_bytes, elapsed_s, 0.0)
+    assert size.max_bytes == batches.FIRST_BATCH_BYTES
+
+
+@pytest.fixture
+def simulated(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """A simulated clock for the sender, with the real limit for quick batches."""
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time_ns=time.time_ns)
     for module in (sync, sender, batches):
         monkeypatch.setattr(module, "time", clock)
@@ -302,10 +313,20 @@ def test_large_events_share_a_batch_behind_a_slow_gateway(
     monkeypatch.setattr(batches, "FAST_BATCH_S", 5.0)
     monkeypatch.setattr(workers._Upkeep, "start", lambda *_, **__: None)  # Its requests would also move the clock.
     monkeypatch.setattr(connection, "SUSPENSION_S", 600.0)
+    return clock
 
+
+@pytest.mark.parametrize("begins_later", [False, True])
+def test_large_events_share_a_batch_behind_a_slow_gateway(
+    simulated: SimpleNamespace, plane: Plane, device: Device, *, begins_later: bool
+):
     def delay(_body: bytes) -> None:
-        clock.now_s += 6
+        simulated.now_s += 6
 
+    if begins_later:
+        device.sync()
+        with through(device, plane, delay, call=b""):
+            device._workers.syncer._senders["apollo"].check(device._workers.down)
     device.send_all([Event("acme.unknown", {"text": "x" * 20_000})] * 8)
     with through(device, plane, delay, call=b"") as sizes:
         device.sync(retry_for_s=0)
@@ -855,16 +876,18 @@ def test_a_failed_project_is_retried_after_a_short_round(
         assert device.sync(retry_for_s=600).acknowledged == 2
 
 
-def test_batches_grow_again_on_a_link_with_high_latency(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
-    """Regression: after one outage, every request carried a single event."""
-    monkeypatch.setattr(batches, "FAST_BATCH_S", 0.0)
-    monkeypatch.setattr(batches, "SAME_TIME_S", 0.0)  # The latency varies too much for a comparison.
+def test_batches_grow_again_on_a_link_with_high_latency(simulated: SimpleNamespace, plane: Plane, device: Device):
+    """Regression: after one outage, every request carried a single event. The stream check has not seen the latency."""
+    losses = [answer("502 X", PAGE)]
+
+    def delay(_body: bytes) -> bytes | None:
+        simulated.now_s += 6
+        return losses.pop() if losses else None
+
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 61)])
-    with through(device, plane, lambda _body: answer("502 X", PAGE)), pytest.raises(Unreachable):
+    with through(device, plane, delay) as sizes:
         device.sync(retry_for_s=0)
-    with through(device, plane, lambda _body: None) as sizes:
-        device.sync(retry_for_s=0)
-    assert batches.FIRST_BATCH_BYTES // 4 < max(sizes) <= batches.FIRST_BATCH_BYTES
+    assert sizes[1] < batches.FIRST_BATCH_BYTES // 4 < max(sizes[1:]) <= batches.FIRST_BATCH_BYTES
 
 
 @pytest.mark.usefixtures("unordered")

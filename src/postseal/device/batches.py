@@ -31,10 +31,7 @@ PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe,
 FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
 MAX_BATCH_BYTES: Final = 1 << 20
 FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
-MUCH_LARGER: Final = 1.5  # The smallest ratio of sizes at which two durations are compared.
-SAME_TIME_S: Final = (
-    1.0  # If a larger request takes as long as a smaller one, within this margin, latency is the cause.
-)
+SAME_TIME_S: Final = 1.0  # Batches also grow while they exceed the latency by less than this.
 MAX_QUEUE_S: Final = 5.0  # How long a batch may occupy the link. New connections wait behind it, and time out at 10 s.
 HOLD_FACTOR: Final = 10  # After a timeout, batches stay at a size that worked, for this multiple of the timeout.
 QUICK_REPEATS: Final = 2  # How often a batch that is lost without a timeout is repeated at the same size.
@@ -121,26 +118,19 @@ class BatchSize:
     2. A batch that fails quickly is repeated, and then shrinks to a quarter. The first 429s only pause the project.
     3. After a timeout the limit starts again at its minimum, and for a while it does not exceed a size that worked.
     4. If even a probe times out or is throttled, the size was not the cause, and the earlier limit returns.
-    5. A slow batch counts as quick if a much smaller request took as long. A batch of half the size gives that
-       comparison, because a larger batch could time out on a slow link.
+    5. A batch also counts as quick if it takes hardly longer than the quickest request since the last stream check.
+       Two single durations would often match by chance on a link with jitter.
     """
 
     def __init__(self) -> None:
         self.max_bytes = FIRST_BATCH_BYTES
         self.arrived_bytes = 0  # The largest batch that is known to get through. A timeout resets it.
         self.timed_out_bytes = math.inf  # The last timed-out batch's size, until a similar one arrives quickly.
+        self.latency_s = 0.0  # The duration of the last stream check, or of a later batch that was quicker.
         self._failures = 0  # Lost batches since the last one that arrived.
         self._threshold_bytes = MAX_BATCH_BYTES  # The limit grows slowly above this.
         self._hold_until_s = 0.0  # Until then, the limit does not grow above the threshold.
         self._earlier_bytes = 0  # The limit before timeouts or throttling reduced it.
-        self.previous = (0, 0.0)  # The bytes and seconds of the last request that arrived.
-        self._smaller_s = 0.0  # The duration of the last request that a much larger batch followed.
-        self._needs_comparison = False
-
-    @property
-    def next_bytes(self) -> int:
-        """The limit for the next batch."""
-        return self.max_bytes // 2 if self._needs_comparison else self.max_bytes
 
     def may_time_out(self, size_bytes: int) -> bool:
         """Whether a batch of about this size has timed out, and none has arrived quickly since then."""
@@ -149,18 +139,16 @@ class BatchSize:
     def on_delivered(self, size_bytes: int, elapsed_s: float, link_s: float) -> None:
         """Adapt the limit. `link_s` is the part of `elapsed_s` that the upload took, or 0 if that is unknown."""
         is_full = size_bytes > self.max_bytes // 2  # A small batch proves nothing, unless it is slow.
-        if is_larger := size_bytes >= self.previous[0] * MUCH_LARGER:
-            self._smaller_s = self.previous[1]
-        is_quick = elapsed_s < FAST_BATCH_S or abs(elapsed_s - self._smaller_s) < SAME_TIME_S
-        self.previous, self._needs_comparison = (size_bytes, elapsed_s), is_full and not (is_quick or is_larger)
+        if size_bytes:
+            self.latency_s = min(self.latency_s, elapsed_s)
+        is_quick = elapsed_s < max(FAST_BATCH_S, self.latency_s + SAME_TIME_S)
         if is_full and (is_quick or self.max_bytes < FIRST_BATCH_BYTES // 2):  # Latency slows any size.
             slowly_grown_bytes = self.max_bytes * 9 // 8 if time.monotonic() >= self._hold_until_s else 0
             grown_bytes = max(min(self.max_bytes * 2, self._threshold_bytes), slowly_grown_bytes)
             self.max_bytes = min(grown_bytes, MAX_BATCH_BYTES)
         if link_s > (0 if is_full else MAX_QUEUE_S):
             self.max_bytes = min(self.max_bytes, max(int(size_bytes * MAX_QUEUE_S / link_s), SMALLEST_BATCH_BYTES))
-        # The link has become slow. Only its progress prevented a timeout.
-        if elapsed_s > max(RESPONSE_TIMEOUT_S, self._smaller_s * MUCH_LARGER):
+        if elapsed_s - self.latency_s > RESPONSE_TIMEOUT_S:  # The link has become slow. Progress prevented a timeout.
             self.max_bytes = min(self.max_bytes, FIRST_BATCH_BYTES)
         if is_quick and self.may_time_out(size_bytes):
             self.timed_out_bytes = math.inf
@@ -169,7 +157,7 @@ class BatchSize:
     def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost, *, is_probe: bool) -> None:
         """Adapt the limit. Raises `error` if the project must pause instead."""
         size_bytes, is_timeout, is_batch = count_bytes(events), elapsed_s >= FAST_BATCH_S, len(events) > 1
-        self._failures, self._needs_comparison = self._failures + is_batch, False
+        self._failures += is_batch
         # Smaller batches would need more requests. But until a batch has arrived, the 429 may come from a filter.
         if isinstance(error, RateLimited) and is_batch and self.arrived_bytes and self._failures <= RATE_LIMIT_PAUSES:
             raise error
@@ -277,7 +265,7 @@ class Batcher:
         batch, size_bytes = list[int](), 0
         for number in [*(newest or due)][:BATCH_EVENTS]:
             size_bytes += (newest or sizes)[number] + 1
-            if batch and (size_bytes > self.size.next_bytes or number in self.paused):
+            if batch and (size_bytes > self.size.max_bytes or number in self.paused):
                 break
             batch.append(number)
         return sorted(self._outbox.load(batch), key=lambda event: event.sequence)

@@ -247,7 +247,7 @@ class Sender:
             self.check_error = Unreachable(error.problem, advice=error.advice, code=error.code)
             return
         last = self.batcher.read_stream().next - 1
-        self.check_error = None
+        self.check_error, self.batcher.size.latency_s = None, http.latency_s
         if remote and remote.contiguous_through == remote.highest == last and remote.retired == self.is_retired:
             self._on_compared()
         elif not self.is_dormant or (remote and remote.highest <= last):
@@ -431,7 +431,7 @@ class Sender:
             path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
             advice = advise_on_request(error, f"GET {path}", is_sync=True)
             raise RequestLost(problem, None, advice, code=error.code) from None
-        self.batcher.size.previous = (0, job.http.latency_s)  # A batch of one large event cannot be halved.
+        self.batcher.size.latency_s = job.http.latency_s
         self.is_retired = bool(remote and remote.retired)
         if remote is None or remote.highest > max(stream.next - 1, remote.replay_floor):
             self._outbox.block(project, Reason.SEQUENCE_CONFLICT if remote else Reason.ROUTE_MISMATCH)
