@@ -291,6 +291,17 @@ def test_the_timeouts_of_a_consumer_grow_by_at_most_its_time_for_retries(
     assert (gateway.timeouts_s[:3], max(gateway.timeouts_s)) == ([30] * 3, longest_s)
 
 
+def test_a_retry_of_a_consumer_is_extended_only_by_the_remaining_time(plane: Plane, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the last attempt could begin shortly before the deadline, and then add all of `retry_for_s`."""
+    gateway = Gateway(monkeypatch, math.inf)
+    monkeypatch.setattr(transport, "time", http.time)
+    monkeypatch.setattr(Backoff, "pause_s", lambda *_: 0.001)
+    consumer = transport.Transport(plane.url, "ps_x", None, retry_for_s=250, allow_http=False)
+    with closing(consumer), pytest.raises(Unavailable):
+        consumer.call("GET", "/v1/keys", object)
+    assert sum(gateway.timeouts_s[1:]) <= 250 + http.RESPONSE_TIMEOUT_S
+
+
 def test_an_outage_leaves_no_long_timeout_once_another_request_works(plane: Plane, monkeypatch: pytest.MonkeyPatch):
     """Regression: each kind of request then needed four minutes to leave a dead address."""
     gateway = Gateway(monkeypatch, math.inf)

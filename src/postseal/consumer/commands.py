@@ -131,6 +131,7 @@ class Commands:
     All methods raise Refused if a retry cannot help or the device's queue is full (`destination_full`).
     They raise Unavailable after retrying for `retry_for_s` seconds.
     That time begins at the first failure, so a request that hangs is retried. Each attempt can hang for 30 seconds.
+    After three timeouts in a row, an attempt can also use the rest of `retry_for_s`.
     A malformed argument raises ValueError, and so does NaN or infinity in `data`.
 
     Example:

@@ -160,7 +160,6 @@ class Transport:
         if document is not None:
             body, fields["Content-Type"] = msgspec.json.encode(document), "application/json"
 
-        self._client.max_extra_s = self._retry_for_s if retries else 0.0  # An outage must not hold a caller for long.
         backoff, deadline_s, doubt = Backoff(), None, ""
         wait_ends_s = time.monotonic() + wait_s
         cancelled = cancellation.get() or self.closed
@@ -171,6 +170,8 @@ class Transport:
             parameters = urlencode({name: value for name, value in (query or {}).items() if value is not None} | scaled)
             target = self._prefix + quote(path) + (parameters and f"?{parameters}")
             reason, started_s = "", time.monotonic()
+            left_s = max(deadline_s - started_s, 0.0) if deadline_s else self._retry_for_s
+            self._client.max_extra_s = left_s if retries else 0.0  # An outage must not hold a caller for long.
             try:
                 response = self._client.request(method, target, body, fields, scaled.get("wait", 0) + work_s)
                 if (problem := response.problem) is None:
