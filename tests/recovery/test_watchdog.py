@@ -102,6 +102,25 @@ def test_a_backup_without_its_guard_warns_once_and_succeeds(
     assert [(entry["event"], entry["log_level"]) for entry in logged] == [("freeze_guard_missing", "error")]
 
 
+def test_a_server_that_stops_is_not_reported_as_a_missing_guard(monkeypatch: pytest.MonkeyPatch):
+    """Regression: in a failover, the log said that the command continues, and blamed the limits of its login."""
+    monkeypatch.setattr(watchdog, "GUARD_EVERY_S", 0.01)
+    monkeypatch.setattr(watchdog, "_report_missing_guard", report := Mock())
+    guards = "SELECT FROM pg_stat_activity WHERE query LIKE '%DO $$%' AND pid <> pg_backend_pid()"
+    with (
+        own_server() as server,
+        closing(psycopg.connect(server.access.owner, autocommit=True)) as client,
+        watchdog.watching(client, server.access.owner),
+    ):
+        until(lambda: client.execute(guards).rowcount)
+        monkeypatch.setattr(psycopg, "connect", connect := Mock(wraps=psycopg.connect))
+        server.stop()
+        connect.reset_mock()
+        until(lambda: connect.call_count > 2)
+        server.start()
+    report.assert_not_called()
+
+
 def test_short_commands_leave_no_connection(access: Access):
     """Regression: a guard that was stopped during its login kept the socket until the next garbage collection."""
 

@@ -127,18 +127,18 @@ async def watched(connection: Connection, conninfo: str) -> AsyncGenerator[Conne
 def _guard(conninfo: str, pid: int, stop: threading.Event) -> None:
     """Keep GUARD running on a second connection until `stop` is set. The command also works without that connection."""
     statement = sql.SQL(GUARD).format(pid=pid, after_s=FROZEN_AFTER_S, every_s=GUARD_EVERY_S)
+    has_worked = False  # A later failure is probably an outage, which the command reports itself.
     while not stop.is_set():
-        is_ready = False
         with suppress(psycopg.Error, OSError), closing(psycopg.connect(conninfo, autocommit=True)) as connection:
             connection.execute("SET statement_timeout = 0; DO 'BEGIN END'")  # The login may lack plpgsql.
-            is_ready = True
+            has_worked = True
             if stop.is_set():
                 return
             connection.pgconn.send_query(statement.as_bytes(connection))
             while connection.pgconn.is_busy() and not stop.wait(GUARD_EVERY_S):
                 connection.pgconn.consume_input()
             connection.cancel_safe()
-        if not (is_ready or stop.is_set()):
+        if not (has_worked or stop.is_set()):
             _report_missing_guard()
         stop.wait(GUARD_EVERY_S)
 
