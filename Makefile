@@ -7,7 +7,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
 ARGS ?=
 WORKERS ?= 4
 
-.PHONY: bench-device bench-parts bench-fleet bench-sweep help install setup demo test soak check bench bench-large bench-growing bench-outbox lock clean
+.PHONY: bench-device bench-parts bench-fleet bench-sweep help install setup demo test test-system soak check bench bench-large bench-growing bench-outbox lock clean
 .PHONY: bench-console bench-enqueue bench-feed dist dist-files dist-test ha
 
 help: ## this list
@@ -32,8 +32,11 @@ $(VENV)/.dev: requirements/dev.txt $(VENV)/.server
 demo: $(VENV)/.server ## start everything and send real signed envelopes (ARGS=--once exits afterwards)
 	@$(BIN)/postseal demo $(ARGS)
 
-test: $(VENV)/.dev ## run the tests, except the long ones
-	$(BIN)/pytest -n $(WORKERS) --max-worker-restart 0 -m "not soak" $(ARGS)
+test: $(VENV)/.dev ## run the tests, except the system tests and the long ones
+	$(BIN)/pytest -n $(WORKERS) --max-worker-restart 0 -m "not system and not soak" $(ARGS)
+
+test-system: $(VENV)/.dev ## run the slow tests of whole programs, disks and the browser
+	$(BIN)/pytest -n $(WORKERS) --max-worker-restart 0 -m "system and not soak" $(ARGS)
 
 soak: $(VENV)/.dev ## run the long tests
 	$(BIN)/pytest -m soak --timeout 3600 $(ARGS)

@@ -42,6 +42,8 @@ from postseal.errors import RETRIES, OutboxFull
 from postseal.wire.identity import generate_credential
 from until import until
 
+pytestmark = pytest.mark.system
+
 Decide = Callable[..., dict[str, Any]]
 PARSER = own_device.parser()
 HEARTBEAT = json.dumps({"bootId": "0190d3a4-7b7c-7cc1-8e5b-0123456789ab", "uptimeMs": 5, "queueDepth": 0})

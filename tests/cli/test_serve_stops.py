@@ -25,6 +25,8 @@ from postseal.settings import Settings
 from sender import ENVELOPE, require_each_once, sending
 from until import until
 
+pytestmark = pytest.mark.system
+
 WATCHED_S = 0.4
 
 

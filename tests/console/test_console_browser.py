@@ -17,6 +17,8 @@ from outgoing import decision, insert_intent
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 
+pytestmark = pytest.mark.system
+
 AXE = (files("axe_playwright_python") / "axe.min.js").read_text()
 RUN_AXE = """async () => (await axe.run({resultTypes: ['violations'], preload: false}))
     .violations.map((each) => `${each.id}: ${each.nodes[0].html}`)"""

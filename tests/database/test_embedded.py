@@ -39,6 +39,8 @@ from postseal.device.home import Home as DeviceHome
 from postseal.errors import HomeUnusable, StartupError
 from until import until
 
+pytestmark = pytest.mark.system
+
 AS_ROOT = os.geteuid() == 0
 
 

@@ -26,6 +26,8 @@ from postseal.database.embedded import MIB, Disk, Home, living_pid, open_home, s
 from postseal.errors import StartupError, Unavailable
 from until import until
 
+pytestmark = pytest.mark.system
+
 FAILED = "embedded_database_failed"
 LOW = "embedded_database_disk_low"
 HAS_ROOM = "embedded_database_disk_has_room"

@@ -18,6 +18,8 @@ from postseal.device import Device
 from postseal.device.system import child_options, kill_child
 from until import WAIT_LIMIT_S, until
 
+pytestmark = pytest.mark.system
+
 PROJECTS = ("apollo", "zeus")
 # Records each run in $1/runs. In apollo, it then waits until $1/may-end exists.
 SCRIPT = """

@@ -21,6 +21,8 @@ from postseal.device import Device, system
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
 
+pytestmark = pytest.mark.system
+
 LIMIT_MIB = 12
 Run = Callable[[str], str]
 PRELUDE = """

@@ -21,6 +21,8 @@ from postseal.device.home import Home
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.kinds import NewKind, put_kind
 
+pytestmark = pytest.mark.system
+
 SMALL, LARGE = (Event("acme.log", {"text": "x" * size}) for size in (1_500, 60_000))
 
 

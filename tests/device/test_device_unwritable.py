@@ -23,6 +23,8 @@ from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
 from postseal.wire.identity import generate_credential
 from until import WAIT_LIMIT_S, until
 
+pytestmark = pytest.mark.system
+
 
 def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_path: Path):
     """There was no room to record acknowledgements, so the device stayed full for ever."""

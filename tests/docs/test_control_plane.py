@@ -27,6 +27,8 @@ from postseal.device import Device
 from postseal.device.http import HttpClient, Session
 from until import until
 
+pytestmark = pytest.mark.system
+
 PAGE = (tables.DOCS / "control-plane.md").read_text()
 EXAMPLE = tables.ROOT / "examples" / "jobs"
 ADDRESS = "127.0.0.1:8080"

@@ -21,6 +21,8 @@ from postseal.settings import Settings
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from until import until
 
+pytestmark = pytest.mark.system
+
 PAGE = (tables.DOCS / "device.md").read_text()
 BLOCKS: list[tuple[str, str]] = re.findall(
     r"<!-- (run|beside|stopped|ended) -->\n```console\n(.*?)```", staged(PAGE, "device.md"), re.DOTALL

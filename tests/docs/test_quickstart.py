@@ -20,6 +20,8 @@ import tables
 from ports import free_port
 from postseal.settings import Settings
 
+pytestmark = pytest.mark.system
+
 QUICKSTART = (tables.DOCS / "quickstart.md").read_text() + (tables.DOCS / "wire.md").read_text()
 BLOCKS = dict(re.findall(r"<!-- run: ([a-z]+) -->\n```sh\n(.*?)```", QUICKSTART, re.DOTALL))
 BIN = Path(sys.executable).parent

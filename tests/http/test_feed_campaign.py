@@ -29,6 +29,8 @@ from postseal.device.responses import Response
 from postseal.errors import Unreachable
 from until import until
 
+pytestmark = pytest.mark.system
+
 READERS: list[dict[str, Any]] = [
     {},
     {"verify": True, "kind": "task-status"},

@@ -25,6 +25,8 @@ from postseal.http.server import _FairAcceptor, bind
 from postseal.settings import Settings
 from until import until, until_async
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def metrics_parent(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -29,6 +29,8 @@ from postseal.errors import StartupError
 from postseal.settings import Settings
 from until import LoopClock, until, until_async
 
+pytestmark = pytest.mark.system
+
 Pair = tuple[OwnServer, OwnServer]
 
 

@@ -17,6 +17,8 @@ from postseal.errors import StartupError
 from postseal.recovery.backup import UNFINISHED, back_up, restore
 from until import until, waits_for_lock
 
+pytestmark = pytest.mark.system
+
 POSTSEAL = Path(sys.executable).with_name("postseal")
 ENDED_S = 60
 WAIT_IN_COPY = """

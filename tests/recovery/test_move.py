@@ -50,7 +50,7 @@ from postseal.settings import Settings
 from postseal.wire import ed25519
 from until import until, until_async, waits_for_lock
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.system]
 
 STEPS = ("paused", "copied", "verified", "switched", "activated")
 KILLED = """
