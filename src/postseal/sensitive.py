@@ -71,7 +71,10 @@ def _replace_frames(entry: TracebackType | None, on_signal: set[object]) -> Trac
     entries, result = list[tuple[FrameType, int, int]](), None
     while entry:
         frame, line = entry.tb_frame, entry.tb_lineno or 0
-        caller = None if frame.f_code in on_signal else frame if _is_own(frame) else caller
+        if frame.f_code in on_signal:
+            caller = None
+        elif _is_own(frame):
+            caller = frame
         is_hidden = caller and (caller is frame or caller.f_code.co_qualname not in CALLERS_OF_APPLICATION)
         entries.append((_make_empty_frame(frame, line), 0, line) if is_hidden else (frame, entry.tb_lasti, line))
         entry = entry.tb_next

@@ -118,8 +118,7 @@ class BatchSize:
     2. A batch that fails quickly is repeated, and then shrinks to a quarter. The first 429s only pause the project.
     3. After a timeout the limit starts again at its minimum, and for a while it does not exceed a size that worked.
     4. If even a probe times out or is throttled, the size was not the cause, and the earlier limit returns.
-    5. A batch also counts as quick if it takes hardly longer than the quickest request since the last stream check.
-       Two single durations would often match by chance on a link with jitter.
+    5. On a link with high latency, a batch counts as quick if it takes at most a second longer than `latency_s`.
     """
 
     def __init__(self) -> None:

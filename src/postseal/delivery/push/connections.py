@@ -304,7 +304,7 @@ class Connection(asyncio.Protocol):
             self._reuse_or_close(reader)
 
     def _has_unsent(self) -> bool:
-        """Whether the peer has yet to acknowledge some bytes. A close can discard those that the kernel holds too."""
+        """Whether the peer has yet to acknowledge some bytes. A close can also discard bytes in the kernel."""
         if self.transport.get_write_buffer_size():
             return True
         try:
