@@ -30,7 +30,7 @@ KILL_WAIT_S: Final = 1.0  # How long a claim waits for a killed program to end.
 DELAYED_FROM: Final = 10  # If the lease of this or a later attempt runs out, the service may delay the retry.
 MARKER: Final = re.compile(r"handling\.(\d+)\.([0-9a-f]{32})\.(.+)")  # Attempt, delivery and project.
 CRASH_SUBJECT: Final = re.compile(r"command (\S+) in (.+)")  # Delivery and project.
-# A leased command cannot be cancelled. If the device settles no attempt, each lease follows the last one at once.
+# A leased command cannot be cancelled. If the device settles no attempt, the next lease usually follows at once.
 CANCEL_ADVICE: Final = (
     "To cancel the command, an operator runs `postseal destination disable`, waits for the lease to end, cancels the"
     " command, and enables the destination again."

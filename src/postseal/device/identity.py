@@ -276,14 +276,14 @@ class StoredSession(Session):
         return min(max(local_ms, earliest_ms), earliest_ms + ROUNDING_MS)
 
     def read_timeout_step(self, kind: str) -> int:
-        """Start with a longer timeout after a timeout of an earlier process. A short run ends before it can grow."""
+        """Start with a longer timeout if an earlier process timed out. A short run ends before timeouts can grow."""
         if kind not in self.timeout_steps:
             has_timed_out = os.path.exists(self._home.timeout_marker(kind))  # noqa: PTH110 - `Path.exists` can raise
             self.timeout_steps.setdefault(kind, FIRST_EXTENDED_STEP if has_timed_out else 0)
         return self.timeout_steps[kind]
 
     def write_timeout_step(self, kind: str, step: int) -> None:
-        """Also tell later processes."""
+        """Change the step, and keep a marker file for later processes while the step is above zero."""
         if step:
             stamp(self._home.timeout_marker(kind))
         elif self.timeout_steps.get(kind):

@@ -130,10 +130,11 @@ class _Call:
     threads: dict[str, float] = field(default_factory=dict[str, float])  # When each project's thread started.
     busy_since_s: float = 0.0  # The start of the current period with at least one thread.
     downloads: dict[str, HttpClient] = field(default_factory=dict[str, HttpClient])  # By project.
-    ended: "queue.SimpleQueue[_Ended]" = field(default_factory=lambda: queue.SimpleQueue())  # noqa: PLW0108 - for gevent
+    # The lambdas look up the classes late, because gevent may replace them after this import.
+    ended: "queue.SimpleQueue[_Ended]" = field(default_factory=lambda: queue.SimpleQueue())  # noqa: PLW0108
     errors: dict[str, Unreachable] = field(default_factory=dict[str, Unreachable])  # Without threads, by project.
     # Guards the waiting results.
-    lock: threading.Lock = field(default_factory=lambda: threading.Lock())  # noqa: PLW0108 - for gevent
+    lock: threading.Lock = field(default_factory=lambda: threading.Lock())  # noqa: PLW0108
 
 
 def full_of_results_condition(projects: set[str]) -> Condition:
