@@ -92,14 +92,14 @@ def test_documented_example(
     plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     page = (Path(__file__).parents[2] / "docs/commands.md").read_text()
-    agent, sender = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    [sender] = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     members = {"kind": {"const": "job.cancel"}, "job": {"type": "integer", "minimum": 1, "maximum": 9}}
     schema = {"type": "object", "additionalProperties": False, "required": list(members), "properties": members}
     plane.operate(put_kind, put_kind.request_type(schema))
     plane.enrol(tmp_path / "home", "agent-1")
     monkeypatch.setenv("POSTSEAL_DEVICE_HOME", str(tmp_path / "home"))
-    names = {"url": plane.url, "credential": credential(plane)}
-    exec(agent, {"jobs": {5: 0.4}, "run_jobs": lambda: exec(sender, names)})  # noqa: S102
+    with Device() as agent, agent.connected({"job.cancel": lambda _: {"progress": 0.4}}):
+        exec(sender, {"url": plane.url, "credential": credential(plane)})  # noqa: S102
     assert "{'progress': 0.4}" in capsys.readouterr().out
 
 

@@ -1,5 +1,6 @@
 """The walkthrough in docs/delivering.md produces the documented output."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -42,10 +43,12 @@ def test_the_walkthrough_prints_the_documented_output(typed: Typed, tmp_path: Pa
 
 
 def test_every_code_is_documented():
-    """The tables of the page name each code, and no other."""
+    """The page's table names each code of an attempt, and the protocol's table each code of an intent."""
     section = PAGE.split("### Failure codes")[1].split("\n## ")[0]
     codes = {code for row in tables.rows(section) for code in row[0].split("`, `")}
-    assert codes == {*Code, *EnqueueCode}
+    assert codes == {*Code}
+    enqueueing = (tables.DOCS / "protocol.md").read_text().split("### Enqueueing")[1].split("\n### ")[0]
+    assert set(re.findall(r"\| `(\w+)` \|$", enqueueing, re.MULTILINE)) == {*EnqueueCode}
 
 
 def test_every_block_is_run():

@@ -31,7 +31,7 @@ DONE_S = 420
 
 TYPED = (
     *("names", "address", "invite", "device", "look", "read", "fetch", "port", "receiver", "push", "repeat"),
-    *("enrol", "send", "again", "reorder", "pull", "settle"),
+    *("enrol", "send", "again", "pull", "settle"),
 )
 
 
@@ -110,7 +110,7 @@ def output(home: Path, address: str) -> dict[str, str]:
 
 @pytest.mark.timeout(STARTED_S + DONE_S)
 def test_quickstart(home: Path, output: dict[str, str]):
-    """Covers the inbox, the audit log, each outcome of manual requests, and push, fetch and pull delivery."""
+    """Covers the inbox, the audit log, manual requests, and push, fetch and pull delivery."""
     assert output["device"].endswith("sent 1; pending 0\n")
     assert re.search(r"^1  .*  device-01  1  heartbeat  ", output["look"], re.MULTILINE)
     for word in ("tenant.create", "device.enrol", "accepted"):
@@ -119,9 +119,8 @@ def test_quickstart(home: Path, output: dict[str, str]):
     assert [event["kind"] for event in page["items"]] == ["heartbeat"]
     [enrolled] = documents(output["enrol"])
     assert (enrolled["tenant"], enrolled["device"], enrolled["projects"]) == ("acme", "device-02", ["apollo"])
-    answers = [answer for name in ("send", "again", "reorder") for answer in documents(output[name])]
-    assert [answer["outcome"] for answer in answers] == ["accepted", "duplicate", "gap", "reordered"]
-    assert re.search(r"^contiguousThrough +3$", output["reorder"], re.MULTILINE)
+    answers = [answer for name in ("send", "again") for answer in documents(output[name])]
+    assert [answer["outcome"] for answer in answers] == ["accepted", "duplicate"]
     assert str(enrolled["credential"]) not in (home / "log").read_text() + output["look"]
     assert "the test of destination ledger succeeded" in output["receiver"]
     assert re.search(

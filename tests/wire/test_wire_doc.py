@@ -44,6 +44,7 @@ def recipe(name: str) -> str:
 def run(name: str, folder: Path, **values: str) -> list[str]:
     """Run a recipe in a folder, curl replaced; return curl's arguments."""
     environment = {"PATH": os.environ["PATH"], **FOUR_VALUES, **values}
+    (folder / "common.sh").write_text(recipe("openssl-common"))
     command = ["sh", "-c", CURL + recipe(name)]
     done = subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True, text=True, timeout=30)
     assert done.stdout == "answer\n"
@@ -71,7 +72,7 @@ def test_the_envelope_recipe_sends_a_valid_envelope(tmp_path: Path, sequence: in
     assert "@envelope.json" in arguments
     assert "Authorization: Bearer token" in arguments
     assert f"Content-Type: {ENVELOPE_MEDIA_TYPE}" in arguments
-    assert {path.name for path in tmp_path.iterdir()} == {"key.pem", "envelope.json", "curl-arguments"}
+    assert {path.name for path in tmp_path.iterdir()} == {"common.sh", "key.pem", "envelope.json", "curl-arguments"}
 
 
 def test_the_envelope_recipe_reuses_an_existing_key(tmp_path: Path):
