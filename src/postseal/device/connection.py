@@ -157,11 +157,7 @@ class Connection:
     def _shut_down_socket(self) -> None:
         if (sock := self._socket) is not None:
             with suppress(OSError):
-                # After SSLSocket.shutdown, the socket would send further data in plain text.
-                if hasattr(socket.socket, "shutdown"):
-                    socket.socket.shutdown(sock, socket.SHUT_RDWR)
-                else:  # eventlet has replaced the class. Its plain sockets keep the real one in `fd`.
-                    socket.SocketType.shutdown(getattr(sock, "fd", sock), socket.SHUT_RDWR)
+                system.shut_down(sock)
 
     def after_fork(self) -> None:
         """Close a child's copy of the socket. The child would otherwise read the responses to its parent's requests."""

@@ -5,19 +5,12 @@ import threading
 from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from postseal.device.system import forward_exit, is_interruption
+from postseal.device.system import forward_exit, is_interruption, thread_state
 from postseal.sensitive import hide_locals
 
 MAX_DEPTH: Final = 2  # A handler's `send` may log its own problem. Deeper records would repeat that without end.
-
-_locals: Final[dict[type, threading.local]] = {}  # Greenlets would share an instance from before their monkey patch.
-
-
-def _thread_state() -> dict[str, Any]:
-    """Return the state of this thread or greenlet. A new task or thread could inherit a ContextVar, and keep it."""
-    return vars(_locals.get(threading.local) or _locals.setdefault(threading.local, threading.local()))
 
 
 def get_logger(name: str) -> logging.Logger:
@@ -30,7 +23,7 @@ def get_logger(name: str) -> logging.Logger:
 
 def defer_records() -> Generator[None]:
     """Hold back the thread's records until the generator ends, so that no handler runs while the thread has locks."""
-    state = _thread_state()
+    state = thread_state()
     outer, records = state.get("deferred"), list[logging.LogRecord]()
     try:
         state["deferred"] = records
@@ -42,7 +35,7 @@ def defer_records() -> Generator[None]:
 
 
 def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
-    state = _thread_state()
+    state = thread_state()
     if (deferred := state.get("deferred")) is not None:
         deferred.append(record)
     elif (depth := state.get("depth", 0)) < MAX_DEPTH:  # The number of records that the thread is handling.

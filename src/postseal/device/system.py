@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import struct
 import sys
 import tempfile
@@ -75,6 +76,7 @@ T = TypeVar("T")
 _forking: Final = threading.local()  # `holders` keeps the locks that this thread's fork has acquired.
 _fork_gate: Final = threading.RLock()
 _delaying_threads: Final = dict[object, int]()  # The thread of each running call of `delay_forks`.
+_locals: Final = dict[type, threading.local]()  # Greenlets would share an instance from before their monkey patch.
 
 
 def state_folder(environment: Mapping[str, str]) -> Path:
@@ -182,6 +184,19 @@ def forward_exit(error: BaseException) -> bool:
     gevent = sys.modules["gevent"]
     gevent.kill(gevent.get_hub().parent, error)
     return True
+
+
+def thread_state() -> dict[str, Any]:
+    """Return the state of this thread or greenlet. A new task or thread could inherit a ContextVar, and keep it."""
+    return vars(_locals.get(threading.local) or _locals.setdefault(threading.local, threading.local()))
+
+
+def shut_down(sock: socket.socket) -> None:
+    """Shut down a socket below its TLS layer. After `SSLSocket.shutdown`, it would send further data in plain text."""
+    if hasattr(socket.socket, "shutdown"):
+        socket.socket.shutdown(sock, socket.SHUT_RDWR)
+    else:  # eventlet has replaced the class. Its plain sockets keep the real one in `fd`.
+        socket.SocketType.shutdown(getattr(sock, "fd", sock), socket.SHUT_RDWR)
 
 
 def is_interruption(error: BaseException) -> bool:
