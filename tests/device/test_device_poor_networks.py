@@ -158,13 +158,13 @@ def test_a_batch_waits_for_its_turn_although_refusals_have_paused_the_session(
 def test_a_session_waits_for_a_limit_only_after_a_response_and_rarely_in_vain(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(http, "LIMIT_WAIT_S", 12.0)
     monkeypatch.setattr(http, "time", clock := Mock(monotonic=Mock(return_value=100.0)))
-    assert not Session().may_wait_for_limit(99)
+    assert not Session().grant_wait_for_limit(99)
     # No recent response, a wait in vain, and a request that others keep overtaking.
     for last, is_vain in (((80, 99), False), ((80, 81), True), ((99, 50), True)):
         session, waits = Session(), list[bool]()
         for session.last_response.at_s, started_s in ((90, 90), last, (99, 99), (999, 999)):
             clock.monotonic.return_value = max(started_s, 100.0)
-            waits.append(session.may_wait_for_limit(started_s))
+            waits.append(session.grant_wait_for_limit(started_s))
         assert waits == [True, False, not is_vain, True]
 
 

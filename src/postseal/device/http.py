@@ -46,7 +46,7 @@ SHORT_RESPONSE_BYTES: Final = 32_768  # How much longer than its request any oth
 CLOSE_TIMEOUT_S: Final = 0.2
 THROTTLED_REPEATS: Final = 4
 REPEATS_S: Final = 10.0  # A request that is still throttled after this long fails, so that the status shows it.
-LIMIT_WAIT_S: Final = 12.0  # Outlasts a limit of 6 requests a minute. See `Session.may_wait_for_limit`.
+LIMIT_WAIT_S: Final = 12.0  # Outlasts a limit of 6 requests a minute. See `Session.grant_wait_for_limit`.
 NO_WAITS_S: Final = 120.0  # After a wait fails, no request waits for this long, so a filter causes few delays.
 LIMIT_STATUSES: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
 # A gateway gives these statuses after it has admitted the request. It may have replaced the service's refusal.
@@ -191,16 +191,18 @@ class Session:
         """Change the step after a timeout or a quick response."""
         self.timeout_steps[kind] = step
 
-    def may_wait_for_limit(self, started_s: float) -> bool:
-        """Whether a request may stay throttled for longer, because the session may just have used up the allowance.
+    def grant_wait_for_limit(self, started_s: float) -> bool:
+        """Let a throttled request keep waiting, or record that its wait has failed. Return whether it may wait.
 
-        Parallel requests may use the next allowance, so each response extends the wait.
-        An outage or a filter looks like a rate limit. If a wait fails, the session does not wait for NO_WAITS_S.
+        Each response extends the wait, because that request may have used up the limit's allowance.
+        An outage or a filter looks like a rate limit, so no wait is granted for NO_WAITS_S after a failed wait.
         """
+        if started_s <= self._wait_failed_s + NO_WAITS_S:
+            return False
         deadline_s = min(self.last_response.at_s + LIMIT_WAIT_S, started_s + 3 * LIMIT_WAIT_S)
-        if started_s < deadline_s <= time.monotonic() and started_s > self._wait_failed_s + NO_WAITS_S:
+        if started_s < deadline_s <= time.monotonic():
             self._wait_failed_s = deadline_s
-        return time.monotonic() < deadline_s and started_s > self._wait_failed_s + NO_WAITS_S
+        return time.monotonic() < deadline_s
 
     def estimate_sent_s(self, date_ms: int | None, requested_s: float, received_s: float) -> float:
         """Return when a response was sent. A suspended process reads it much later.
@@ -381,7 +383,7 @@ class HttpClient:
         """Decide whether to repeat a request that a rate limit may have refused."""
         if error.code == "proxy_failed" and self.session.last_response.at_s == -math.inf:
             return False  # Until the service has responded, a failing proxy is more likely down than at its limit.
-        if self.session.may_wait_for_limit(self._started_s):
+        if self.session.grant_wait_for_limit(self._started_s):
             # A flow that has begun continues during the pause, unless failed logins could lock an account.
             self.may_skip_pause |= was_answered and not isinstance(error, LoginRefused)
         elif not _may_be_limit(error) or failures > THROTTLED_REPEATS or time.monotonic() > self._started_s + REPEATS_S:
