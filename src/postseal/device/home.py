@@ -166,20 +166,24 @@ def read_file(file: Path) -> tuple[bytes, int]:
 def measure_wait_s(path: Path) -> float:
     """Return the machine's uptime since the first call for the unchanged path, up to POSTPONE_S. Raises OSError.
 
-    The wait adds up across processes and restarts, and ignores the wall clock.
+    The wait adds up across processes and restarts, and ignores the wall clock. The path's modification time encodes
+    the wait so far and the uptime of the last call, because that needs no free block and no inode.
     """
-    # The modification time stores the wait and the last uptime, because it needs no free block and no inode.
-    total_s, last_uptime_s = stored = divmod(int(path.stat().st_mtime) - WAIT_EPOCH_S, UPTIME_MODULUS_S)
-    if total_s == POSTPONE_S:
+    stored_s = int(path.stat().st_mtime)
+    waited_s, last_uptime_s = divmod(stored_s - WAIT_EPOCH_S, UPTIME_MODULUS_S)
+    if waited_s == POSTPONE_S:
         return POSTPONE_S
     # Read the clock second, because another process may store a later uptime. FAT stores only even seconds.
     uptime_s = int(time.monotonic()) // 2 * 2
-    # A lower uptime shows a restart, and then all of it counts. A boot id is no help: a container may have its own.
-    step_s = min((uptime_s - last_uptime_s) % UPTIME_MODULUS_S, uptime_s)
-    total_s = min(total_s + step_s, POSTPONE_S) if 0 <= total_s < POSTPONE_S else 0  # An ordinary time starts a wait.
-    if (total_s, uptime_s % UPTIME_MODULUS_S) != stored:
-        _store_time(path, WAIT_EPOCH_S + total_s * UPTIME_MODULUS_S + uptime_s % UPTIME_MODULUS_S)
-    return total_s
+    if 0 <= waited_s < POSTPONE_S:
+        # After a restart, the whole uptime has elapsed. A boot id cannot show a restart: a container may have its own.
+        elapsed_s = min((uptime_s - last_uptime_s) % UPTIME_MODULUS_S, uptime_s)
+        waited_s = min(waited_s + elapsed_s, POSTPONE_S)
+    else:  # The path has an ordinary modification time, so the wait starts now.
+        waited_s = 0
+    if (encoded_s := WAIT_EPOCH_S + waited_s * UPTIME_MODULUS_S + uptime_s % UPTIME_MODULUS_S) != stored_s:
+        _store_time(path, encoded_s)
+    return waited_s
 
 
 def end_wait(path: Path) -> None:
