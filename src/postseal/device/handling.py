@@ -111,7 +111,10 @@ class Watcher:
                 self._conditions.clear(subject)
 
     def expire_crashes(self, unchecked: set[str], prompt_s: float, delayed_s: float) -> None:
-        """Forget the crashes whose prompt or delayed retry is overdue, except in the `unchecked` projects."""
+        """Forget the crashes whose command has not come back in time, except in the `unchecked` projects.
+
+        The limit is `delayed_s` if the service may delay the next attempt, and otherwise `prompt_s`.
+        """
         for subject, project in self._crashed.copy().items():
             if project not in unchecked:
                 crash = self._conditions.get(subject)  # A full disk stores no attempt.

@@ -252,7 +252,7 @@ class Home:
         return self.root / f"program.{project}"
 
     def timeout_marker(self, kind: str) -> Path:
-        """Return the empty file that exists from a timeout of a kind of request until its next quick response."""
+        """Return the file that shows that this kind of request has timed out. A quick response deletes the file."""
         return self.root / f"timeout.{zlib.crc32(kind.encode()):08x}"
 
     def is_new(self) -> bool:

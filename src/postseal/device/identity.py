@@ -283,7 +283,7 @@ class StoredSession(Session):
         return self.timeout_steps[kind]
 
     def write_timeout_step(self, kind: str, step: int) -> None:
-        """Change the step, and keep a marker file for later processes while the step is above zero."""
+        """Change the step. Above zero, a file tells later processes to start with a longer timeout."""
         if step:
             stamp(self._home.timeout_marker(kind))
         elif self.timeout_steps.get(kind):
