@@ -27,7 +27,7 @@ from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 from functools import cache
 from operator import attrgetter
-from typing import Any, Literal, LiteralString
+from typing import Any, Literal, LiteralString, cast
 from uuid import UUID, uuid4
 
 from msgspec import Struct
@@ -38,7 +38,7 @@ from postseal.database import arrays
 from postseal.database.exchange import Statement
 from postseal.database.transaction import NO_STANDBY, SET_PLANS, Connection, in_one_exchange, may_write
 from postseal.errors import Unavailable
-from postseal.rules.delivery import Code, Verdict
+from postseal.rules.delivery import DELAYED_FROM, Code, Verdict
 from postseal.wire.envelope import identity_of
 
 MAX_CLAIMED = 100
@@ -251,8 +251,8 @@ _CLAIMED_COLUMNS: LiteralString = """
 """
 NEXT_ATTEMPT: LiteralString = """(
     q.due_at + interval '1 hour'
-             * (q.mode = 'pull' AND q.stage = 'leased' AND q.attempt - q.schedule_attempt >= 10)::integer
-)"""
+             * (q.mode = 'pull' AND q.stage = 'leased' AND q.attempt - q.schedule_attempt >= {delayed_from})::integer
+)""".replace("{delayed_from}", cast("LiteralString", str(DELAYED_FROM)))
 _MAY_RECLAIM: LiteralString = f"({{free}} OR {NEXT_ATTEMPT} <= statement_timestamp())"
 CLAIM: dict[Mode, LiteralString] = {
     mode: _CLAIM.format(

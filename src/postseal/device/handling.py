@@ -23,11 +23,11 @@ import msgspec
 from postseal.device import system
 from postseal.device.home import LOCK_POLL_S, Condition, FileLock, Home, read_stamp_age_s, stamp
 from postseal.device.logs import log
+from postseal.rules.delivery import DELAYED_FROM
 from postseal.wire.payload import Id
 
 HANG_REPORT_S: Final = 5.0  # The time between reports of a hang. A full disk or an enrolment may lose a report.
 KILL_WAIT_S: Final = 1.0  # How long a claim waits for a killed program to end.
-DELAYED_FROM: Final = 10  # If the lease of this or a later attempt runs out, the service may delay the retry.
 MARKER: Final = re.compile(r"handling\.(\d+)\.([0-9a-f]{32})\.(.+)")  # Attempt, delivery and project.
 CRASH_SUBJECT: Final = re.compile(r"command (\S+) in (.+)")  # Delivery and project.
 # A leased command cannot be cancelled. If the device settles no attempt, the next lease usually follows at once.

@@ -34,7 +34,7 @@ from postseal.device.commands import Command, Handlers, HandlerUnusable, fingerp
 from postseal.device.connection import TimedOut
 from postseal.device.events import ANY_KIND, decode_payload
 from postseal.device.failover import MAX_ADDRESSES
-from postseal.device.handling import CANCEL_ADVICE, DELAYED_FROM, Attempt, Watcher, end_overdue_orphan
+from postseal.device.handling import CANCEL_ADVICE, Attempt, Watcher, end_overdue_orphan
 from postseal.device.home import Condition, FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
@@ -49,6 +49,7 @@ from postseal.device.sync import name_projects
 from postseal.device.system import start_timer, uptime_s
 from postseal.device.trust import TrustedKeys
 from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
+from postseal.rules.delivery import DELAYED_FROM
 from postseal.rules.delivery import Backoff as ServiceBackoff
 from postseal.wire.envelope import unwrap
 from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, open_delivery

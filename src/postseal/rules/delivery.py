@@ -141,6 +141,7 @@ FIRST_PAUSE_S = 1.0
 ORDERED_RETRY_S = 0.5
 MAX_RETRY_AFTER_S = 3600.0
 MAX_REFUNDED_RETRIES = 80  # about three days of backoff
+DELAYED_FROM = 10  # a device's delivery waits an hour if the lease of this or a later attempt expires
 
 
 class Backoff(Struct, frozen=True):
