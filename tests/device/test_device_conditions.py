@@ -1020,3 +1020,20 @@ def test_a_failure_ends_soon_after_its_retry_was_due(
         os.utime(home / "condition.commands of apollo", (time.time() - age_s,) * 2)
         device.receive(print)
         assert problems(device) == expected
+
+
+@pytest.mark.parametrize(("attempt", "kept_s", "ended_s"), [(9, 5, 100), (10, 3_600, 7_300)])
+def test_a_failed_settlement_is_shown_until_its_command_is_due_again(
+    plane: Plane, home: Path, opened: Opened, *, attempt: int, kept_s: int, ended_s: int
+):
+    """Regression: the status was clean after one lease, although the service delayed the command for an hour."""
+    plane.deliver("sensor", attempt_limit=100)
+    plane.query("WITH o AS (SELECT %s AS t) UPDATE queue SET attempt = %s FROM o WHERE tenant = t", attempt - 1)
+    with listening(between(plane.url, lambda request: b"" if b"/settle" in request else None)) as port:
+        set_url(first := opened(home), f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable, match="cannot be settled"):
+            first.receive(print)
+    set_url(later := opened(home), plane.url)
+    for age_s, expected in ((kept_s, {"settling in apollo": "unreachable"}), (ended_s, {})):
+        os.utime(home / "condition.settling in apollo", (time.time() - age_s,) * 2)
+        assert (later.receive(print).claimed, problems(later)) == (0, expected)

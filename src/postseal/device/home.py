@@ -540,12 +540,12 @@ class Conditions:
             self._write(condition)
         self._log_once(condition)  # This comes last, because the application's log may block.
 
-    def report_error(self, subject: str, error: Exception, context: str = "") -> None:
+    def report_error(self, subject: str, error: Exception, context: str = "", *, attempt: int = 0) -> None:
         """Report an error as a condition. Its text starts with `context`, or else with the subject."""
         if not isinstance(error, DeviceError):
             problem = f"internal error in postseal ({type(error).__name__})"
             error = DeviceError(problem, "Report it with the log.", code="fault")
-        self.report(subject, error.code, f"{context or subject}: {error.problem}", error.advice)
+        self.report(subject, error.code, f"{context or subject}: {error.problem}", error.advice, attempt=attempt)
 
     def _write(self, condition: Condition) -> None:
         file, code = self._file(condition.subject), condition.code
@@ -622,7 +622,7 @@ class Conditions:
             self.clear(subject)
 
     @contextmanager
-    def watch(self, subject: str, stop: threading.Event) -> Generator[None]:
+    def watch(self, subject: str, stop: threading.Event, *, attempt: int = 0) -> Generator[None]:
         """Report the block's error, or clear the condition on success. Do neither once `stop` has aborted the block."""
         try:
             yield
@@ -631,7 +631,7 @@ class Conditions:
             raise
         except Exception as error:
             if not (stop.is_set() or isinstance(error, IdentityChanged) or system.is_interruption(error)):
-                self.report_error(subject, error)
+                self.report_error(subject, error, attempt=attempt)
             raise
         if not stop.is_set():
             self.clear(subject)

@@ -22,11 +22,11 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from postseal import tracing
 from postseal.device.claims import LEASE_MARGIN_S, Claim, Claims, Delivery, Download
@@ -391,10 +391,9 @@ class Receiver:
         self._watcher.expire_crashes(unchecked, unsettled_s, RETRY_OVERDUE_S)
         for condition in self._conditions.current():
             prefix, _, project = condition.subject.rpartition(" ")
-            if prefix == "settling in" and project not in {*unchecked, *self._settlements.unconfirmed}:
-                self._conditions.expire(condition.subject, unsettled_s)
-            if prefix.startswith(("commands of", "failed command ")) and project not in unchecked:
-                is_prompt = condition.code == "command_blocked" and condition.attempt < DELAYED_FROM
+            is_abandoned = prefix == "settling in" and project not in self._settlements.unconfirmed
+            if (is_abandoned or prefix.startswith(("commands of", "failed command "))) and project not in unchecked:
+                is_prompt = (is_abandoned or condition.code == "command_blocked") and condition.attempt < DELAYED_FROM
                 overdue_s = unsettled_s if is_prompt else RETRY_OVERDUE_S
                 if condition.code == "handler_failed" and condition.attempt:
                     overdue_s = min(unsettled_s + 2 * ServiceBackoff().delay_s(condition.attempt, 0), RETRY_OVERDUE_S)
@@ -698,8 +697,7 @@ class Receiver:
             finally:
                 try:
                     if self._call.has_threads and project in self._settlements.unconfirmed:
-                        subject = f"settling in {project}"
-                        with suppress(IdentityChanged), self._conditions.watch(subject, self._claims.stop):
+                        with suppress(IdentityChanged), self._watch_settling(project):
                             self._settlements.send_on_own_connection(project, is_retry=is_retry)
                 except DeviceError as error:
                     pause(error)
@@ -724,13 +722,18 @@ class Receiver:
                 self._start_thread(project, lambda: None)
                 continue
             try:
-                with self._conditions.watch(f"settling in {project}", self._claims.stop):
+                with self._watch_settling(project):
                     self._settlements.send(project, self._http)
                 self._call.errors.pop(project, None)
             except Unreachable as error:
                 self._call.errors[project] = error
                 if (failures := failures + 1) > 1:  # In an outage, the timeouts of all projects would add up.
                     return
+
+    def _watch_settling(self, project: str) -> AbstractContextManager[None]:
+        """Report a failure with its highest attempt, which determines when the service repeats the commands."""
+        attempt = max(cast("int", item["attempt"]) for _, item in self._settlements.unconfirmed[project])
+        return self._conditions.watch(f"settling in {project}", self._claims.stop, attempt=attempt)
 
     def _handle(self, lease: _Lease) -> str:
         """Process one delivery and return its verdict."""
