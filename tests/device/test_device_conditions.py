@@ -1037,3 +1037,32 @@ def test_a_failed_settlement_is_shown_until_its_command_is_due_again(
     for age_s, expected in ((kept_s, {"settling in apollo": "unreachable"}), (ended_s, {})):
         os.utime(home / "condition.settling in apollo", (time.time() - age_s,) * 2)
         assert (later.receive(print).claimed, problems(later)) == (0, expected)
+
+
+def test_a_backlog_is_a_condition_while_sending_works(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the status was clean while the application stored events faster than the link carried them."""
+    device.sync()
+    send(device, 1)
+    with device._home.lock("syncing"):
+        assert problems(device) == {}, "the event is new"
+        monkeypatch.setattr(device.outbox, "pending_age_s", lambda _project: 1_200)
+        [condition] = device.status().conditions
+        assert (condition.code, "apollo" in condition.text, "20 minutes" in condition.text) == ("backlog", True, True)
+        device._home.conditions.report("sending", "unreachable", "a batch was lost")
+        assert problems(device) == {"sending": "unreachable"}
+        device._home.conditions.clear("sending")
+    assert problems(device) == {}, "a timer may start the next sync"
+
+
+@pytest.mark.parametrize(
+    "change", ["UPDATE streams SET blocked = 'route_mismatch'", "UPDATE device SET contact_ms = contact_ms - 600000"]
+)
+def test_a_blocked_project_or_a_silent_service_is_no_backlog(
+    device: Device, monkeypatch: pytest.MonkeyPatch, change: str
+):
+    device.sync()
+    send(device, 1)
+    monkeypatch.setattr(device.outbox, "pending_age_s", lambda _project: 1_200)
+    device._store.write(change)
+    with device._home.lock("syncing"):
+        assert problems(device) == {}

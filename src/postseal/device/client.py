@@ -43,6 +43,7 @@ from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import WAITING, Results
 from postseal.device.sender import BLOCKED, SyncReport, rejected_condition
 from postseal.device.store import RESERVE_BYTES, Store
+from postseal.device.sync import name_projects
 from postseal.device.system import start_timer
 from postseal.device.workers import Workers
 from postseal.errors import (
@@ -65,6 +66,7 @@ UPLOAD_POLL_S: Final = 1.0  # The shortest time between two empty claims while `
 MAX_CLAIM_SHARE: Final = 0.25  # On a slow link, these empty claims may take only this share of the time.
 MAX_UPLOADS: Final = 3  # Per `receive`. Commands can arrive during each upload, and the call must end.
 UNATTENDED_S: Final = 3_600.0
+BACKLOG_S: Final = 900.0  # The status shows a backlog whose first event is older than this.
 INTERRUPTED_ADVICE: Final = (
     "The next sync sends them. If this persists, call `sync()` or run `postseal device sync`, and allow it two minutes."
 )
@@ -387,7 +389,7 @@ class Device:
         """Return the state and all current problems, without using the network. Raises NotEnrolled."""
         try:
             identity, streams = read_identity(self._store), self.outbox.streams()
-            age_s = max((self.outbox.pending_age_s(stream.project) for stream in streams), default=0)
+            ages_s = {stream.project: self.outbox.pending_age_s(stream.project) for stream in streams}
             full = self.outbox.projects_full_of_results()
             if self._home.is_read_only():  # A sync cannot record that damage has stopped it.
                 self._store.require_intact()
@@ -399,8 +401,11 @@ class Device:
         except (HomeUnusable, OutboxFull) as error:
             return _status(self._home, identity, streams, error)
         has_room = self._store.spare_bytes() > RESERVE_BYTES and self._home.can_store_file()
-        status = _status(self._home, identity, streams, None, age_s, has_room=has_room)
-        return replace(status, conditions=[*status.conditions, full_of_results_condition(full)]) if full else status
+        status = _status(self._home, identity, streams, None, max(ages_s.values(), default=0), has_room=has_room)
+        conditions = [*status.conditions, *_find_backlog(self._home, status, ages_s)]
+        if full:
+            conditions.append(full_of_results_condition(full))
+        return replace(status, conditions=conditions)
 
     @classmethod
     @hides_locals
@@ -545,6 +550,21 @@ def _status(
         conditions.append(Condition("sending", "interrupted", text, INTERRUPTED_ADVICE))
     identity = identity and replace(identity, credential="")  # Applications log the status, or send it elsewhere.
     return Status(identity, streams, rejected, [*conditions, *past_repairs(home.database)])
+
+
+def _find_backlog(home: Home, status: Status, ages_s: Mapping[str, float]) -> Iterator[Condition]:
+    """Describe the projects whose events are old, although a sync runs without a fault and the service responds."""
+    late = [each.project for each in status.streams if ages_s[each.project] > BACKLOG_S and not each.blocked]
+    is_silent = ((status.identity and status.identity.since_contact_ms()) or 0) > RECENT_S * 1_000
+    has_fault = any(each.subject == "sending" for each in status.conditions)
+    if late and not (is_silent or has_fault) and home.is_locked("syncing"):
+        age = _format_duration(int(max(ages_s[project] for project in late)))
+        text = f"by this machine's clock, the upload of {name_projects(late)} is {age} behind"
+        advice = (
+            "If the number of pending events does not fall, the application stores events faster than the link carries"
+            " them. Send fewer events, combine small events, or use a faster link."
+        )
+        yield Condition("backlog", "backlog", text, advice)
 
 
 def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition]:
