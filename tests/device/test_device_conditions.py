@@ -1066,3 +1066,20 @@ def test_a_blocked_project_or_a_silent_service_is_no_backlog(
     device._store.write(change)
     with device._home.lock("syncing"):
         assert problems(device) == {}
+
+
+def test_a_disk_with_only_the_reserve_left_is_a_condition(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the released reserve let the status write, so only one log line showed the full disk."""
+
+    def disk_bytes(_folder: Path) -> tuple[int, int]:
+        return 1 << 30, free_bytes + (0 if (device._home.root / "reserve").exists() else store.RESERVE_BYTES)
+
+    monkeypatch.setattr(system, "disk_bytes", disk_bytes)
+    free_bytes = store.RESERVE_BYTES * 3 // 2
+    assert problems(device) == {}
+    free_bytes = 0
+    assert problems(device) == {"disk": "disk_low"}
+    device._home.conditions.report_error("outbox", store.disk_full(device._home.database))
+    assert problems(device) == {"outbox": "disk_full"}
+    free_bytes = 1 << 29
+    assert problems(device) == {}

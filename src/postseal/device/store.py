@@ -307,6 +307,11 @@ class Store:
             self._probe_again_s = -math.inf
             log.warning("the disk under %s is full, so the device uses its reserve. Free some space.", self._file)
 
+    def is_using_reserve(self) -> bool:
+        """Whether the reserve's file is gone, and would not leave enough room if it came back."""
+        is_held = os.path.exists(self._reserve)  # noqa: PTH110 - an I/O error must not end the status
+        return not is_held and self.spare_bytes(2 * RESERVE_BYTES) < 0
+
     def find_full_disk(self) -> OutboxFull | None:
         """Return an error if most of the disk reserve is gone. New events never use the reserve."""
         return disk_full(self._file) if self.spare_bytes(RESERVE_BYTES // 2) < 0 else None
