@@ -227,7 +227,7 @@ def test_a_large_event_gets_more_time_after_a_timeout(
         sizes.append(len(body))
         return post(path, body, media_type)
 
-    def time_out(timeout_s: float) -> object:
+    def time_out(timeout_s: float, _limit_s: object) -> object:
         if sizes[-1] > 60_000 and sizes.pop():
             timeouts_s.append(timeout_s)
             clock.now_s += min(upload_s, timeout_s + postponed_s)

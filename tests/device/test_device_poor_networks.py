@@ -6,7 +6,8 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 from itertools import cycle, pairwise
 from pathlib import Path
 from types import SimpleNamespace
@@ -35,8 +36,8 @@ class Gateway:
         self.queue_s, self.now_s, self.timeouts_s = queue_s, 0.0, list[float]()
         deadline = Connection.deadline
 
-        def wait_in_queue(connection: Connection, timeout_s: float) -> object:
-            self.timeouts_s.append(timeout_s)
+        def wait_in_queue(connection: Connection, timeout_s: float, limit_s: Callable[[], float]) -> object:
+            self.timeouts_s.append(timeout_s := min(timeout_s, limit_s()))
             self.now_s += min(self.queue_s, timeout_s)
             if timeout_s < self.queue_s:
                 raise TimeoutError
@@ -311,6 +312,28 @@ def test_an_outage_leaves_no_long_timeout_once_another_request_works(plane: Plan
         queued.get("/v1/keyset")
         assert succeeds(queued)
     assert gateway.timeouts_s[-3:] == [240, 240, 60]
+
+
+def test_a_request_from_an_outage_stops_waiting_once_another_request_works(plane: Plane):
+    """Regression: a claim waited for four minutes on a dead connection, while events were sent again."""
+    has_arrived, has_ended = threading.Event(), threading.Event()
+
+    def swallow(request: bytes) -> bytes | None:
+        if b"/silent" not in request:
+            return None
+        has_arrived.set()
+        has_ended.wait()
+        return b""
+
+    with ThreadPoolExecutor() as pool, listening(between(plane.url, swallow)) as port, ExitStack() as stack:
+        session = Session(f"http://127.0.0.1:{port}", timeout_steps={http.ALL_KINDS: len(http.EXTRA_TIMEOUTS_S) - 1})
+        silent, other = (stack.enter_context(closing(HttpClient(session))) for _ in range(2))
+        stack.callback(has_ended.set)
+        silent.max_timeout_s = 0.0  # Only the extension remains.
+        request = pool.submit(silent.get, "/silent")
+        assert has_arrived.wait(WAIT_LIMIT_S)
+        assert succeeds(other)
+        assert isinstance(request.exception(WAIT_LIMIT_S), TimedOut)
 
 
 def test_a_run_does_not_wait_longer_after_a_run_that_could_not_connect(home: Path, monkeypatch: pytest.MonkeyPatch):

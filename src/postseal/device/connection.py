@@ -3,6 +3,7 @@
 import base64
 import errno
 import http.client
+import math
 import os
 import selectors
 import socket
@@ -169,13 +170,15 @@ class Connection:
         self._connection = self._socket = None
 
     @contextmanager
-    def deadline(self, timeout_s: float) -> Generator[Callable[[int], None]]:
+    def deadline(
+        self, timeout_s: float, limit_s: Callable[[], float] = lambda: math.inf
+    ) -> Generator[Callable[[int], None]]:
         """Abort the block after `timeout_s`. A socket timeout would restart with every byte.
 
         Parallel requests share the link. Whenever this request makes progress, the bytes of all requests postpone its
         deadline, at MIN_BYTES_PER_S. A silent request therefore times out, however busy the others are.
         The yielded function reports bytes of the body. The kernel also shows uploads and incomplete TLS records.
-        A suspension during the block sets `was_suspended`.
+        A suspension during the block sets `was_suspended`. The timeout shrinks whenever `limit_s()` is lower.
         """
         started_s, has_ended = time.monotonic(), threading.Event()
         self.busy_until_s = deadline_s = started_s + timeout_s
@@ -200,10 +203,14 @@ class Connection:
                     self.busy_until_s = deadline_s = min(deadline_s + link_bytes / MIN_BYTES_PER_S, now_s + timeout_s)
 
         def watch() -> None:
+            nonlocal timeout_s, deadline_s
             while not has_ended.wait(min(deadline_s - time.monotonic(), WATCH_INTERVAL_S)):
                 self._detect_suspension()
                 on_progress(0)
-                if time.monotonic() >= deadline_s:
+                with lock:
+                    cut_s = max(timeout_s - limit_s(), 0)
+                    timeout_s, deadline_s = timeout_s - cut_s, deadline_s - cut_s
+                if time.monotonic() >= deadline_s and not has_ended.is_set():
                     self._shut_down_socket()
                     return
 

@@ -6,9 +6,10 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -430,6 +431,10 @@ class HttpClient:
             own_kind = method
         return {kind: self.session.read_timeout_step(kind) for kind in (ALL_KINDS, own_kind)}
 
+    def _read_extra_s(self, kinds: Iterable[str]) -> float:
+        """Return the timeout's current extension. Another request's quick response can end it during this request."""
+        return min(EXTRA_TIMEOUTS_S[max(map(self.session.read_timeout_step, kinds))], self.max_extra_s)
+
     def _extend_timeouts(self, steps: dict[str, int]) -> None:
         """Raise the steps of a request that has timed out. Parallel requests count as one."""
         # An outage raises only the shared step, which the first quick response resets for all kinds.
@@ -455,10 +460,10 @@ class HttpClient:
             self.connection.preferred = self.session.last_response.working_address
             opened, requested_s = self.connection.open(url), system.uptime_s()
             usual_s = min(RESPONSE_TIMEOUT_S + wait_s + self.upload_s, self.max_timeout_s)
-            extra_s = min(EXTRA_TIMEOUTS_S[max(steps.values())], self.max_extra_s)
+            extra_s = partial(self._read_extra_s, steps)
             if sys.platform == "win32":  # See `Connection._open_socket`.
-                opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s + extra_s)
-            with self.connection.deadline(usual_s + extra_s) as on_progress:
+                opened.sock.settimeout(3 * RESPONSE_TIMEOUT_S + self.upload_s + extra_s())
+            with self.connection.deadline(usual_s + extra_s(), lambda: usual_s + extra_s()) as on_progress:
                 with suppress(BrokenPipeError):  # An early response may explain why the peer stopped reading.
                     opened.request(method, target.path.rstrip("/") + path, body, headers)
                 with opened.getresponse() as response:
