@@ -161,6 +161,7 @@ async def test_a_locked_tenant_does_not_end_the_run(
 ) -> None:
     def open_impatiently(access: Access, tenant: str) -> Any:
         monkeypatch.setattr(cells, "LOCK_WAIT_MS", 10 if tenant == "acme" else 0)
+        monkeypatch.setattr(cells, "TENANT_WAIT_S", 0.0)
         return open_cell(access, tenant)
 
     monkeypatch.setattr(archive, "open_cell", open_impatiently)
@@ -225,7 +226,7 @@ async def test_an_applications_advisory_lock_does_not_block_a_tenants_maintenanc
     access: Access, application_login: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On an external database, any login may take advisory locks."""
-    monkeypatch.setattr(cells, "LOCK_WAIT_MS", 10)
+    monkeypatch.setattr(cells, "TENANT_WAIT_S", 0.0)
     with psycopg.connect(application_login, autocommit=True) as application:
         with as_owner(access) as owner:
             owner.execute("RESET ROLE; GRANT EXECUTE ON FUNCTION pg_advisory_lock(integer, integer) TO PUBLIC")
@@ -237,7 +238,7 @@ async def test_an_applications_advisory_lock_does_not_block_a_tenants_maintenanc
 
 
 async def test_sessions_that_open_a_tenant_at_once_take_turns(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cells, "LOCK_WAIT_MS", 300_000)
+    monkeypatch.setattr(cells, "TENANT_WAIT_S", 300.0)
     inside: list[cells.Cell] = []
 
     async def visit() -> int:
@@ -261,6 +262,14 @@ async def test_a_frozen_command_loses_its_locks(access: Access, statement: str) 
         with as_owner(access) as owner:  # Blocks the event loop.
             until(lambda: not owner.execute("SELECT FROM pg_locks WHERE pid = %s", [pid]).rowcount)
         await cell.connection.close()
+
+
+async def test_a_command_that_freezes_during_a_lock_wait_loses_its_locks_within_15_s(access: Access) -> None:
+    """The server's idle timeouts start only when the wait ends."""
+    async with open_cell(access, "acme") as cell:
+        limits_ms = dict(await cell.query("SELECT name, setting::int FROM pg_settings WHERE name ~ '_timeout$'"))
+    for idle in ("idle_session_timeout", "idle_in_transaction_session_timeout"):
+        assert 0 < limits_ms["lock_timeout"] < 15_000 - limits_ms[idle]
 
 
 async def test_slow_storage_does_not_look_like_a_frozen_command(

@@ -26,7 +26,10 @@ from postseal.recovery.invariants import ADVANCE_SEQUENCES
 from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
 
 CELL_BITS = 40
-LOCK_WAIT_MS = 15_000
+LOCK_WAIT_MS = 4_000
+"""A command that freezes in this wait keeps its locks for the rest of it, and then for IDLE_IN_TRANSACTION_TIMEOUT."""
+TENANT_WAIT_S = 15.0
+"""The wait for another command on the same tenant. It outlasts the locks of a frozen command."""
 HEARTBEAT_S = 2.0
 STANDBY_WAIT_S = 60.0
 STANDBY_POLL_S = 0.1
@@ -123,7 +126,7 @@ WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext(%(tena
 
 
 async def _lock_tenant(connection: Connection, tenant: str, owner: str) -> None:
-    deadline_s = time.monotonic() + LOCK_WAIT_MS / 1000
+    deadline_s = time.monotonic() + TENANT_WAIT_S
     while True:
         values = {"tenant": tenant, "owner": owner, "own": secrets.randbits(31)}
         is_announced = await (await connection.execute(ANNOUNCE, values)).fetchone() == (True,)
