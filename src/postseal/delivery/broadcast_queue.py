@@ -6,15 +6,18 @@ the rows of its destinations, so a later command cannot overtake a broadcast.
 
 from collections.abc import Collection, Sequence
 from typing import Final, LiteralString
+from uuid import UUID
 
 from msgspec import Struct
 
+from postseal.correlation import new_correlation_id
 from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.rules.delivery import State
 
 MAX_TARGETS: Final = 1_000  # per transaction
 MAX_DESTINATIONS: Final = 200  # per transaction
+MAX_FINISHED: Final = 10  # per transaction, because each broadcast can have 100,000 results to count
 
 HAS_UNFINISHED: LiteralString = "SELECT FROM broadcasts WHERE tenant = %(tenant)s AND request IS NOT NULL LIMIT 1"
 
@@ -166,22 +169,46 @@ async def cancel_for_destinations(connection: Connection, tenant: str, streams: 
     return [each.stream for each in waiting]
 
 
+# A cancellation has its own audit event, so cancelled commands are not counted.
 FINISH: LiteralString = """
-UPDATE broadcasts SET request = NULL WHERE ctid = ANY (ARRAY(
-    SELECT ctid FROM broadcasts b
-    WHERE tenant = %(tenant)s AND request IS NOT NULL AND (
-        SELECT stream FROM broadcast_queue
-        WHERE tenant = b.tenant AND number BETWEEN b.number AND b.number AND number > 0
-        ORDER BY number, stream LIMIT 1
-    ) IS NULL
-    FOR NO KEY UPDATE SKIP LOCKED
-))
+WITH finished AS (
+    UPDATE broadcasts SET request = NULL WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM broadcasts b
+        WHERE tenant = %(tenant)s AND project = %(project)s AND request IS NOT NULL AND (
+            SELECT stream FROM broadcast_queue
+            WHERE tenant = b.tenant AND number BETWEEN b.number AND b.number AND number > 0
+            ORDER BY number, stream LIMIT 1
+        ) IS NULL
+        LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+    ))
+    RETURNING tenant, project, account, broadcast, number, unknown
+)
+INSERT INTO audit_events (tenant, project, account, action, outcome, occurrences, detail, correlation_id)
+SELECT f.tenant, f.project, f.account, 'broadcast.send', 'refused', refused.total,
+       jsonb_build_object('broadcast', f.broadcast, 'codes', refused.codes), %(correlation_id)s
+FROM finished f
+CROSS JOIN LATERAL (
+    SELECT sum(count) AS total, jsonb_object_agg(code, count) AS codes
+    FROM (
+        SELECT code, count(*) FROM (
+            SELECT code FROM broadcast_results WHERE tenant = f.tenant AND number = f.number AND code <> 'cancelled'
+            UNION ALL
+            SELECT 'destination_unknown' FROM unnest(f.unknown)
+        ) AS commands GROUP BY code
+    ) AS counted
+) AS refused
+WHERE refused.total > 0
 """
 
 
-async def finish(connection: Connection, tenant: str) -> None:
-    """Erase the data of broadcasts without targets. It then remains only in payloads, where retention applies."""
-    await connection.execute(FINISH, {"tenant": tenant})
+async def finish(connection: Connection, tenant: str, project: str) -> None:
+    """Audit the refused commands of up to MAX_FINISHED broadcasts without targets, and erase the broadcasts' data.
+
+    The data then remains only in payloads, where retention applies.
+    """
+    await connection.execute(f"SELECT {SET_PLANS}")
+    values = {"tenant": tenant, "project": project, "limit": MAX_FINISHED}
+    await connection.execute(FINISH, values | {"correlation_id": UUID(bytes=new_correlation_id())})
 
 
 LIST_PROJECTS: LiteralString = """

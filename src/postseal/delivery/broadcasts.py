@@ -146,7 +146,7 @@ async def accept(
     async def insert(connection: Connection) -> AcceptedBroadcast:
         on_begin()
         if (unfinished := (await connection.execute(UNFINISHED, values)).rowcount) >= MAX_UNFINISHED:
-            await broadcast_queue.finish(connection, tenant)  # A relay does this only when it has no backlog.
+            await broadcast_queue.finish(connection, tenant, project)  # A relay does this only when it has no backlog.
             unfinished = (await connection.execute(UNFINISHED, values)).rowcount
         inserted = await (await connection.execute(INSERT, values)).fetchone()
         if inserted is None:

@@ -298,7 +298,7 @@ class Outbox:
             names = await broadcast_queue.lock_waiting(connection, tenant, project, after)
             async with self._open_batch(connection, tenant, names, GROUP_BUDGET_S) as batch:
                 if not names:
-                    await broadcast_queue.finish(connection, tenant)
+                    await broadcast_queue.finish(connection, tenant, project)
                 return batch
 
         batch = await self.database.transact(relay, tenant=tenant)

@@ -500,6 +500,23 @@ async def test_refused_commands_are_logged_once(outbox: Outbox, devices: list[De
     assert (entry["event"], entry["codes"]) == ("broadcast_commands_refused", {"expired": len(devices)})
 
 
+@pytest.mark.usefixtures("devices")
+async def test_the_refused_commands_of_a_broadcast_share_one_audit_event(
+    outbox: Outbox, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_DESTINATIONS", 1)
+    await send(outbox, "accepted")
+    await cancel(access, outbox, (await send(outbox, "cancelled")).broadcast)
+    refused = await send(outbox, "refused", ["a", "b", "c", "stranger"])
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET max_pending = 1 WHERE destination <> 'a'")
+        await asyncio.gather(drain(outbox), drain(outbox))
+        await drain(outbox)
+        query = "SELECT project, account, action, occurrences, detail FROM audit_events WHERE outcome = 'refused'"
+        detail = {"broadcast": refused.broadcast, "codes": {"destination_full": 2, "destination_unknown": 1}}
+        assert owner.execute(query).fetchall() == [(PROJECT, "owner-1", "broadcast.send", 3, detail)]
+
+
 @pytest.mark.parametrize(("project", "max_destinations"), [(PROJECT, 3), ("zeus", 1), ("zeus", 200)])
 async def test_a_backlog_does_not_hold_up_a_broadcast_to_another_device(
     outbox: Outbox,
