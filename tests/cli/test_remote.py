@@ -257,6 +257,18 @@ def test_a_command_is_stored_once_behind_a_proxy_that_repeats_and_refuses_it(
     assert remote(*send, "--idempotency-key", key, "--json").document["sequence"] == 1
 
 
+def test_a_command_for_a_moved_tenant_says_where_to_repeat_it(
+    local: Cli, remote: Cli, tenant: str, send: tuple[str, ...], shared_access: Access
+) -> None:
+    with as_owner(shared_access) as owner:
+        owner.execute("INSERT INTO fences VALUES (%s, 'moved', gen_random_uuid(), 2)", [tenant])
+    retire = "device", "retire", tenant, "d1"
+    assert local(*retire).why.endswith("or was deleted: see `postseal tenant list`\n")
+    advice = "or was deleted: after a move, repeat the command with the URL of the tenant's new cell"
+    assert remote(*retire).why.endswith(f"{advice}\n")
+    assert f"{advice} and --idempotency-key command-1" in remote(*send, "--idempotency-key", "command-1").why
+
+
 def test_a_failing_wait_is_retried_and_prints_the_command(cli: Cli, url: str, send: tuple[str, ...]) -> None:
     polls: list[bytes] = []
 

@@ -18,7 +18,7 @@ from postseal.cli.command import Session, command
 from postseal.cli.output import OUTCOME_UNKNOWN, confirm, echo, fail, print_json, print_record, print_table, say, text
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
-from postseal.errors import REPEATED_PAGE, AdminError, PostsealError, Refused, Unavailable
+from postseal.errors import REPEATED_PAGE, AdminError, PostsealError, Refused, TenantFenced, Unavailable
 from postseal.process import run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
@@ -472,7 +472,13 @@ class RemoteService:
         except Refused as error:
             raise AdminError(error.reason, error.detail or error.reason) from None
         except Unavailable as error:
-            raise RemoteUnavailable(str(error)) from None
+            if (fenced := str(TenantFenced())) not in str(error):
+                raise RemoteUnavailable(str(error)) from None
+            advice = "after a move, repeat the command with the URL of the tenant's new cell"
+            # The key matters if the move began between two transactions of the operation.
+            if (document := arguments.get("document")) and (key := document.get("idempotencyKey")):
+                advice += f" and --idempotency-key {key}"
+            raise RemoteUnavailable(f"{fenced}: {advice}") from None
         except KeyboardInterrupt:
             if advice := arguments.get("if_unknown"):
                 say(advice)
