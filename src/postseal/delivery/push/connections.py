@@ -223,43 +223,58 @@ class Connection(asyncio.Protocol):
         self._reader: _ResponseReader | None = None
         self._is_connect = False
         self._is_new = True
-        self._refusal = b""
+        self._early_refusal = b""
 
     async def request(self, request: bytes) -> Response:
-        """Send a serialized request and return the response head. Raises OSError.
+        """Send a serialized request and return the response head. Raises OSError. The caller limits the time.
 
-        A receiver may respond with 2xx before it reads the request. The call then waits until the receiver has the
-        whole request, or declines the rest by closing the connection. The caller limits that time.
+        A receiver may respond before it reads the request:
+
+        * An *early refusal* is a 4xx or 5xx that arrived on a new connection before this call. Nothing is sent.
+        * An *early success* is a 2xx that arrives while the request is being sent. It counts only when the receiver
+          has the whole request, or declines the rest by closing the connection.
         """
-        if self.transport.is_closing() and not self._refusal:
+        if self.transport.is_closing() and not self._early_refusal:
             raise NoResponse
-        reader = self._reader = _ResponseReader(has_alternative=self.peers.has_alternative)
         self._is_new, self._is_connect = False, request.startswith(b"CONNECT ")
-        if self._refusal:
+        reader = self._reader = _ResponseReader(has_alternative=self.peers.has_alternative)
+        reader.has_unsent = not self._is_connect  # A proxy's success proves that it has read the CONNECT.
+        if self._early_refusal:
             with suppress(OSError):
-                reader.feed(self._refusal)
+                reader.feed(self._early_refusal)
             self.close()
         else:
             self.transport.write(request)
         try:
-            response, poll_s = await reader.head, FIRST_POLL_S
-            while reader.is_early and self._reader is reader:
-                await asyncio.sleep(poll_s)
-                poll_s = min(2 * poll_s, LONGEST_POLL_S)
-                if self._reader is reader and reader.is_early and not self._has_unsent():
-                    reader.has_unsent = False
-                    self._reuse_or_close(reader)
-            if reader.failure:
-                raise reader.failure
+            response = await reader.head
+            await self._finish_sending(reader)
+            if reader.send_error:
+                raise reader.send_error
             return response
         finally:
-            # After any other response, the next request may own the connection.
-            if reader.head.cancelled() or (reader.is_early and self._reader is reader):
-                # After a normal close, the kernel would keep sending the request, even after a later delivery.
-                with suppress(OSError, ValueError):  # The socket may be closed already.
-                    self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
-                self.close()
+            # Only an interrupted request resets the connection. Otherwise the next request may own it already.
+            if reader.head.cancelled() or self._is_sending_after_success(reader):
+                self._reset()
             del reader  # Its exception would form a reference cycle with this frame, and keep the request.
+
+    async def _finish_sending(self, reader: "_ResponseReader") -> None:
+        """After an early success, wait until the receiver has the whole request or the connection is closed."""
+        poll_s = FIRST_POLL_S
+        while self._is_sending_after_success(reader):
+            await asyncio.sleep(poll_s)
+            poll_s = min(2 * poll_s, LONGEST_POLL_S)
+            if self._is_sending_after_success(reader):  # During the sleep, `_parse` or `close` may have ended the wait.
+                reader.has_unsent = self._has_unsent()
+                self._reuse_or_close(reader)
+
+    def _is_sending_after_success(self, reader: "_ResponseReader") -> bool:
+        return self._reader is reader and reader.is_early_success
+
+    def _reset(self) -> None:
+        """Discard the unsent bytes. After a normal close, the kernel would send them, even after a later delivery."""
+        with suppress(OSError, ValueError):  # The socket may be closed already.
+            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        self.close()
 
     def close(self, error: Exception | None = None) -> None:
         """Abort the connection and fail the request in progress."""
@@ -283,7 +298,7 @@ class Connection(asyncio.Protocol):
         if self._reader is None:
             # A busy receiver may send an error before it reads the request. An unsolicited success is never accepted.
             if self._is_new and data.startswith(_REFUSALS):
-                self._refusal = data[:MAX_HEAD_BYTES]
+                self._early_refusal = data[:MAX_HEAD_BYTES]
             self.close()
         else:
             read_in_slice(self.tenant, self.transport, partial(self._parse, data))
@@ -293,15 +308,14 @@ class Connection(asyncio.Protocol):
         if reader is None or reader.head.cancelled():
             self.close()
             return
-        reader.has_unsent = reader.has_unsent and not self._is_connect and self._has_unsent()
+        reader.has_unsent = reader.has_unsent and self._has_unsent()
         try:
             reader.feed(data)
         except OSError as error:
             error.__traceback__ = error.__context__ = None  # Their frames have the reader and the data.
             self.close(error)
             return
-        if reader.head.done() and not reader.is_early:
-            self._reuse_or_close(reader)
+        self._reuse_or_close(reader)
 
     def _has_unsent(self) -> bool:
         """Whether the peer has yet to acknowledge some bytes. A close can also discard bytes in the kernel."""
@@ -313,6 +327,9 @@ class Connection(asyncio.Protocol):
             return False
 
     def _reuse_or_close(self, reader: "_ResponseReader") -> None:
+        """Reuse, drain or close the connection, unless the request is still in progress."""
+        if not reader.head.done() or reader.is_early_success:
+            return
         if self._is_connect:
             self._reader = None  # The tunnel follows, not a body.
         elif reader.is_lenient:  # The end of the response is ambiguous, so the connection is not reused.
@@ -337,13 +354,13 @@ class _ResponseReader:
         self._status: int | None = None  # Of the head that is being read leniently.
         self.is_complete = self.keep_alive = self.is_lenient = self._is_success = False
         self.has_unsent = True  # Whether a part of the request may still be on this machine.
-        self.failure: Exception | None = None  # The error that cut the request short after an early success.
+        self.send_error: Exception | None = None  # The error that cut the request short after an early success.
         self._received = bytearray()
         self._headers: dict[str, str] = {}
         self._parser = httptools.HttpResponseParser(self)
 
     @property
-    def is_early(self) -> bool:
+    def is_early_success(self) -> bool:
         """Whether the receiver has reported success for a request that is still being sent."""
         return self._is_success and self.has_unsent
 
@@ -358,7 +375,7 @@ class _ResponseReader:
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
             if self._header_size > MAX_HEAD_BYTES or self._parts > MAX_PARTS:
                 raise ResponseTooLarge from None
-            if (self.head.done() and not self.is_early) or not _STATUS_LINE.match(self._received):
+            if (self.head.done() and not self.is_early_success) or not _STATUS_LINE.match(self._received):
                 raise OSError("The response is not valid HTTP.") from None
             self.is_lenient, self._headers, self._header_size, self._parts = True, {}, 0, 0
         if self.is_lenient:
@@ -393,8 +410,8 @@ class _ResponseReader:
             self.head.set_exception(
                 (error or OSError("The response is incomplete.")) if self.size else NoResponse(error)
             )
-        elif self.is_early and not isinstance(error, ConnectionError):  # A reset is the receiver's own decision.
-            self.failure = error
+        elif self.is_early_success and not isinstance(error, ConnectionError):  # A reset is the receiver's decision.
+            self.send_error = error
 
     def on_message_begin(self) -> None:
         if self.is_complete:
