@@ -85,6 +85,7 @@ def test_dry_run_lists_blockers_and_removal_leaves_a_tombstone(commands: Cli, ac
     why = commands("key", "remove", "acme", device.keyid).why
     assert "cannot be removed yet: its last use keeps it until 2" in why
     assert "; payloads in project apollo that it signed are kept until 2" in why
+    assert "`key_removal_days`" in why
     with as_owner(access) as owner:
         past = "last_at = now() - interval '91 days', kept_until = now() - interval '1 day'"
         owner.execute(f"UPDATE key_uses SET {past}".encode())  # noqa: S608 - a constant

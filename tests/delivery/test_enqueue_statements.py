@@ -29,7 +29,7 @@ def test_a_sequence_gap_rolls_back_the_transaction(access: Access, sequences: tu
         await lock_destinations(connection, "acme", [("apollo", "orders")])
         await insert_deliveries(connection, "acme", [delivery_row(orders, sequence) for sequence in sequences])
 
-    with pytest.raises((Unavailable, errors.UniqueViolation)):
+    with pytest.raises((Unavailable, errors.UniqueViolation), match=r"run `postseal verify`|duplicate key"):
         transact(access, work)
     assert orders.rows("*", "deliveries") + orders.rows("*", "queue") + orders.rows("*", "payloads") == []
     assert orders.rows("highest", "destinations", "stream") == [(0,)]

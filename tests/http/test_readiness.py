@@ -14,7 +14,7 @@ from typing import Any, LiteralString
 
 import psycopg
 import pytest
-from raw_http import get, post
+from raw_http import get, post, request
 from served import Site, running_site
 from structlog.testing import capture_logs
 
@@ -260,6 +260,13 @@ def test_missing_or_wrong_deployment_key_fails_readiness(site: Site, tmp_path: P
     assert not file.exists()
     load_deployment_key(file, make=True)
     assert "deployment_key_file" in fault(site)
+    operator = issue(site.access, "acme", None, ["apollo"], "operator").reveal()
+    body = b'{"destination":"bills","mode":"push","url":"https://receiver.example.net/"}'
+    path = "/v1/admin/projects/apollo/destinations"
+    with capture_logs() as logged:
+        answer = site.ask(request("POST", path, body, credential=operator, content_type="application/json"))
+    assert "see `deployment_key_not_used` in the log" in answer.document["detail"]
+    assert "deployment_key_not_used" in [line["event"] for line in logged]
     right.replace(file)
     assert not fault(site)
 

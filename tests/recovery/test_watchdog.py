@@ -100,6 +100,7 @@ def test_a_backup_without_its_guard_warns_once_and_succeeds(
                 until(lambda: connect.call_count > 4 or backup.done())
             backup.result(WAIT_LIMIT_S)
     assert [(entry["event"], entry["log_level"]) for entry in logged] == [("freeze_guard_missing", "error")]
+    assert all(remedy in logged[0]["advice"] for remedy in ("CONNECTION LIMIT", "plpgsql"))
 
 
 def test_a_server_that_stops_is_not_reported_as_a_missing_guard(monkeypatch: pytest.MonkeyPatch):
