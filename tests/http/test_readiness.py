@@ -107,6 +107,37 @@ async def test_a_full_data_volume_fails_readiness_until_it_has_space(monkeypatch
         server.stop()
 
 
+@pytest.mark.parametrize(
+    ("condition", "is_ready"),
+    [("true", False), ("current_user = 'postseal_delivery'", False), ("NEW.tenant = 'acme'", True), ("false", True)],
+)
+def test_a_trigger_that_refuses_audit_events_fails_readiness_until_it_is_dropped(
+    site: Site, monkeypatch: pytest.MonkeyPatch, condition: str, is_ready: bool
+) -> None:
+    """Only failed requests revealed the trigger, and the process was ready again when their failures expired."""
+    enrol(site.access, tenant="globex")
+    with as_owner(site.access) as owner:
+        owner.execute(
+            "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;"
+            f"CREATE TRIGGER copy AFTER INSERT ON audit_events FOR EACH ROW WHEN ({condition})"
+            " EXECUTE FUNCTION refuse()".encode()
+        )
+        with monkeypatch.context() as patched:
+            patched.setattr(status, "SPACE_EVERY_S", 0.0)
+            assert (not fault(site)) == is_ready
+        assert ("audit log refuses" not in fault(site)) == is_ready
+        owner.execute("DROP FUNCTION refuse CASCADE")
+        assert not fault(site)
+        assert not owner.execute("SELECT FROM audit_events WHERE action = 'readiness.probe'").rowcount
+
+
+def test_an_exhausted_audit_sequence_fails_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status, "SPACE_EVERY_S", 0.0)
+    with as_owner(site.access) as owner:
+        owner.execute("ALTER SEQUENCE audit_events_id_seq MAXVALUE 1000; SELECT setval('audit_events_id_seq', 1000)")
+    assert "SequenceGeneratorLimitExceeded" in fault(site)
+
+
 def test_a_ban_on_temporary_files_does_not_fail_readiness(access: Access) -> None:
     with as_owner(access) as owner:
         owner.execute("RESET ROLE")

@@ -353,9 +353,10 @@ async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
 PROBE_DEADLINE_S = 3.0
 PROBE_CACHE_S = 1.0
 SPACE_EVERY_S = 60.0
-"""How often a ready process checks for a full volume, and the audit log's sequence.
+"""How often a ready process checks for a full volume, and checks the audit log.
 
-The first check writes a temporary file, which many servers log. The second reads an index once per tenant.
+The first check writes a temporary file, which many servers log. The second reads an index once per tenant, and leaves
+a dead row for each pool.
 """
 
 # Each role locks the tables that requests read or write. These modes conflict with no lock that a request takes.
@@ -415,6 +416,29 @@ WHERE NOT EXISTS (SELECT FROM fences f WHERE f.tenant = t.tenant)
       END >= (SELECT last_value + is_called::int FROM audit_events_id_seq)
 LIMIT 1
 """
+# Every write needs an audit event, which an administrator's trigger or constraint can refuse. The exception undoes the
+# insert, so only an id is used up. The tenant is real, because a trigger may look it up. A second tenant is tried, so
+# that one tenant's fault does not count.
+TRY_AUDIT_EVENT: LiteralString = """
+DO $$
+DECLARE active text; code text; problem text;
+BEGIN
+    FOR active IN
+        SELECT tenant FROM tenants t WHERE NOT EXISTS (SELECT FROM fences f WHERE f.tenant = t.tenant)
+        ORDER BY tenant LIMIT 2
+    LOOP
+        BEGIN
+            INSERT INTO audit_events (tenant, account, action, outcome, detail, correlation_id)
+            VALUES (active, 'controlplane', 'readiness.probe', 'done', '{}', gen_random_uuid());
+            RAISE SQLSTATE 'UNDO0';
+        EXCEPTION
+            WHEN SQLSTATE 'UNDO0' THEN RETURN;
+            WHEN OTHERS THEN code := SQLSTATE; problem := SQLERRM;
+        END;
+    END LOOP;
+    IF code IS NOT NULL THEN RAISE USING ERRCODE = code, MESSAGE = problem; END IF;
+END $$
+"""
 ACTIVE_KEYS: LiteralString = "SELECT tenant, keyid FROM signing_keys WHERE state = 'active' ORDER BY tenant LIMIT %s"
 
 
@@ -422,8 +446,8 @@ class Readiness:
     """Probes for faults that fail a kind of request for all tenants. At most one probe starts per second.
 
     The probe commits to the write-ahead log on each pool, which detects a server in recovery, a full disk, an
-    unresponsive standby and a failed login. It also checks table locks, grants, the write gate, key files and the
-    commit queue. Repeated failures of one kind of real request fail the probe too.
+    unresponsive standby and a failed login. It also checks table locks, grants, the audit log, the write gate, key
+    files and the commit queue. Repeated failures of one kind of real request fail the probe too.
     """
 
     def __init__(
@@ -494,6 +518,7 @@ class Readiness:
                         await run(database, _probe_space)
                         if self._admin is not None:
                             await run(self._admin, _probe_audit_ids)
+                        await asyncio.gather(*(run(each, _probe_audit_insert) for each in self._databases))
                         self._had_space_s = self._clock()
                 unconnected.update(self._databases[:1])  # The committer uses the first pool's login.
                 await self._committer.probe()
@@ -540,6 +565,17 @@ async def _probe_audit_ids(connection: Connection) -> None:
     await connection.execute(f"SELECT {SET_PLANS}")
     if (await connection.execute(FIND_AUDIT_IDS_AHEAD, [PROBE_DEADLINE_S / 4])).rowcount:
         raise Unavailable("the audit log's sequence is behind the ids in use: run `postseal migrate --advance-ids`")
+
+
+async def _probe_audit_insert(connection: Connection) -> None:
+    try:
+        await _run_block(connection, TRY_AUDIT_EVENT)
+    except psycopg.Error as error:
+        if connection.broken:
+            raise
+        raise Unavailable(
+            f"the audit log refuses events, so check its triggers, constraints and sequence: {describe_error(error)}"
+        ) from None
 
 
 async def _probe_grants(connection: Connection) -> None:
