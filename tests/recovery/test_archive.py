@@ -188,6 +188,18 @@ async def test_a_tenants_unusable_folder_does_not_end_the_run(history: History) 
     assert not await history.violations()
 
 
+async def test_a_tenants_malformed_row_does_not_end_the_run(history: History) -> None:
+    history.device = enrol(history.access, tenant="umbra")
+    await history.send([history.device.envelope(n) for n in (1, 2)])
+    history.execute(AGE + SWEEP)
+    history.execute("""
+        UPDATE identities SET event_identity = substr(event_identity, 1, 8) WHERE tenant = 'acme';
+        UPDATE audit_events SET event_identity = substr(event_identity, 1, 8) WHERE tenant = 'acme'""")
+    with pytest.raises(StorageError, match=r"acme \(a stored value"):
+        await history.archive()
+    assert stored(history.access, history.device).sequences.keys() == {2}
+
+
 async def test_a_tenants_refused_folder_does_not_end_the_run(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
     """The folder of a moved tenant is often a copy that belongs to root."""
     mkdir = Path.mkdir

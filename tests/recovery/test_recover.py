@@ -16,6 +16,8 @@ from postseal.database.access import Access, Reaper
 from postseal.database.pool import Database, Part, connect
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
+from postseal.delivery.schedule import START, find_due
+from postseal.delivery.sweep import composed_sweep
 from postseal.ingest.receive import Inbound
 from postseal.recovery.recover import Recovery, recover
 from postseal.recovery.verify import verify
@@ -71,6 +73,31 @@ def test_expired_leases_are_released_without_costing_an_attempt(healthy: Healthy
     assert asyncio.run(verify(copy.owner)).violations == []
     assert recovered(copy).released == 0
     assert dump(copy) == after
+
+
+def test_extreme_values_do_not_prevent_a_recovery(copy: Access):
+    with as_owner(copy) as owner:
+        owner.execute("""
+            UPDATE queue SET attempt_limit = 2147483647, due_at = CASE sequence WHEN 5 THEN 'infinity' ELSE due_at END;
+            UPDATE settlements SET settled_at = '-infinity'""")
+    assert recovered(copy).released == 1
+
+
+@pytest.mark.anyio
+async def test_extreme_values_fail_no_background_work_that_spans_tenants(copy: Access):
+    with as_owner(copy) as owner:
+        owner.execute("""
+            UPDATE queue SET due_at = '-infinity', stage = 'fresh', token = NULL;
+            UPDATE destination_health SET paused_until = '-infinity';
+            UPDATE settlements SET settled_at = '294276-12-31', has_expiry = false;
+            UPDATE projects SET payload_retention = '1000000 years';
+            UPDATE feed_ranges SET last_position = -9223372036854775808
+            WHERE ctid = (SELECT min(ctid) FROM feed_ranges)""")
+    async with Database(copy.of(Part.DELIVERY), prepare=True, size=1) as delivery:
+        due = await delivery.transact(lambda c: find_due(c, after=START, limit=10), tenant=None)
+    assert any(each.fresh_due for each in due)
+    async with composed_sweep(Settings(), copy) as sweeper:
+        assert (await sweeper.once()).expiries_set
 
 
 def test_the_reaper_spares_a_long_scan_that_is_sending_its_rows(copy: Access, monkeypatch: pytest.MonkeyPatch):

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import psycopg
 import pytest
-from inspection import contents, definitions, events, is_unused
+from inspection import FORGED_BROADCAST, contents, definitions, events, is_unused
 from psycopg.conninfo import conninfo_to_dict
 
 from databases import empty_database
@@ -350,6 +350,28 @@ def test_an_archive_with_violations_needs_allow_violations(access: Access, incon
     assert contents(target)["streams"] == contents(access)["streams"]
     assert [event["violations"] for event in events(target, "database.restore")] == [4]
     assert asyncio.run(verify(target.owner)).counts == {"highest_wrong": 1}
+
+
+def test_values_that_a_service_role_forged_do_not_prevent_a_restore(access: Access, archive: Path, target: Access):
+    """Regression: one malformed audit event made every later backup useless."""
+    enrol(access)
+    new_destination(access)
+    with as_owner(access) as owner:
+        owner.execute("""
+            INSERT INTO audit_events (tenant, project, account, action, outcome, detail, correlation_id)
+            SELECT 'acme', 'apollo', 'x', action, 'done', detail::jsonb || '{"destination": "orders"}',
+                   gen_random_uuid()
+            FROM unnest('{stream.raise-floor, destination.skip}'::text[]) AS action, unnest(ARRAY[
+                '{"to": "x"}', '{"from": 1.5, "to": 3}', '{"from": 9223372036854775807, "to": 1e30}'
+            ]) AS detail;
+            INSERT INTO timelines VALUES (9223372036854775807, '', 'infinity');
+            UPDATE destinations SET timeline = 9223372036854775807""")
+        owner.execute(FORGED_BROADCAST)
+    back_up(access, archive)
+    assert restore(target, archive, "os:tester").report.holds
+    with as_owner(target) as owner:
+        behind = "SELECT timeline < (SELECT max(timeline) FROM timelines) FROM destinations"
+        assert set(owner.execute(behind)) == {(True,)}
 
 
 def test_a_failed_restore_is_neither_backed_up_nor_verified(inconsistent: Path, target: Access, tmp_path: Path):

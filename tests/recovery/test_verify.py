@@ -20,7 +20,7 @@ from postseal.database.pool import Database, Part, connect
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
 from postseal.errors import Receipt, StartupError
-from postseal.recovery.invariants import Invariant
+from postseal.recovery.invariants import CHECKS, Invariant
 from postseal.recovery.verify import (
     MAX_REPORTED,
     SCAN_SETTINGS,
@@ -337,7 +337,28 @@ def test_each_violation_is_reported_with_its_location(healthy: Healthy, statemen
 
 
 def test_every_invariant_has_a_failing_case():
-    assert {invariant for expected in BROKEN.values() for invariant, *_ in expected} == set(Invariant)
+    tested = {invariant for expected in BROKEN.values() for invariant, *_ in expected}
+    assert tested | {Invariant.CHECK_FAILED} == set(Invariant)
+
+
+def test_a_check_that_fails_on_a_value_is_a_violation(healthy: Healthy, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setitem(CHECKS, "floors", "SELECT tenant::bigint FROM tenants")
+    failed, later = verify_broken(healthy, "INSERT INTO subscriptions VALUES ('acme', 'apollo', 'b', 1)").violations
+    assert (failed.invariant, later.invariant) == ("check_failed", "subscription_broken")
+    assert "floors" in failed.detail
+    assert "acme" not in failed.detail
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "UPDATE feeds SET head = 9223372036854775807",
+        "UPDATE feed_ranges SET last_sequence = 9223372036854775807, first_sequence = -1",
+        "UPDATE queue SET attempt = 2147483647",
+    ],
+)
+def test_an_extreme_number_is_reported_with_its_tenant(healthy: Healthy, statement: str):
+    assert {each.tenant for each in verify_broken(healthy, statement).violations} in ({"acme"}, {"acme", "umbra"})
 
 
 def test_report_is_truncated_but_counts_every_violation(healthy: Healthy):

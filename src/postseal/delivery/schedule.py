@@ -85,6 +85,7 @@ DUE_PUSHES: LiteralString = """
 """For each stage, the oldest delivery that a worker could claim from the push destination `d`."""
 
 # A loose index scan: it jumps from one stream to the next, so the size of a stream's backlog does not matter.
+# The arithmetic accepts infinite times, because an error would stop the pushes of all tenants.
 FIND_DUE: LiteralString = """
 WITH RECURSIVE streams AS (
     (
@@ -102,8 +103,9 @@ WITH RECURSIVE streams AS (
     ) AS n
 )
 SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
-       coalesce(floor(date_part('epoch', due.fresh) * 1000)::bigint, 0), coalesce(h.resumes, 0),
-       h.failing_since IS NOT NULL, greatest(date_part('epoch', h.paused_until - statement_timestamp()), 0)
+       floor(greatest(date_part('epoch', due.fresh), 0) * 1000)::bigint, coalesce(h.resumes, 0),
+       h.failing_since IS NOT NULL,
+       greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0)
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s
 LEFT JOIN LATERAL (
     SELECT h.paused_until, h.resumes, h.failing_since FROM destination_health h

@@ -25,12 +25,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, LiteralString, TypeAlias
 
-from psycopg.errors import DeadlockDetected, LockNotAvailable
+from psycopg.errors import DataError, DeadlockDetected, LockNotAvailable
 
 from postseal.database import clock
 from postseal.database.access import Access
 from postseal.database.migrate import migrations
-from postseal.database.pool import connect
+from postseal.database.pool import connect, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import AdminError, ArchiveError, Reason, StorageError
 from postseal.ingest.store import LOOK_UP_ARCHIVED
@@ -238,6 +238,8 @@ async def archive(
             totals.locked.append(tenant)
         except (OSError, ArchiveError) as error:  # Each tenant has its own folder.
             failures.append(f"{tenant} ({getattr(error, 'strerror', None) or error})")
+        except DataError as error:
+            failures.append(f"{tenant} (a stored value caused {describe_error(error)}: see PostgreSQL's log)")
     if failures:
         problem = f"Cannot write the archive files of these tenants: {', '.join(failures)}."
         raise StorageError(f"{problem} Check the free space and their folders, then repeat the command.")

@@ -2,10 +2,14 @@
 
 Each query returns one row per violation: invariant, tenant, project, producer, destination, sequence and detail.
 Per-stream lookups use lateral joins, which get index scans even when the planner has no statistics.
+A service role can store any value that fits a column, so casts are guarded, and arithmetic uses a wider type.
 """
 
 from enum import StrEnum
-from typing import LiteralString
+from typing import Final, LiteralString
+
+UNREACHABLE: Final = "4503599627370496"
+"""2^52. No counter gets this far, so a higher number is forged. Continuing from it could overflow."""
 
 
 class Invariant(StrEnum):
@@ -13,6 +17,7 @@ class Invariant(StrEnum):
 
     SCHEMA = "schema"
     GRANTS = "grants"
+    CHECK_FAILED = "check_failed"
     # the database
     STREAM_ID_SHARED = "stream_id_shared"
     NUMBERS_BEHIND = "numbers_behind"
@@ -72,9 +77,10 @@ _SEQUENCES_BEHIND: LiteralString = """string_agg(format($$
     SELECT {result}
     FROM %1$s, (SELECT max(%2$I) AS used FROM %3$I WHERE %4$s) AS t WHERE last_value + is_called::int <= used
 $$, generator, attname, relname, CASE generator
-    WHEN 'stream_ids'::regclass THEN 'stream >> 40 = (SELECT last_value >> 40 FROM stream_ids)' ELSE 'true'
+    WHEN 'stream_ids'::regclass THEN 'stream >> 40 = (SELECT last_value >> 40 FROM stream_ids)'
+    ELSE format('%I < {unreachable}', attname)
 END), 'UNION ALL') FROM columns WHERE generator IS NOT NULL
-"""
+""".replace("{unreachable}", UNREACHABLE)
 _NUMBERS_BEHIND: LiteralString = """'numbers_behind', NULL, NULL, NULL, NULL, NULL,
     concat('the next value of ', %1$L, ' is ', last_value + is_called::int, ', but ', used, ' is in use')
 """
@@ -227,16 +233,22 @@ WHERE substr(s.above, octet_length(s.above)) = '\\x00'
    OR CASE WHEN s.above <> '' THEN get_bit(s.above, 0) = 1 ELSE false END
 """.replace("{marked}", _MARKED).replace("{of_stream}", _OF_STREAM)
 
+# The sequences `from` and `to` of an audit event. A malformed value is NULL, so its event explains nothing.
+_AUDITED_RANGE: LiteralString = """LATERAL (
+    SELECT CASE WHEN detail->>'from' ~ '^[0123456789]{1,16}$' THEN (detail->>'from')::bigint END AS after,
+           CASE WHEN detail->>'to' ~ '^[0123456789]{1,16}$' THEN (detail->>'to')::bigint END AS through
+) AS audited"""
+
 CHECKS["floors"] = """
 SELECT 'floor_unexplained', s.tenant, s.project, s.producer, NULL, s.floor,
        format('the audited floor is %s', coalesce(a.floor, 0))
 FROM streams s
 LEFT JOIN (
-    SELECT tenant, project, detail->>'producer' AS producer, max((detail->>'to')::bigint) AS floor
-    FROM audit_events WHERE action = 'stream.raise-floor' GROUP BY 1, 2, 3
+    SELECT tenant, project, detail->>'producer' AS producer, max(through) AS floor
+    FROM audit_events, {audited_range} WHERE action = 'stream.raise-floor' GROUP BY 1, 2, 3
 ) AS a USING (tenant, project, producer)
 WHERE s.floor <> greatest(a.floor, s.archived)
-"""
+""".replace("{audited_range}", _AUDITED_RANGE)
 
 CHECKS["fingerprints"] = """
 SELECT 'archive_broken', tenant, NULL, NULL, NULL, NULL::bigint,
@@ -303,9 +315,8 @@ skipped AS MATERIALIZED (
     SELECT d.tenant, d.stream, a.after, a.through
     FROM destinations d
     JOIN (
-        SELECT tenant, project, detail->>'destination' AS destination, (detail->>'from')::bigint AS after,
-               (detail->>'to')::bigint AS through
-        FROM audit_events WHERE action = 'destination.skip'
+        SELECT tenant, project, detail->>'destination' AS destination, after, through
+        FROM audit_events, {audited_range} WHERE action = 'destination.skip' AND after <= through
     ) AS a USING (tenant, project, destination)
 ), passed AS MATERIALIZED (
     SELECT s.tenant, s.stream, sum(s.through - s.after) AS number, sum(v.number) AS signed
@@ -316,7 +327,7 @@ skipped AS MATERIALIZED (
     ) AS v
     GROUP BY s.tenant, s.stream
 )
-"""
+""".replace("{audited_range}", _AUDITED_RANGE)
 
 CHECKS["sequences"] = """
 WITH {skipped}, counted AS MATERIALIZED (
@@ -393,7 +404,7 @@ CROSS JOIN LATERAL (
 CROSS JOIN LATERAL (
     SELECT count(*) AS number FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream
 ) AS q
-WHERE h.settled IS DISTINCT FROM s.number + n.passed OR d.highest - h.settled IS DISTINCT FROM q.number
+WHERE h.settled IS DISTINCT FROM s.number + n.passed OR d.highest - h.settled::numeric IS DISTINCT FROM q.number
 """.replace("{skipped}", _SKIPPED)
 
 CHECKS["queue"] = """
@@ -412,7 +423,7 @@ CROSS JOIN LATERAL (VALUES
     ('delivery_impossible', q.attempt < 0 OR q.attempt > q.attempt_limit,
      format('attempt %s of %s', q.attempt, q.attempt_limit)),
     ('delivery_impossible', q.stage <> 'leased' AND q.attempt >= q.attempt_limit,
-     format('queued for attempt %s of %s', q.attempt + 1, q.attempt_limit)),
+     format('queued for attempt %s of %s', q.attempt::bigint + 1, q.attempt_limit)),
     ('delivery_impossible', q.stage = 'leased' AND q.attempt = 0, 'leased without an attempt'),
     ('delivery_impossible', q.stage NOT IN ('fresh', 'retry', 'leased'), format('stage %s', q.stage)),
     ('delivery_impossible', q.mode <> d.mode,
@@ -479,14 +490,15 @@ FROM (
 # Each range ends where the next one starts, and the last one ends at the head. The sweep removes the first ones.
 CHECKS["feed positions"] = """
 SELECT 'feed_broken', tenant, project, NULL, NULL, NULL::bigint,
-       format('position %s is followed by position %s', r.last_position, coalesce(r.following, f.head + 1, 1))
+       format('position %s is followed by position %s', r.last_position,
+              coalesce(r.following, f.head::numeric + 1, 1))
 FROM (
     SELECT tenant, project, last_position,
-           lead(last_position - CASE WHEN closed THEN 0 ELSE last_sequence - first_sequence END)
+           lead(last_position - CASE WHEN closed THEN 0 ELSE last_sequence::numeric - first_sequence END)
                OVER (PARTITION BY tenant, project ORDER BY last_position) AS following
     FROM feed_ranges
 ) AS r LEFT JOIN feeds f USING (tenant, project)
-WHERE r.last_position + 1 <> coalesce(r.following, f.head + 1, 1)
+WHERE r.last_position::numeric + 1 <> coalesce(r.following, f.head::numeric + 1, 1)
 """
 
 # A stream's ranges are consecutive and end at its cursor. Sequences before the first range have no payload left.
@@ -498,7 +510,7 @@ SELECT 'feed_broken', tenant, project, s.producer, NULL, r.first_sequence,
 FROM (SELECT *, CASE WHEN retired THEN highest ELSE contiguous END AS through FROM streams) AS s
 FULL JOIN (
     SELECT tenant, project, stream, min(first_sequence) AS first_sequence, max(last_sequence) AS last_sequence,
-           bool_and(first_sequence = previous + 1) AS is_consecutive
+           bool_and(first_sequence = previous::numeric + 1) AS is_consecutive
     FROM (
         SELECT *, lag(last_sequence) OVER (PARTITION BY tenant, stream ORDER BY last_position) AS previous
         FROM feed_ranges

@@ -77,16 +77,17 @@ class Recovery:
 _FREE: LiteralString = "(q.mode <> 'pull' AND q.attempt < 5000)"
 _RETRIED: LiteralString = f"(q.attempt < q.attempt_limit OR {_FREE})"
 
+# Both lists limit their times, because a service role can store a time that Python cannot represent.
 LEASES: LiteralString = """
 SELECT q.tenant, d.project, d.destination,
-       count(*) FILTER (WHERE q.due_at > now()), max(q.due_at) FILTER (WHERE q.due_at > now()),
+       count(*) FILTER (WHERE q.due_at > now()), max(least(q.due_at, '9999-01-01Z')) FILTER (WHERE q.due_at > now()),
        count(*) FILTER (WHERE q.due_at <= now()), count(*) FILTER (WHERE q.due_at <= now() AND NOT {retried})
 FROM queue q JOIN destinations d USING (tenant, stream)
 WHERE q.stage = 'leased' GROUP BY 1, 2, 3
 """.replace("{retried}", _RETRIED)
 
 DEAD_LETTERS: LiteralString = """
-SELECT s.tenant, s.project, d.destination, s.code, count(*), max(s.settled_at)
+SELECT s.tenant, s.project, d.destination, s.code, count(*), least(greatest(max(s.settled_at), 'epoch'), '9999-01-01Z')
 FROM settlements s JOIN destinations d USING (tenant, stream)
 WHERE s.state = 'dead' GROUP BY 1, 2, 3, 4
 """
@@ -123,7 +124,8 @@ WITH expired AS MATERIALIZED (
     UPDATE queue q
     SET stage = 'retry', due_at = least(clock_timestamp(), nullif(q.expires_at, 'epoch')),
         token = NULL, code = 'lease_expired',
-        attempt_limit = q.attempt_limit + m.free, schedule_attempt = q.schedule_attempt + m.free
+        attempt_limit = least(q.attempt_limit::bigint + m.free, 2147483647),
+        schedule_attempt = q.schedule_attempt + m.free
     FROM expired m WHERE (q.tenant, q.stream, q.sequence) = (m.tenant, m.stream, m.sequence)
 )
 SELECT count(*) FROM expired

@@ -22,7 +22,7 @@ from postseal.database.migrate import (
     find_wrong_owner,
     migrations,
 )
-from postseal.database.pool import connect
+from postseal.database.pool import connect, describe_error
 from postseal.database.session import first_line
 from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import PRODUCER
@@ -152,10 +152,7 @@ async def run_checks(
         report.add(Violation(Invariant.GRANTS, detail=detail))
     for name, query in (*CHECKS.items(), *await (await connection.execute(CATALOGUE_CHECKS)).fetchall()):
         progress(name, 0, 1)
-        # A server-side cursor limits memory, and each fetch shows the session reaper that we are not frozen.
-        async with connection.cursor("violations") as cursor:
-            async for invariant, *columns in await cursor.execute(query):
-                report.add(Violation(Invariant(invariant), *columns))
+        await _run_check(connection, name, query, report)
     async with connection.cursor("contents", binary=True) as cursor:
         await cursor.execute(PAYLOADS)
         while rows := await cursor.fetchmany(BATCH_ROWS):
@@ -163,6 +160,17 @@ async def run_checks(
                 _check_payload(_Stored(*row), report, signatures)
             progress("payload contents", cursor.rownumber or 0, report.rows["payloads"])
     return report
+
+
+async def _run_check(connection: Connection, name: str, query: LiteralString, report: Report) -> None:
+    try:
+        # A server-side cursor limits memory, and each fetch shows the session reaper that we are not frozen.
+        async with connection.transaction(), connection.cursor("violations") as cursor:
+            async for invariant, *columns in await cursor.execute(query):
+                report.add(Violation(Invariant(invariant), *columns))
+    except psycopg.DataError as error:  # One row must not prevent the other checks, or a restore.
+        detail = f"a stored value ended the check of {name} with {describe_error(error)}: see PostgreSQL's log"
+        report.add(Violation(Invariant.CHECK_FAILED, detail=detail))
 
 
 async def _scalar(connection: Connection, query: LiteralString) -> Any:

@@ -116,7 +116,7 @@ WITH walked AS MATERIALIZED (
         SELECT r.last_position
         FROM (
             SELECT *, row_number() OVER (ORDER BY last_position) AS number FROM feed_ranges
-            WHERE tenant = w.tenant AND project = w.project ORDER BY last_position
+            WHERE tenant = w.tenant AND project = w.project AND last_position > 0 ORDER BY last_position
         ) AS r
         WHERE r.number > %(most)s OR r.last_position > w.acknowledged OR now() - r.appended_at < %(min_age)s OR (
             SELECT true FROM payloads p
