@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import signal
 import struct
 import subprocess
@@ -16,7 +17,7 @@ from uuid import uuid4
 
 import psycopg
 import pytest
-from inspection import contents
+from inspection import FORGED_BROADCAST, contents
 from msgspec import structs
 from structlog.testing import capture_logs
 
@@ -474,10 +475,9 @@ async def test_a_move_waits_only_for_prepared_transactions_that_may_have_its_row
         async with open_cell(server.access, "acme") as source:
             prepare("umbra", write)
             prepare("acme", "CREATE TABLE public.orders ()")
-            await move._drain(source)
+            assert await move._drain(source) is None
             prepare("acme", write)
-            with pytest.raises(AdminError, match=r"prepared transaction .* of acme"):
-                await move._drain(source)
+            assert re.search(r"prepared transaction .* of acme", str(await move._drain(source)))
 
 
 async def test_a_refusal_that_the_target_audited_earlier_does_not_block_a_move(cells: Cells, healthy: Healthy) -> None:
@@ -607,14 +607,38 @@ async def test_console_sessions_do_not_start_during_a_move_or_follow_it(cells: C
     assert not execute(cells.target, "SELECT FROM console_sessions")
 
 
-async def test_a_move_waits_for_a_transaction_in_flight(cells: Cells, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("opened", "expected"), [("first", []), ("at the pause", ["paused", "resumed"]), ("after a crash", ["paused"])]
+)
+async def test_a_transaction_in_flight_stops_a_move_and_leaves_an_active_tenant_active(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch, opened: str, expected: list[str]
+) -> None:
+    def write() -> None:
+        service.execute("INSERT INTO postseal.projects VALUES ('acme', 'late') ON CONFLICT DO NOTHING")
+
+    def on_step(step: str) -> None:
+        steps.append(step)
+        write()
+
+    steps: list[str] = []
+    if opened == "after a crash":
+        await cells.stop_at("paused")
     with psycopg.connect(cells.source.of(Part.ADMIN)) as service, monkeypatch.context() as patched:
         patched.setattr(move, "DRAIN_S", 0)
-        service.execute("INSERT INTO postseal.projects VALUES ('acme', 'late')")
+        if opened == "first":
+            write()
         with pytest.raises(AdminError, match="postseal_admin is still open"):
-            await cells.move()
+            await cells.move(on_step)
+    assert steps == expected
+    assert cells.active() == ([] if opened == "after a crash" else [cells.source])
     await cells.move()
     assert execute(cells.target, "SELECT FROM projects WHERE project = 'late'")
+
+
+async def test_a_forged_number_does_not_exhaust_a_sequence_of_the_target(cells: Cells) -> None:
+    execute(cells.source, FORGED_BROADCAST)
+    await cells.move()
+    assert execute(cells.target, "SELECT FROM broadcasts_number_seq WHERE last_value < 10000000")
 
 
 async def test_the_next_signing_key_may_stay_on_another_machine(cells: Cells) -> None:
