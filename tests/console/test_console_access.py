@@ -328,7 +328,8 @@ def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant)
     assert visitor.get(tenant.base + "operations/health.show_device?device=!").status == 400
     query = "SELECT reason FROM audit_events WHERE tenant = %s AND outcome = 'refused' AND account = 'os:ada'"
     until(lambda: set(tenant.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
-    assert set(tenant.sql(query.replace("reason", "action"))) == {"retirement.retire_device", "request"}
+    actions = {"retirement.retire_device", "GET /{tenant}/{project}/now", "health.show_device"}
+    assert set(tenant.sql(query.replace("reason", "action"))) == actions
 
 
 def test_another_site_cannot_choose_the_action_of_an_audit_event(site: ConsoleSite, tenant: Tenant):

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -21,8 +22,8 @@ from outgoing import decision
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, Database
 from postseal.delivery import broadcasts
-from postseal.errors import Unavailable
-from postseal.limits import Rate
+from postseal.errors import Reason, Unavailable
+from postseal.limits import Rate, RateLimiter
 from postseal.registry import authentication
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -139,6 +140,7 @@ def test_repeated_refusals_leave_two_audit_events(access: Access, folder: Path) 
         assert [publisher.send(delivery("nowhere")).status for _ in range(3)] == [404] * 3
         assert publisher.post(DELIVERIES, {"deliveries": batch}).status == 200
         assert publisher.post("/v1/projects/foreign/deliveries", delivery("nowhere")).status == 404
+        assert publisher.order(f"{DELIVERIES}/{uuid4()}/cancel").status == 404
         for path in ("projects", "alerts"):
             assert publisher.read(f"/v1/admin/{path}").status == 403
         for role in ("consumer", "operator"):
@@ -147,14 +149,31 @@ def test_repeated_refusals_leave_two_audit_events(access: Access, folder: Path) 
         query = "SELECT action, reason, project, occurrences FROM audit_events WHERE tenant = %s AND reason IS NOT NULL"
         assert Counter(owner.execute(query, [publisher.tenant])) == Counter(
             [
-                ("request", "not_found", "apollo", 1),
-                ("request", "not_found", "apollo", 5),
-                ("request", "not_found", None, 1),
+                ("POST /v1/projects/{project}/deliveries", "not_found", "apollo", 1),
+                ("POST /v1/projects/{project}/deliveries", "not_found", "apollo", 5),
+                ("POST /v1/projects/{project}/deliveries", "not_found", None, 1),
+                ("POST /v1/projects/{project}/deliveries/{delivery}/cancel", "not_found", "apollo", 1),
                 ("GET /v1/admin/projects", "role_forbidden", None, 1),
                 ("GET /v1/admin/alerts", "role_forbidden", None, 1),
                 *[("POST /v1/projects/{project}/deliveries", "role_forbidden", "apollo", 1)] * 2,
             ]
         )
+
+
+def test_refusals_that_cost_no_permits_do_not_name_their_route(
+    access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No rate limit bounds these refusals, so a caller could otherwise add events for every route and project."""
+    with signing_site(access, folder) as site:
+        publisher = new_publisher(site, folder)
+        quota = RateLimiter(Rate(1000, 1), time.monotonic).take("caller", 2)
+        limited = authentication.RateLimited(Reason.SYNC_RATE_LIMITED, quota, bytes(16))
+        monkeypatch.setattr(authentication.Authenticator, "take_permits", Mock(side_effect=limited))
+        paths = ("/v1/admin/alerts", "/v1/admin/holds", "/v1/invented", "/v1/device/fault")
+        assert [publisher.read(path).status for path in paths] == [429, 429, 404, 405]
+    with as_owner(access) as owner:
+        query = "SELECT DISTINCT action FROM audit_events WHERE outcome = 'refused'"
+        assert owner.execute(query).fetchall() == [("request",)]
 
 
 def test_a_limited_caller_cannot_retry_in_a_tight_loop(publisher: Publisher) -> None:

@@ -154,10 +154,7 @@ class Console:
             # For a session of all tenants, audit under the tenant and project in the path, which `authorise` checked.
             if caller and not caller.tenant and visit and visit.project != NONE:
                 caller = replace(caller, tenant=visit.tenant, projects=frozenset([visit.project]))
-            # Without a visit, the form may come from another site. That site must not choose the audited action.
-            name = request.path.get("operation", "") if visit else ""
-            action = name if page.reason is Reason.ROLE_FORBIDDEN and name in operations() else "request"
-            self._refusals.audit(refusal, caller, request.peer, request.path.get("project"), action)
+            self._refusals.audit(refusal, caller, request.peer, request.path.get("project"), request.action)
         response = render(page, visit) if isinstance(page, Page) else page
         if visit:
             self._charge(request, response.body)
@@ -183,6 +180,9 @@ class Console:
         grant = await self._find_session(request, cookie)
         expected_bytes = min(request.declared_bytes, LARGE_BODY_BYTES)
         self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS + expected_bytes // BYTES_PER_PERMIT)
+        # The origin is checked by now, so another site's form cannot choose the audited action.
+        name = request.path.get("operation", "")
+        request.action = name if name in operations() else f"{request.scope['method']} {request.route or '/'}"
         tenant, project = request.path.get("tenant", NONE), request.path.get("project", NONE)
         if len(request.scope["query_string"]) > MAX_QUERY_BYTES and "operation" not in request.path:
             raise Refused(Reason.REQUEST_INVALID, "the query is too long: use fewer or shorter filters")

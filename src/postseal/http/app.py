@@ -184,12 +184,8 @@ class App:
         caller = request.caller or self._authenticator.peek(request.credential)
         if caller is None or (isinstance(error, RateLimited) and error.audited):
             self.refusals.note(refusal, caller, request.peer, request.credential)
-        elif refused.reason is Reason.ROLE_FORBIDDEN:
-            # Only a route's handler raises this reason, so the action is never the caller's own text.
-            action = f"{request.scope['method']} {request.route or request.scope['raw_path'].decode()}"
-            self.refusals.audit(refusal, caller, request.peer, request.path.get("project"), action)
         else:
-            self.refusals.audit(refusal, caller, request.peer, request.path.get("project"))
+            self.refusals.audit(refusal, caller, request.peer, request.path.get("project"), request.action)
         return responses.from_refused(refused, correlation_id, *headers)
 
     def _match(self, request: Request) -> dict[str, Handler]:

@@ -365,7 +365,7 @@ class SenderEndpoints:
             else:
                 refusals[index] = Refusal(result.reason, new_correlation_id(), result.detail)
         for index, refusal in refusals.items():
-            self._refusals.audit(refusal, caller, request.peer, project)
+            self._refusals.audit(refusal, caller, request.peer, project, request.action)
             documents[index] = responses.problem(refusal)
         return DeliveryResults([documents[index] for index in range(len(items))])
 

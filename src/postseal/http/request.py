@@ -142,6 +142,12 @@ class Request:
         self.scope = scope
         self.path: dict[str, str] = {}
         self.route = ""  # The template of a path that has parameters.
+        self.action = "request"
+        """The action under which a refusal is audited.
+
+        Name the route only after the caller has paid permits. Refusals share an audit event only if their action is
+        the same, so a caller could otherwise add events for every route without a rate limit.
+        """
         self.caller: VerifiedIdentity | None = None  # Set once the request is authenticated.
         self.on_authenticated: list[Callable[[VerifiedIdentity], object]] = []
         self.tenant: str | None = None

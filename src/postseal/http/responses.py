@@ -217,7 +217,7 @@ class Refusals:
         self._in_this_second: dict[Reason, int] = {}
 
     def audit(
-        self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, project: str | None, action: str = "request"
+        self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, project: str | None, action: str
     ) -> None:
         """Like `note`, and also audit if the caller is authenticated. `action` must come from a fixed set."""
         if caller is not None:

@@ -128,6 +128,8 @@ class ApiRequest(Generic[Q, B]):
 
     caller: VerifiedIdentity
     peer: str
+    action: str
+    """The method and the route's template, for the audit log."""
     path: dict[str, str]
     query: Q
     headers: Headers = field(repr=False)
@@ -183,10 +185,10 @@ class Router:
         `results` has the response types by status. The first status applies unless the handler returns a Response.
         `bodies` has one entry per media type. `headers` is only documented: the handler calls `read_headers`.
         """
-        status = next(iter(results))
+        status, action = next(iter(results)), f"{method} {path}"
 
         async def endpoint(request: Request) -> Response:
-            valid = await self._validate(request, roles, query, bodies, path if is_signed else None)
+            valid = await self._validate(request, action, roles, query, bodies, path if is_signed else None)
             result = await handler(valid)
             response = result if isinstance(result, Response) else json_response(result, status)
             self.authenticator.charge_caller(valid.caller, len(response.body) // BYTES_PER_PERMIT)
@@ -202,6 +204,7 @@ class Router:
     async def _validate(
         self,
         request: Request,
+        action: str,
         roles: tuple[Role, ...],
         query_type: type[Q],
         bodies: Sequence[Body[Any]],
@@ -213,6 +216,7 @@ class Router:
         body = next(iter(matching or bodies), None)  # Without a match, read_body refuses the media type.
         expected_bytes = min(request.declared_bytes, body.max_bytes if body else 0)
         self.authenticator.take_permits(caller, CALL_PERMITS + expected_bytes // BYTES_PER_PERMIT)
+        request.action = action
         require_role(caller, *roles)
         share = share_of(caller.tenant)
         has_waited = await share.begin()
@@ -232,7 +236,7 @@ class Router:
             _require_scope(caller, path, headers)
             if has_waited:  # The credential may have been revoked meanwhile.
                 await authenticate()
-            return ApiRequest(caller, request.peer, path, query, headers, Nothing(), "", authenticate)
+            return ApiRequest(caller, request.peer, action, path, query, headers, Nothing(), "", authenticate)
         raw = await request.read_body(body.content.media_type, body.max_bytes)
         if not request.declared_bytes:
             self.authenticator.charge_caller(caller, len(raw) // BYTES_PER_PERMIT)
@@ -245,7 +249,7 @@ class Router:
         signer = await authenticate()  # The credential may have been revoked while the body arrived.
         if caller.role is Role.OPERATOR:  # Requests that shared one uncached verification all resume at once.
             await share.pause_if_busy()
-        return ApiRequest(caller, request.peer, path, query, headers, decoded, signer, authenticate)
+        return ApiRequest(caller, request.peer, action, path, query, headers, decoded, signer, authenticate)
 
 
 def _require_scope(caller: VerifiedIdentity, path: Mapping[str, str], headers: Headers) -> None:
