@@ -85,6 +85,15 @@ def test_remote_output_equals_local_output(local: Cli, remote: Cli, tenant: str)
     assert remote("device", "retire", tenant, "d1").why == local("device", "retire", tenant, "d1").why
 
 
+def test_only_the_database_shows_the_audit_log_of_the_platform(local: Cli, remote: Cli, tenant: str) -> None:
+    name = f"new-{uuid4()}"
+    assert local("tenant", "create", name).code == 0
+    [event] = local("audit", "list", "--search", name, "--outcome", "done", "--json").document["items"]
+    assert (event["action"], event["detail"]) == ("tenant.create", {"tenant": name})
+    assert name not in local("audit", "list", "--outcome", "refused").text + local("audit", "list", tenant).text
+    assert remote("audit", "list").text == remote("audit", "list", tenant).text
+
+
 def test_a_new_subscription_warns_of_unknown_names_in_its_filter(
     remote: Cli, tenant: str, shared_access: Access
 ) -> None:

@@ -365,6 +365,9 @@ def test_refusals_of_a_session_for_all_tenants_are_audited(site: ConsoleSite, te
         query = "SELECT FROM platform_audit_events WHERE account = 'os:ada' AND detail ->> 'reason' = 'not_found'"
         until(lambda: owner.execute(query).rowcount > 0)
         assert not owner.execute("SELECT FROM audit_events WHERE tenant IN ('', 'invented')").rowcount
+    path = "/-/-/operations/audit.list_events?outcome=refused"
+    assert "GET /{tenant}/{project}/now" in visitor.get(path).text
+    assert "GET /{tenant}" not in site.sign_in(site.link(tenant.name)).get(path).text
 
 
 @pytest.mark.parametrize("has_tenant", [True, False])

@@ -1,4 +1,4 @@
-"""Reading a tenant's audit log (protocol section 6).
+"""Reading the audit log of a tenant or of the platform (protocol section 6).
 
 Events are written by the transaction that they describe: see `operation.record_event` and the group commit. An event
 gets its id when it is written but becomes visible at commit, so a lower id can appear after a higher one.
@@ -117,23 +117,31 @@ FROM (
            AND (%(action)s::text IS NULL OR action = %(action)s)
            AND (%(search)s::text IS NULL OR strpos(concat_ws(' ', account, device, detail), %(search)s) > 0)
            AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
-    FROM audit_events
-    WHERE tenant = %(tenant)s AND {bound}
+    FROM {events} AND {bound}
     ORDER BY {order} LIMIT %(max_scanned)s
 ) AS scanned
 WHERE matches OR ordinal = %(max_scanned)s
 ORDER BY {order} LIMIT %(limit)s
 """
+_OF_TENANT: LiteralString = "audit_events WHERE tenant = %(tenant)s"
+# In the platform's log, only a refusal has `occurrences`.
+_OF_PLATFORM: LiteralString = """(
+    SELECT *, NULL::text AS project, NULL::text AS device, NULL::bytea AS event_identity, false AS undecodable,
+           CASE WHEN detail ? 'occurrences' THEN 'refused' ELSE 'done' END AS outcome,
+           CASE WHEN detail ? 'occurrences' THEN detail ->> 'reason' END AS reason,
+           coalesce((detail -> 'occurrences')::bigint, 1) AS occurrences
+    FROM platform_audit_events
+) AS platform WHERE true"""
 
 
-def page_statement(query: EventQuery) -> LiteralString:
+def page_statement(query: EventQuery, events: LiteralString) -> LiteralString:
     """Build the statement for a page. `refused` and `done` have partial indexes, which omit accepted envelopes."""
     bound, order = ("id < %(before)s", "id DESC") if query.after is None else ("id > %(after)s", "id")
     if query.outcome == "refused":
         bound += " AND outcome = 'refused'"
     elif query.outcome == "done":
         bound += " AND outcome = 'done'" + (" AND action = %(action)s" if query.action else "")
-    return _PAGE.format(bound=bound, order=order)
+    return _PAGE.format(events=events, bound=bound, order=order)
 
 
 def _table(page: Document) -> Table:
@@ -147,16 +155,19 @@ def _table(page: Document) -> Table:
     return Table(rows, ("id", "atMs", "by", "project", "action", "outcome", "reason", "occurrences", "about"))
 
 
-@operation("GET", "/v1/admin/audit", checks_projects=True, command="audit list TENANT", paged=True, show=_table)
+@operation("GET", "/v1/admin/audit", checks_projects=True, command="audit list [TENANT]", paged=True, show=_table)
 async def list_events(operator: Operator, request: EventQuery) -> EventPage:
-    """List audit events, newest last. Only operators of all projects see events that have no project."""
+    """List audit events, newest last. Only operators of all projects see events that have no project.
+
+    On the database, the command without a tenant lists the platform's events, such as the deletion of a tenant.
+    """
     if request.device is not None:
         await require_visible(operator, request.device)
-    is_forward = request.after is not None
+    is_forward, is_platform = request.after is not None, operator.is_local and operator.tenant_filter is None
     await operator.execute(f"SELECT {SET_PLANS}")
     rows = await operator.fetch(
         _ScannedEvent,
-        page_statement(request),
+        page_statement(request, _OF_PLATFORM if is_platform else _OF_TENANT),
         request,
         before=MAX_BIGINT if request.before is None else request.before,
         covers_tenant=await operator.covers_tenant(),
