@@ -20,7 +20,10 @@ from fleet import Device, as_owner, enrol, issue
 from outgoing import Destination, delivery_request, new_destination
 from postseal.cli.program import program
 from postseal.database.access import Access
-from postseal.database.pool import Database, Part
+from postseal.database.pool import Connection, Database, Part
+from postseal.feed.subscriptions import SubscriptionSettings, ensure
+from postseal.registry import enrolment
+from postseal.registry.feed import FeedKey
 from postseal.registry.signing_keys import Keysets, PemFolder
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -28,7 +31,7 @@ from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import to_base64url
 
 PAGE = (tables.DOCS / "runbooks" / "compromised-key.md").read_text()
-BLOCKS: list[tuple[str, str]] = re.findall(r"<!-- run: (signing|device|operator) -->\n```sh\n(.*?)```", PAGE, re.DOTALL)
+BLOCKS: list[tuple[str, str]] = re.findall(r"<!-- run: (\w+) -->\n```sh\n(.*?)```", PAGE, re.DOTALL)
 
 
 class Operator:
@@ -154,6 +157,66 @@ def test_invitations_are_withdrawn_after_an_operator_credential_leaks(deployment
     assert withdrawn == "1 withdrawn\n"
     with as_owner(deployment) as owner:
         assert owner.execute("SELECT tenant FROM invitations WHERE expires_at > now()").fetchall() == [("other",)]
+
+
+def test_a_stolen_sender_is_traced_to_its_keys_and_replacements(deployment: Access, tmp_path: Path):
+    new_destination(deployment, "d1", mode="pull")
+    assert CliRunner().invoke(program(["key"]), ["key", "create", "acme"]).exit_code == 0
+    own, stolen = (delivery_request("d1", replace_key="config") for _ in range(2))
+
+    async def flow() -> None:
+        async with running_service(Settings(signing_keys_dir=str(tmp_path / "signing")), deployment) as service:
+            await service.outbox.enqueue("acme", "apollo", [own], "owner-1")
+            await service.outbox.enqueue("acme", "apollo", [stolen, delivery_request("d1")], "leaked")
+
+    asyncio.run(flow())
+    events, deliveries, commands = Operator({"TENANT": "acme", "PROJECT": "apollo", "ACCOUNT": "leaked"}).run("sender")
+    _, replacing, plain = events.splitlines()
+    assert replacing.endswith(f'{{"delivery":"{stolen.delivery}","hasReplaceKey":true}}')
+    keys = {item["eventIdentity"]: item["idempotencyKey"] for item in json.loads(deliveries)["items"]}
+    assert plain.split()[-1] in keys
+    assert stolen.idempotency_key in keys.values()
+    assert [line.split()[0] for line in commands.splitlines() if "replaced" in line] == [str(own.delivery)]
+
+
+def test_the_subscriptions_of_a_stolen_consumer_are_deleted(deployment: Access):
+    enrol(deployment)
+
+    async def subscribe(connection: Connection) -> None:
+        for name, account in (("billing", "owner-1"), ("filler", "leaked")):
+            await ensure(connection, FeedKey("acme", "apollo"), name, SubscriptionSettings(), account=account)
+
+    async def flow() -> None:
+        async with Database(deployment.of(Part.INGEST), prepare=False) as database:
+            await database.transact(subscribe, tenant="acme")
+
+    asyncio.run(flow())
+    names = {"TENANT": "acme", "PROJECT": "apollo", "ACCOUNT": "leaked", "SUBSCRIPTION": "filler"}
+    created, _ = Operator(names).run("consumer")
+    assert ("filler" in created, "billing" in created) == (True, False)
+    with as_owner(deployment) as owner:
+        assert owner.execute("SELECT subscription FROM subscriptions").fetchall() == [("billing",)]
+
+
+def test_the_devices_of_a_stolen_fleet_code_are_found_and_shut_out(deployment: Access):
+    enrol(deployment)
+    words = "fleet-code create acme kiosks --project apollo --max-devices 5 --expires-in 600 --json"
+    code = json.loads(CliRunner().invoke(program(["fleet-code"]), words).stdout)["code"]
+
+    async def flow() -> None:
+        key, limits = ed25519.public_key(ed25519.generate()), {"credential_lifetime_s": 600, "overlap_s": 0}
+        async with Database(deployment.of(Part.ADMIN), prepare=False) as database:
+            await enrolment.enrol(
+                database, tenant="acme", code=code, public_key=key, proof=b"", name="intruder", max_pending=1, **limits
+            )
+
+    asyncio.run(flow())
+    _, enrolments, _, _ = Operator({"TENANT": "acme", "FLEET": "kiosks", "DEVICE": "intruder"}).run("fleet")
+    assert [" device intruder " in line for line in enrolments.splitlines()] == [False, True]
+    with as_owner(deployment) as owner:
+        assert owner.execute("SELECT device FROM devices WHERE retired_at IS NOT NULL").fetchall() == [("intruder",)]
+        for valid in ("credentials WHERE device = 'intruder' AND", "fleet_codes WHERE"):
+            assert not owner.execute(f"SELECT FROM {valid} revoked_at IS NULL").rowcount
 
 
 def test_every_block_is_run():

@@ -258,6 +258,7 @@ async def find_existing(
 
 
 # This transaction has locked the destinations, so their `ctid` cannot change.
+# The audit event omits the replace key itself, which is the sender's own text.
 INSERT_DELIVERIES: LiteralString = """
 WITH inserted AS (
     INSERT INTO deliveries (tenant, stream, sequence, delivery, event_id, idempotency_key, content_hash,
@@ -281,10 +282,12 @@ WITH inserted AS (
     FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(mode)s::text[], %(attempt_limit)s::bigint[],
                 %(expires_at)s::timestamptz[]) AS n (stream, sequence, mode, attempt_limit, expires_at)
 ), audited AS (
-    INSERT INTO audit_events (tenant, project, account, action, outcome, event_identity, correlation_id)
-    SELECT %(tenant)s::text, n.project, n.account, 'enqueue', 'accepted', n.event_identity, n.correlation_id
-    FROM unnest(%(project)s::text[], %(account)s::text[], %(event_identity)s::bytea[], %(correlation_id)s::uuid[])
-         AS n (project, account, event_identity, correlation_id)
+    INSERT INTO audit_events (tenant, project, account, action, outcome, event_identity, correlation_id, detail)
+    SELECT %(tenant)s::text, n.project, n.account, 'enqueue', 'accepted', n.event_identity, n.correlation_id,
+           CASE WHEN n.replace_key <> '' THEN jsonb_build_object('delivery', n.delivery, 'hasReplaceKey', true) END
+    FROM unnest(%(project)s::text[], %(account)s::text[], %(event_identity)s::bytea[], %(correlation_id)s::uuid[],
+                %(delivery)s::uuid[], %(replace_key)s::text[])
+         AS n (project, account, event_identity, correlation_id, delivery, replace_key)
 ), assigned AS MATERIALIZED (
     SELECT d.ctid AS row_id, n.lowest, n.highest, n.number
     FROM (

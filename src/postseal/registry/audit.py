@@ -149,7 +149,7 @@ def _table(page: Document) -> Table:
     rows = [
         event
         | {"by": f"device {event['device']}" if event["device"] else event["account"]}
-        | {"about": event["eventIdentity"] or event["detail"]}
+        | {"about": event["detail"] or event["eventIdentity"]}
         for event in page["items"]
     ]
     return Table(rows, ("id", "atMs", "by", "project", "action", "outcome", "reason", "occurrences", "about"))
