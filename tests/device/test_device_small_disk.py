@@ -247,6 +247,40 @@ def test_a_disk_full_of_pending_events_is_repaired_on_a_larger_disk(
         assert device.sync().acknowledged == count
 
 
+@pytest.mark.parametrize(("damaged", "free_bytes"), [(1, 0), (20, 0), (20, 1_200_000), (600, 0)])
+def test_readable_events_leave_a_damaged_outbox_that_has_no_room_for_a_repair(
+    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, *, damaged: int, free_bytes: int
+):
+    """Regression: a repair that could not fit moved the database away, so no project sent anything.
+
+    The repair fits as soon as the 600 events before the damage are acknowledged.
+    """
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    plane, count = plane.with_tenant(PROJECT, "zeus"), 750 if damaged == 600 else 1_500
+    with mounted(tmp_path / "disk", 16) as disk, patch("postseal.device.repair.READ_RETRY_S", 0.0):
+        plane.enrol(home := disk / "home", "sensor", PROJECT, "zeus")
+        plane.operate(put_kind, NewKind(infer_schema([{"kind": LARGE.kind, **LARGE.data}])))
+        with Device(home) as device:
+            device.send_all([replace(SMALL, project=PROJECT)] * count + [replace(SMALL, project="zeus")] * 5)
+        content = (file := home / "device.db").read_bytes()
+        page = content.index(b'"sequence":%d}' % damaged) // 4_096 * 4_096  # The page has two events.
+        file.write_bytes(content[:page] + bytes(4_096) + content[page + 4_096 :])
+        (disk / "others").write_bytes(bytes(shutil.disk_usage(disk).free - free_bytes))
+        with Device(home) as device:
+            if damaged == 600:
+                assert device.sync().pending == 0
+            else:
+                with pytest.raises(OutboxFull, match="too full to repair it"):
+                    device.sync()
+                assert plane.cursor("sensor", "zeus") == (5, 5)
+                assert len(plane.retained("sensor")) >= damaged - 2
+                assert sum("too full to repair" in each.text for each in Device.inspect(home).conditions) == 1
+                (disk / "others").unlink()
+                assert device.sync().pending == 0
+    assert plane.cursor("sensor") == (count, count)
+
+
 def test_a_brief_read_fault_does_not_stop_a_disk_full_of_pending_events(
     plane: Plane, small_home: Path | None, tmp_path: Path
 ):

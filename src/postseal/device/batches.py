@@ -215,7 +215,10 @@ class Batcher:
 
     def load_stuck(self) -> None:
         """Continue with the stuck events of the last attempt, which another process may have made."""
-        rows = self._outbox.find_stuck(self.project)
+        try:
+            rows = self._outbox.find_stuck(self.project)
+        except Unrepairable:  # The events before the damage can still leave, and the repair then needs less room.
+            return
         self.stuck = {number: losses for number, _, _, losses in rows}
         self._stored = self.stuck.copy()
         if not self._loss_order and [*self.stuck.values()].count(TRIED_PROBE) % 2:  # Rule 2, across processes.

@@ -391,8 +391,8 @@ class Device:
             identity, streams = read_identity(self._store), self.outbox.streams()
             ages_s = {stream.project: self.outbox.pending_age_s(stream.project) for stream in streams}
             full = self.outbox.projects_full_of_results()
-            if self._home.is_read_only():  # A sync cannot record that damage has stopped it.
-                self._store.require_intact()
+            if self._home.is_read_only() or any(each.code == "disk_full" for each in self._home.conditions.current()):
+                self._store.require_intact()  # On these disks, the conditions may not show that damage stops a sync.
         except (HomeUnusable, OutboxFull) as error:
             return _status(self._home, *read_saved_state(self._home), error)
         try:

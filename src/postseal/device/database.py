@@ -6,7 +6,7 @@ import re
 import sqlite3
 import time
 import zlib
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -23,6 +23,7 @@ VERSION: Final = 8  # Change it only together with SCHEMA: another version with 
 BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
+ROW_BYTES: Final = 512  # The approximate size of an event's other columns and its index entries.
 MIN_SQLITE: Final = (3, 26)  # With 3.22, a repair or a failed fsync can lose events.
 IOERR_CORRUPTFS: Final = 8458  # A Python that was built with SQLite before 3.34 lacks this constant.
 READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, IOERR_CORRUPTFS}
@@ -189,7 +190,13 @@ def contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool
 
 
 class Unrepairable(HomeUnusable):
-    """The database is damaged, and its disk is read-only."""
+    """The database is damaged, and its disk is read-only or full. The intact pages can still be read."""
+
+
+class NoRoomForRepair(OutboxFull, Unrepairable):
+    """The database is damaged, and the disk has no room for a copy of the unsent events."""
+
+    code = "disk_full"
 
 
 class Checksum:
@@ -307,8 +314,19 @@ def is_intact(database: sqlite3.Connection) -> bool:
         return False
 
 
-def are_files_intact(file: Path) -> bool:
-    """Check the database, its WAL and its snapshot. The connection is read-only, so it never deletes the WAL."""
+def has_unsent_beyond(database: sqlite3.Connection, room_bytes: float) -> bool:
+    """Whether a copy of the readable pending and rejected events would need more than this room, by estimate."""
+    select = "SELECT id FROM events WHERE state = 'pending' UNION ALL SELECT id FROM events WHERE state = 'rejected'"
+    measure = "SELECT total(length(payload) + ?) FROM events WHERE id = ?"
+    for [number] in database.execute(select):  # This reads only the indexes.
+        with suppress(sqlite3.DatabaseError):
+            if (room_bytes := room_bytes - database.execute(measure, [ROW_BYTES, number]).fetchone()[0]) < 0:
+                return True
+    return False
+
+
+def check_files(file: Path, check: Callable[[sqlite3.Connection], bool]) -> bool:
+    """Whether the database passes `check`, its WAL is intact, and its snapshot agrees. This never deletes the WAL."""
     wal, snapshot = Path(f"{file}-wal"), repair.read_snapshot(file)
     with suppress(sqlite3.DatabaseError, UnicodeDecodeError, OSError):
         if file.stat().st_size < repair.PAGE:  # Any connection deletes the WAL of an empty file.
@@ -316,7 +334,7 @@ def are_files_intact(file: Path) -> bool:
         has_wal = exists(wal) and wal.stat().st_size > 0
         # A full disk has no room for a WAL index, and an immutable file needs none.
         with closing(connect(file, mode="ro" if has_wal else "ro&immutable=1")) as database:
-            if is_intact(database) and not (has_wal and repair.has_gap(wal)):
+            if check(database) and not (has_wal and repair.has_gap(wal)):
                 return snapshot is None or not contradicts(database, snapshot)
     return False
 

@@ -35,14 +35,16 @@ from postseal.device.database import (
     Checksum,
     Damaged,
     Inode,
+    NoRoomForRepair,
     Unrepairable,
-    are_files_intact,
+    check_files,
     connect,
     contradicts,
     create,
     database_error,
     disk_full,
     has_our_schema,
+    has_unsent_beyond,
     is_damage,
     is_full,
     is_intact,
@@ -137,6 +139,7 @@ class Store:
         self._checksum = Checksum()
         self._thread = threading.local()
         self._is_closed = self._was_intact = False
+        self._damaged_inode: Inode = None  # The file whose repair waits for free space.
         self._pid = os.getpid()  # The only process that may use or close the connection.
         with _stores_lock:
             _stores.add(self)
@@ -596,7 +599,7 @@ class Store:
                 self._note_write_error(error)
                 if connection is not None and connection is not self._connection:
                     connection.close()  # Its exclusive lock would block the check.
-                if may_be_read_fault(error) and self._can_avoid_repair():
+                if may_be_read_fault(error) and self.inode != self._damaged_inode and self._can_avoid_repair():
                     self._disconnect()  # The fault may have interrupted the checks of `_connect`.
                     raise Repaired(f"a read of {self._file} failed", "Try again.") from None
                 if isinstance(error, Damaged) or is_damage(error, self._connection):
@@ -622,7 +625,7 @@ class Store:
         if (copy_bytes := _size(self._file) + _size(self._wal)) <= self.spare_bytes(RESERVE_BYTES, copy_bytes):
             return False
         until_s = time.monotonic() + repair.READ_RETRY_S
-        while not are_files_intact(self._file):
+        while not check_files(self._file, is_intact):
             if time.monotonic() >= until_s:
                 return False
             time.sleep(repair.READ_RETRY_S / 20)
@@ -773,6 +776,9 @@ class Store:
     def _repair(self) -> None:
         if not repair.can_repair(self._file):
             raise HomeUnusable(f"{self._file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
+        self._was_intact, self._damaged_inode = False, self.inode if self._should_postpone_repair() else None
+        if self._damaged_inode:
+            raise NoRoomForRepair(*self._explain_no_room())
         self._release_files()
         try:
             with self._translate_repair_errors():
@@ -785,6 +791,22 @@ class Store:
         self._set_wal_state(WAL_SAFE)
         log.error("%s", result, exc_info=Damaged())  # Without an exception, trackers report the running frames.
 
+    def _should_postpone_repair(self) -> bool:
+        """Whether the repair would not fit. It would move the files away first, and no event could leave any more.
+
+        Damage to the WAL cannot wait, because closing the connection would delete the WAL.
+        """
+        copy_bytes = _size(self._file) + _size(self._wal)
+        room_bytes = self.spare_bytes(0, copy_bytes) + self.measure_damaged() + _size(self._reserve)
+        if room_bytes >= copy_bytes * COPY_RATIO or self.inode is None or self._has_lost_wal_index():
+            return False
+        return check_files(self._file, lambda database: has_unsent_beyond(database, room_bytes))
+
+    def _explain_no_room(self) -> tuple[str, str]:
+        moved = self._folder / "damaged"
+        size_bytes = sum(_size(moved / path.name) or _size(path) for path in (self._file, self._wal))
+        return f"{self._file} is damaged, and the disk is too full to repair it", advise_on_copy(size_bytes)
+
     @contextmanager
     def _translate_repair_errors(self) -> Generator[None]:
         try:
@@ -795,10 +817,7 @@ class Store:
                 repair.delete_unfinished(self._file)
             if isinstance(error, OSError) and error.errno not in NO_SPACE:
                 raise file_error(self._file, "repaired", error) from None
-            problem = f"{self._file} is damaged, and the disk is too full to repair it"
-            moved = self._folder / "damaged"
-            size_bytes = sum(_size(moved / path.name) or _size(path) for path in (self._file, self._wal))
-            raise OutboxFull(problem, advise_on_copy(size_bytes), code="disk_full") from None
+            raise OutboxFull(*self._explain_no_room(), code="disk_full") from None
 
 
 _stores_lock: Final = threading.RLock()

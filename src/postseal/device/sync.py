@@ -224,6 +224,9 @@ class Syncer:
             self._run_jobs(partial(Sender.send_unrecorded, retry_for_s=retry_for_s), report, stop)
         except DeviceError as unreadable:
             problem = unreadable.problem if isinstance(unreadable, Unrepairable) else problem
+        for sender in self._senders.values():
+            if sender.unrecorded_error and sender.unrecorded_error.problem == error.problem:  # Both met the damage.
+                sender.unrecorded_error = None
         if report.acknowledged:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
         if gaps := [f"{each.project}: {each.gap_cause}" for each in self._senders.values() if each.gap_cause]:
