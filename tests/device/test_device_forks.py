@@ -290,7 +290,21 @@ with Device(home) as device:
         with subprocess.Popen(program(home, code), env=os.environ | proxy) as child:
             children.append(child)
     assert child.returncode == 3
-    assert [each.code for each in device.status().conditions] == ["interrupted"] * (call == "sync()")
+    assert [each.code for each in device.status().conditions] == ["interrupted"] * (call != "rotate_key()")
+
+
+@pytest.mark.parametrize("step", ["long poll", "handler"])
+def test_a_signal_that_ends_a_long_poll_or_a_handler_is_no_fault(plane: Plane, home: Path, step: str):
+    plane.deliver("sensor")
+    code = f"""
+from postseal.device import claims
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
+stop = lambda *_: signal.raise_signal(signal.SIGTERM)
+if {step!r} == "long poll":
+    claims.Claims.post = stop
+Device(home).receive(stop, wait_s=30)"""
+    run_program(home, code, exit_code=3)
+    assert not Device.inspect(home).conditions
 
 
 INTERRUPTS_THE_FORK_HOOKS = """

@@ -26,6 +26,7 @@ from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty
+from traceback import walk_tb
 from typing import Any, Final, cast
 
 from postseal import tracing
@@ -46,7 +47,7 @@ from postseal.device.sender import explain_blocked, fetch_stream
 from postseal.device.settlements import Settlement, Settlements
 from postseal.device.store import Store, retry_repaired
 from postseal.device.sync import name_projects
-from postseal.device.system import start_timer, uptime_s
+from postseal.device.system import is_interruption, start_timer, uptime_s
 from postseal.device.trust import TrustedKeys
 from postseal.errors import RETRIES, DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.rules.delivery import DELAYED_FROM
@@ -207,6 +208,7 @@ class Receiver:
                 self._call, self._claims.stop = _Call(handler, report, in_threads, is_running=True, upload=upload), stop
                 self._watcher.resume()
                 self._settlements.connections.clear()  # A forked child inherits these, but not the threads.
+                poll_ends_s = uptime_s() + wait_s
                 try:
                     self._call.postponed = set() if in_threads or handler is None else self._watcher.crashed_projects
                     if upload and self._call.postponed:
@@ -215,6 +217,11 @@ class Receiver:
                     wait_s = 0 if report.claimed or is_short_poll else min(wait_s, self._claims.max_wait_s)
                     self._claim_and_handle(wait_s)
                     self._settle_at_next_address()
+                except BaseException as error:
+                    is_in_handler = run_handler.__code__ in (frame.f_code for frame, _ in walk_tb(error.__traceback__))
+                    if is_interruption(error) and not is_in_handler and uptime_s() >= poll_ends_s:
+                        self.report_interruption("a call was stopped")
+                    raise
                 finally:
                     try:
                         self._follow_threads()
