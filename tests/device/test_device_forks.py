@@ -307,6 +307,34 @@ Device(home).receive(stop, wait_s=30)"""
     assert not Device.inspect(home).conditions
 
 
+DAEMONIZES = """
+import logging
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+has_sent, has_exited = os.pipe(), os.pipe()
+if os.fork():
+    os.wait()
+    os.write(has_exited[1], b"x")
+    sys.exit()
+with Device(home) as device, device.connected():
+    if os.fork():
+        os.read(has_sent[0], 1)
+        os._exit(0)
+    send(device, 1)
+    print("the parent exits", flush=True)
+    os.write(has_sent[1], b"x")
+    os.read(has_exited[0], 1)
+    send(device, 2)
+    send(device, 3)
+    os._exit(0)
+"""
+
+
+def test_a_child_warns_once_after_the_process_with_the_background_upload_has_exited(home: Path):
+    """Regression: an application that became a daemon inside `connected()` sent nothing, and logged nothing."""
+    before, after = run_program(home, DAEMONIZES).split("the parent exits")
+    assert (before, after.count("has no background upload")) == ("", 1)
+
+
 INTERRUPTS_THE_FORK_HOOKS = """
 import itertools, threading
 from postseal.device import store, system

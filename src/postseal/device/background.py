@@ -1,5 +1,6 @@
 """The threads of a `connected()` block: they send and receive until the block ends, and then stop in order."""
 
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -50,6 +51,7 @@ class Background:
         self._wakeup, self._store, self._workers, self._on_abort = wakeup, store, workers, on_abort
         self._started_s, self._disk_backoff = time.monotonic(), Backoff()
         self._sending_keyid: str | None = None  # The key at the start of the latest sync.
+        self.pid = os.getpid()  # A forked child inherits this object, but not the threads.
         self._has_backlog = True  # True until a claim is empty.
         self.served = threading.Event()  # The first claim has started a handler, or has ended without one.
         self.draining = threading.Event()  # Start no new work.

@@ -35,6 +35,7 @@ from postseal.device.home import (
 )
 from postseal.device.http import NEW_CODE, Backoff
 from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, read_identity
+from postseal.device.logs import log
 from postseal.device.outbox import MAX_PENDING, Outbox, Stream
 from postseal.device.receive import ReceiveReport, full_of_results_condition
 from postseal.device.repair import past_repairs
@@ -118,6 +119,7 @@ class Device:
         self.outbox = Outbox(store, keys, max_pending=max_pending)
         finalize(self.outbox, store.disconnect_if_idle)  # The application may drop the device without closing it.
         self._results = Results(self._home, self.outbox, partial(background.wake, self._wakeup))
+        self._background: background.Background | None = None  # Of the latest `connected()` block.
         self._nats = nats or os.environ.get("POSTSEAL_DEVICE_NATS")
         try:
             self._workers = self._create_workers()
@@ -182,6 +184,9 @@ class Device:
             if conditions.get("outbox") and not self.outbox.is_full():
                 conditions.clear("outbox")
         background.wake(self._wakeup)
+        if (threads := self._background) and not (threads.draining.is_set() or system.is_running(threads.pid)):
+            self._background = None
+            log.warning("this forked process has no background upload. Call `connected()` after the fork.")
         return sent
 
     @hides_locals
@@ -375,6 +380,7 @@ class Device:
             except Unreachable:
                 threads.stop(has_raised=True)
                 raise
+        self._background = threads
         return threads.stop
 
     def _report_interruption(self) -> None:
