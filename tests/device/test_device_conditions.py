@@ -104,6 +104,21 @@ def test_a_retired_device_without_events_says_so(
     assert problems(device) == {}
 
 
+def test_a_sync_does_not_clear_the_failure_of_a_send_without_a_key(
+    home: Path, device: Device, opened: Opened, caplog: pytest.LogCaptureFixture
+):
+    """Regression: the log said "outbox works again", because an upload needs no key."""
+    send(device, 1)
+    (home / "keys").rename(home / "lost")
+    with pytest.raises(HomeUnusable):
+        send(restarted := opened(home), 2)
+    with caplog.at_level(logging.INFO, "postseal.device.conditions"):
+        assert (restarted.sync().acknowledged, problems(restarted)) == (1, {"key": "key_unusable"})
+    assert "outbox works again" not in caplog.text
+    (home / "lost").rename(home / "keys")
+    assert problems(restarted) == {}
+
+
 def test_only_a_claim_clears_the_failed_claim_of_an_exited_process(plane: Plane, device: Device):
     """Regression: each sync hid the failure of a timer's `receive` that had no HTTPS_PROXY."""
     set_url(device, "http://127.0.0.1:1")

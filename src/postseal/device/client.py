@@ -53,6 +53,7 @@ from postseal.errors import (
     DeviceError,
     EventInvalid,
     HomeUnusable,
+    KeyUnusable,
     NotEnrolled,
     OutboxFull,
     Reason,
@@ -473,6 +474,8 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
         return FileLock(home.program_lock(project)).is_held()
     if (condition.subject, condition.code) == ("outbox", "outbox_full"):  # Only the application knows its limit.
         return any(stream.pending or stream.rejected for stream in streams)
+    if (condition.subject, condition.code) == ("outbox", KeyUnusable.code):  # `_status` checks the key itself.
+        return False
     if condition.code == "disk_full" and condition.subject != "results":  # Results wait until the next sync.
         return not has_room
     return condition.code not in {"stuck", "handler_hangs"}  # `Home.find_stuck` and `check_handlers` check the locks.

@@ -29,7 +29,7 @@ from postseal.device.identity import KeyStore, Kinds, Renewer
 from postseal.device.outbox import RESTORED, Outbox, Stream
 from postseal.device.sender import BLOCKED, Job, Sender, SyncReport, explain_blocked, fetch_stream
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Reason, Unreachable
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, OutboxFull, Reason, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 
 POLL_S: Final = 0.2  # How long a project waits for a slow job of another project before it starts its own.
@@ -359,7 +359,8 @@ class Syncer:
                 conditions.report("device", Reason.STREAM_RETIRED, *BLOCKED[Reason.STREAM_RETIRED])
         elif any(each.compared_ms for each in self._senders.values()):  # Only a restore undoes a retirement.
             conditions.clear("device")
-        if report.settled and not self._outbox.is_full():
+        lacks_key = (failure := conditions.get("outbox")) and failure.code == KeyUnusable.code  # An upload needs none.
+        if report.settled and not lacks_key and not self._outbox.is_full():
             conditions.clear("outbox")  # The database is writable and has room.
 
     def _find_error(self, read: Callable[[Sender], Unreachable | None] = attrgetter("error")) -> Unreachable | None:
