@@ -119,6 +119,29 @@ def test_a_sync_does_not_clear_the_failure_of_a_send_without_a_key(
     assert problems(restarted) == {}
 
 
+@pytest.mark.parametrize(
+    ("scheme", "variables", "is_named"),
+    [
+        ("https", ["HTTP_PROXY"], True),
+        ("https", ["all_proxy"], True),
+        ("https", [], False),
+        ("https", ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"], False),
+        ("http", ["HTTP_PROXY"], False),
+    ],
+)
+def test_a_failed_connection_names_the_proxy_variable_that_the_device_reads(
+    device: Device, monkeypatch: pytest.MonkeyPatch, *, scheme: str, variables: list[str], is_named: bool
+):
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    for name in variables:
+        monkeypatch.setenv(name, "127.0.0.1")
+    set_url(device, f"{scheme}://127.0.0.1:1")
+    with pytest.raises(Unreachable) as raised:
+        device.sync(retry_for_s=0)
+    assert ("HTTPS_PROXY" in raised.value.advice) == is_named
+
+
 def test_only_a_claim_clears_the_failed_claim_of_an_exited_process(plane: Plane, device: Device):
     """Regression: each sync hid the failure of a timer's `receive` that had no HTTPS_PROXY."""
     set_url(device, "http://127.0.0.1:1")

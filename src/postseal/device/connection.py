@@ -523,7 +523,7 @@ def _proxy_error(
     return failure(problem, advice=f"{RETRIES} {remedy}.", code="proxy_failed")
 
 
-def network_error(host: str | None, error: Exception, *, is_connected: bool) -> Unreachable:
+def network_error(host: str | None, error: Exception, *, is_connected: bool, scheme: str = "") -> Unreachable:
     """Describe a failed connection or request, with advice. Only a request that had a connection counts as lost."""
     cause, remedy = _describe(error), "check this machine's network"
     if getattr(error, "errno", None) == errno.EMFILE:
@@ -556,6 +556,8 @@ def network_error(host: str | None, error: Exception, *, is_connected: bool) -> 
         failure = RequestLost
     else:  # A server that breaks off the handshake gets the full backoff.
         failure = Unreachable if isinstance(error, ssl.SSLError | ConnectionResetError | BrokenPipeError) else Offline
+    if scheme == "https" and not is_connected and getproxies().keys() & {"http", "all"} and "https" not in getproxies():
+        remedy += ". To use a proxy, set HTTPS_PROXY, because this client ignores HTTP_PROXY and ALL_PROXY"
     return failure(f"{host} cannot be reached: {cause}", advice=f"{RETRIES} {remedy}.")
 
 

@@ -504,7 +504,7 @@ class HttpClient:
                 )
                 advice = f"{RETRIES} use a faster link, or raise the send timeout of the proxy before the service."
                 raise RequestLost(problem, advice=advice, code="link_too_slow") from None
-            raise network_error(target.hostname, error, is_connected=opened is not None) from None
+            raise network_error(target.hostname, error, is_connected=opened is not None, scheme=target.scheme) from None
         self._record_wait(steps, received_s - requested_s, usual_s, is_long_poll=wait_s > 0)
         return self._on_response(method, parsed, self.session.estimate_sent_s(parsed.now_ms, requested_s, received_s))
 
