@@ -1,10 +1,11 @@
 """The way to a receiver: egress proxies, and the choice between the addresses of a host."""
 
 import asyncio
+import time
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from receivers import (
@@ -21,6 +22,7 @@ from receivers import (
     to,
     tunnel,
 )
+from structlog.testing import capture_logs
 
 from certificates import Authority, make_authority
 from postseal.delivery.push import connections
@@ -65,6 +67,24 @@ async def test_name_that_only_the_proxy_resolves():
         result = await push("http://unknown.example/", proxy=proxy.origin)
     assert (result.code, result.ours) == (Code.DNS_FAILED, True)
     assert "set egress_proxy_resolves" in str(result.advice)
+
+
+async def test_each_fault_of_the_proxy_is_logged_with_its_cause_every_ten_minutes(monkeypatch: pytest.MonkeyPatch):
+    """Regression: the first fault logged a line without a cause, and later faults logged nothing."""
+    faults = [response(status, "Connection: close") for status in (403, 403, 407, 502, 403)]
+    real, ahead_s = time.monotonic, 0
+    monkeypatch.setattr("postseal.delivery.push.http.time", Mock(monotonic=lambda: real() + ahead_s))
+    async with (
+        receiving(*faults) as proxy,
+        local_sender(proxy=f"http://user:hush@127.0.0.1:{proxy.port}", proxy_resolves=True) as sender,
+    ):
+        with capture_logs() as logged:
+            for number in range(len(faults)):
+                ahead_s = 600 if number == 4 else 0
+                await sender.send(to("https://hush.example/hush?hush"))
+    assert {line["event"] for line in logged} == {"attempt_failed"}
+    assert [line["advice"].partition("status ")[2][:3] for line in logged] == ["403", "407", "502", "403"]
+    assert "hush" not in str(logged)
 
 
 async def test_a_refused_name_does_not_advise_the_setting_that_is_already_on():

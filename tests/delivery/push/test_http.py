@@ -415,14 +415,20 @@ async def test_local_failure_after_sending_costs_the_attempt(monkeypatch: pytest
         assert await sender.send(to(receiver.url)) == AttemptResult(Code.SENDER_FAILED)
 
 
+async def test_changing_refused_addresses_do_not_flood_the_log():
+    async with local_sender(allowed=()) as sender:
+        with capture_logs() as logged:
+            for host in ("[fd00::a]", "[fd00::b:c]", "10.0.0.1", "10.0.0.2"):
+                await sender.send(to(f"https://{host}/"))
+    assert ["fd00::a is not allowed" in line["advice"] for line in logged] == [True]
+
+
 async def test_logs_have_no_url_or_response(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch):
     caplog.set_level(logging.DEBUG)
     monkeypatch.setattr(http, "_log", log := Mock())
-    http._log_blocked_once.cache_clear()
     for script in (NO_CONTENT, b"hush", response(500, "X: hush", body=b"hush"), close_after()):
         async with receiving(script) as receiver:
             await push(f"{receiver.url}?hush")
     assert "127.0.0.1" in str((await push("http://hush.example/", allowed=())).advice)
-    assert [call.args for call in log.mock_calls] == [("push_refused",)]
-    assert "127.0.0.1" not in str(log.mock_calls)
+    assert [call.args for call in log.mock_calls] == [("attempt_failed",)]
     assert "hush" not in caplog.text + str(log.mock_calls) + repr(to("https://hush.example/", body=b"hush"))

@@ -627,7 +627,7 @@ class Pool:
         except OSError:
             raise ProxyFailed(PROXY_SILENT) from None
         if response.status != HTTPStatus.OK:
-            check_proxy_response(response, connection.origin, target)
+            check_proxy_response(response, connection.origin)
         if connection.transport.is_closing():
             raise ConnectionRefusedError
         layer = Layer(self._tls, connection.origin.host, connection.origin.port, connection)
@@ -670,7 +670,7 @@ async def _connect(sock: socket.socket, peer: tuple[str, int]) -> None:
         raise OSError(code, os.strerror(code))
 
 
-def check_proxy_response(response: Response, origin: Origin, target: str) -> None:
+def check_proxy_response(response: Response, origin: Origin) -> None:
     """Raise ProxyFailed or ReceiverSilent for a proxy's error response, unless it may be the receiver's.
 
     Only the proxy can answer a CONNECT, so the proxy is at fault unless its answer can mean an unreachable receiver.
@@ -688,19 +688,19 @@ def check_proxy_response(response: Response, origin: Origin, target: str) -> Non
     if fix := _FIX_BY_REFUSAL.get(status):
         if status == HTTPStatus.FORBIDDEN and origin.address is not None:
             fix += " If they allow names only, set egress_proxy_resolves."
-        raise ProxyFailed(f"The proxy refuses to connect to {target} (status {status}). {fix}")
+        raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). {fix}")
     if not is_connect and status < HTTPStatus.INTERNAL_SERVER_ERROR:
         return
     # Some versions of Squid report a failed lookup as having no destination to forward to.
     if _DNS_ERROR.match(error) or (origin.address is None and error.startswith("ERR_CANNOT_FORWARD")):
-        raise ProxyLookupFailed(f"The proxy cannot resolve {target}. Check the URL and the proxy's name servers.")
+        raise ProxyLookupFailed("The proxy cannot resolve the receiver. Check the URL and the proxy's name servers.")
     if _OWN_ERROR.match(error) or (status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers):
         raise ProxyFailed(f"The proxy is failing or overloaded (status {status}). Check the proxy's log.")
     names_receiver = _CONNECT_ERROR.match(error) or _TRANSFER_ERROR.match(error)
     if is_connect and not (names_receiver if error else status in _UNREACHABLE_STATUSES):
-        raise ProxyFailed(f"The proxy refuses to connect to {target} (status {status}). Check the proxy's log.")
+        raise ProxyFailed(f"The proxy refuses to connect to the receiver (status {status}). Check the proxy's log.")
     failure = ReceiverUnreachable if is_connect or _CONNECT_ERROR.match(error) else ReceiverSilent
-    raise failure(f"The proxy gets no response from {target} (status {status}). Check the URL and the receiver.")
+    raise failure(f"The proxy gets no response from the receiver (status {status}). Check the URL and the receiver.")
 
 
 def _parse_proxy(url: str) -> tuple[Origin, str]:

@@ -54,6 +54,7 @@ MAX_TEST_ATTEMPTS = 4
 MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
+_NUMBERS = re.compile(r"[0-9a-f]*:[0-9a-f:]*|[0-9.]+")  # Includes IP addresses.
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _LIMIT_PARAMETER = re.compile(r"; *([rt])=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-10
 _LIMIT_MEMBER = re.compile(r"(?:^|,) *(remaining|reset)=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-07
@@ -63,11 +64,6 @@ _NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR codes
 _UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
 _CODE_BY_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
 _CODE_BY_CLASS = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATUS_5XX}
-_SETTINGS_BY_CODE = {
-    Code.ADDRESS_REFUSED: "allowed_cidrs, denied_cidrs, allow_http, nats_url",
-    Code.CONNECT_FAILED: "egress_proxy, egress_proxy_resolves",
-    Code.DNS_FAILED: "egress_proxy, egress_proxy_resolves",
-}
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.delivery.push")
 
@@ -153,7 +149,7 @@ class HttpSender:
         self._allow_http, self._proxy_resolves = allow_http, proxy_resolves
         self._timeout_s, self._now = timeout_s, now
         self._pool = Pool(tls.create_context(ca_file), proxy, connections, connect_timeout_s)
-        self._has_warned = Cache[tuple[str, str], bool](entries=1_000, ttl_s=600, clock=time.monotonic)
+        self._has_warned = Cache[tuple[str, str], bool](entries=10_000, ttl_s=600, clock=time.monotonic)
         self._receiver_order, self._proxy_order = AddressOrder(), AddressOrder()
         # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
         self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
@@ -177,16 +173,16 @@ class HttpSender:
         try:
             origin, host, path = _parse_url(request.url, self._allow_http)
         except ValueError as error:
-            return _blocked(Code.ADDRESS_REFUSED, str(error))
-        attempt = _Attempt(await request.sign(self._now()), origin._replace(tenant=request.tenant), host, path)
-        result = await (self._test(attempt) if request.is_test else self._attempt(attempt))
-        if result.code in (Code.TLS_FAILED, Code.STATUS_4XX):  # Other advice may name the host.
-            self.log_advice(request, result)
+            result = AttemptResult(Code.ADDRESS_REFUSED, ours=True, advice=str(error))
+        else:
+            attempt = _Attempt(await request.sign(self._now()), origin._replace(tenant=request.tenant), host, path)
+            result = await (self._test(attempt) if request.is_test else self._attempt(attempt))
+        self.log_advice(request, result)
         return result
 
     def log_advice(self, request: PushRequest, result: AttemptResult) -> None:
-        """Log each cause of failure at most once per tenant in ten minutes."""
-        cause = re.sub("[0-9]", "", result.advice or "")  # A receiver could vary the numbers to flood the log.
+        """Log each cause of failure at most once per tenant in ten minutes. Advice must not quote the URL."""
+        cause = _NUMBERS.sub("", result.advice or "")  # A receiver could vary them to flood the log.
         key = request.tenant, cause
         if cause and not self._has_warned.peek(key):
             self._has_warned.put(key, value=True)
@@ -222,10 +218,10 @@ class HttpSender:
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             self._record(attempt, None)
             if await self._pool.is_proxy_silent(error, attempt.peers.proxy):
-                return _blocked(Code.CONNECT_FAILED, connections.PROXY_SILENT)
+                return AttemptResult(Code.CONNECT_FAILED, ours=True, advice=connections.PROXY_SILENT)
             if isinstance(error, socket.gaierror) and self._pool.proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
-                return _blocked(Code.DNS_FAILED, advice)
+                return AttemptResult(Code.DNS_FAILED, ours=True, advice=advice)
             # In TLS 1.3, a receiver that requires a client certificate says so only after the handshake.
             classify = partial(classify_error, connected=attempt.is_connected, sent=attempt.is_sent)
             result = classify((isinstance(error, NoResponse) and error.alert) or error, request.tenant)
@@ -292,7 +288,7 @@ class HttpSender:
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
         response = await connection.request(head.encode() + request.body)
         if is_relayed:
-            connections.check_proxy_response(response, connection.origin, host)
+            connections.check_proxy_response(response, connection.origin)
         self._record(attempt, response.status)
         return classify_response(response.status, response.headers, self._now())
 
@@ -377,10 +373,10 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
     failed = Code.ANSWER_INVALID if connected else Code.CONNECT_FAILED
     match error:
         case AddressRefused():
-            return _blocked(Code.ADDRESS_REFUSED, str(error), ours=not sent)
+            return AttemptResult(Code.ADDRESS_REFUSED, ours=not sent, advice=str(error))
         case ProxyFailed():
             is_dns = isinstance(error, ProxyLookupFailed)
-            return _blocked(Code.DNS_FAILED if is_dns else Code.CONNECT_FAILED, str(error))
+            return AttemptResult(Code.DNS_FAILED if is_dns else Code.CONNECT_FAILED, ours=True, advice=str(error))
         case connections.ReceiverSilent():
             is_unreachable = isinstance(error, connections.ReceiverUnreachable)
             return AttemptResult(Code.CONNECT_FAILED if is_unreachable else Code.ANSWER_INVALID, advice=str(error))
@@ -440,18 +436,6 @@ def _explain_tls_error(error: ssl.SSLError, *, is_connected: bool) -> str | None
         case _:
             reason = getattr(error, "reason", None)
             return f"TLS failed ({reason}). Check the receiver's TLS settings." if reason else None
-
-
-def _blocked(code: Code, advice: str, *, ours: bool = True) -> AttemptResult:
-    """Report a push that the settings or the proxy prevent. `advice` may name the host, so it is not logged."""
-    _log_blocked_once(code)
-    return AttemptResult(code, ours=ours, advice=advice)
-
-
-@lru_cache
-def _log_blocked_once(code: Code) -> None:
-    advice = "Run `postseal destination test` for details."
-    _log.warning("push_refused", code=code, settings=_SETTINGS_BY_CODE[code], advice=advice)
 
 
 @lru_cache(maxsize=1_000)
