@@ -184,16 +184,21 @@ def test_a_success_in_the_future_does_not_excuse_throttling(shared_access: Acces
     assert orders.rows("failing_since IS NOT NULL", "destination_health", "stream") == [(True,)]
 
 
-def test_clock_skew_is_logged_once_with_its_size(shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clock_skew_is_logged_once_an_hour_with_its_size(
+    shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
     empty(shared_access)
     new_recipient(shared_access).publish()
-    failover._warn_of_skew.cache_clear()
-    real = time.time
+    real, now_s = time.time, 0
+    failover._logged_skews.discard(600)
+    monkeypatch.setattr(failover._logged_skews, "_clock", lambda: now_s)
     monkeypatch.setattr(failover.time, "time", lambda: real() - 600)
     with capture_logs() as logs:
         check(shared_access)
         check(shared_access)
-    assert [line["database_ahead_s"] for line in logs if line["event"] == "clocks_differ"] == [600]
+        now_s = 3_600
+        check(shared_access)
+    assert [line["database_ahead_s"] for line in logs if line["event"] == "clocks_differ"] == [600, 600]
 
 
 @pytest.mark.parametrize("wrong", ["ahead of", "behind", "jumped forward"])

@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, Final, LiteralString
 from uuid import UUID
 
@@ -28,6 +28,7 @@ from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import NO_STANDBY, SET_PLANS, WAITS_FOR_STANDBY, Connection
 from postseal.delivery.pending import execute_indexed
 from postseal.errors import Unavailable
+from postseal.limits import Cache
 from postseal.logs import logging_errors
 from postseal.rules.delivery import Backoff
 from postseal.tasks import in_background
@@ -37,6 +38,7 @@ CLOCK_TOLERANCE_S: Final = 10.0
 DESTINATIONS_PER_CHECK: Final = 500
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
+_logged_skews = Cache[float, bool](entries=100, ttl_s=3_600, clock=time.monotonic)
 
 Position = tuple[int, int]
 """The write-ahead log's position, and `timelines.ticks`, which `check_clock` raises regularly.
@@ -331,9 +333,11 @@ async def infer_clock(connection: Connection, after: tuple[str, int]) -> tuple[s
     return await (await execute_indexed(connection, INFER_CLOCK, parameters)).fetchone() or ("", 0)
 
 
-@lru_cache(maxsize=100)
 def _warn_of_skew(ahead_s: float) -> None:
-    """Log each distinct skew once per process."""
+    """Log each distinct skew at most once an hour."""
+    if _logged_skews.peek(ahead_s):
+        return
+    _logged_skews.put(ahead_s, value=True)
     advice = "Synchronise the clocks of the database's machine and of this one."
     _log.warning("clocks_differ", database_ahead_s=ahead_s, advice=advice)
 

@@ -426,7 +426,7 @@ class Keysets:
     def __init__(self, database: Database, signer: SigningKeys) -> None:
         self._database = database
         self._signer = signer
-        self._logged: set[str] = set()  # The ids of keys that could not sign.
+        self._logged: set[str] = set()  # The ids of keys whose last attempt to sign failed.
         self._signed = Cache[tuple[str, int], SignedKeyset](entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=time.monotonic)
 
     async def of(self, tenant: str) -> SignedKeyset:
@@ -453,10 +453,12 @@ class Keysets:
 
     async def _sign(self, tenant: str, key: KeysetKey, message: bytes) -> tuple[str, bytes] | None:
         try:
-            return key.keyid, await sign(self._signer, tenant, key.keyid, from_base64url(key.public_key), message)
+            signature = await sign(self._signer, tenant, key.keyid, from_base64url(key.public_key), message)
         except SigningFailed:
             if key.state != KeyState.NEXT and key.keyid not in self._logged:  # The next key should be kept offline.
                 self._logged.add(key.keyid)
                 why = "this server cannot sign with the key, so devices that trust only this key may receive nothing"
                 _log.warning("signing_key_not_used", tenant=tenant, keyid=key.keyid, why=why)
             return None
+        self._logged.discard(key.keyid)
+        return key.keyid, signature

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -100,6 +101,16 @@ async def test_old_key_verifies_two_rotations(signing: Signing, first: bytes) ->
         (keyid_of(second), "retiring"),
         (keyid_of(third), "active"),
     ]
+
+
+async def test_each_outage_of_a_key_is_logged_once(signing: Signing, monkeypatch: pytest.MonkeyPatch) -> None:
+    failure = signing_keys.SigningFailed(signing_keys.EnqueueCode.SIGNING_FAILED, "down")
+    monkeypatch.setattr(signing_keys, "sign", AsyncMock(side_effect=[failure, failure, b"signature", failure]))
+    keysets, key = Keysets(signing.database, PemFolder(signing.folder)), keyset.KeysetKey("keyid", "AAAA", "active")
+    with capture_logs() as logged:
+        for _ in range(4):
+            await keysets._sign("acme", key, b"")
+    assert [line["event"] for line in logged] == ["signing_key_not_used"] * 2
 
 
 async def test_one_version_always_has_the_same_payload(signing: Signing, first: bytes) -> None:
