@@ -5,6 +5,7 @@ import json
 import secrets
 import stat
 import sys
+from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -50,6 +51,12 @@ def audit_log(access: Access) -> list[tuple[str, dict[str, Any]]]:
 def data(**changes: Any) -> str:
     """The data of a delivery."""
     return json.dumps(decision(**changes))
+
+
+def interrupt(flow: Coroutine[Any, Any, object], *_: object) -> None:
+    """Replace `run_until_signal`, and end as it does after SIGINT."""
+    flow.close()
+    sys.exit(130)
 
 
 def test_signing_key_is_created_once_in_a_private_file(outbound: Cli, access: Access, tmp_path: Path) -> None:
@@ -309,6 +316,45 @@ def test_a_redrive_says_that_a_rejection_is_final(outbound: Cli, destination: De
     advice = "1 will be dead again, because a rejection is final: dismiss those, and send new commands\n"
     assert outbound("dead-letter", "redrive", "acme", "apollo", first).text == f"1 redriven. {advice}"
     assert outbound("dead-letter", "redrive", "--all", "--yes").text == f"2 redriven. {advice}"
+
+
+def test_a_redrive_says_that_a_destination_is_disabled(outbound: Cli, destination: Destination) -> None:
+    first, *_ = (enqueued(outbound, "--data", data())["delivery"] for _ in range(3))
+    for sequence in (1, 2, 3):
+        destination.end(sequence, "dead", "status_5xx")
+    assert outbound("destination", "disable", "acme", "apollo", destination.name).code == 0
+    advice = "will not be sent while the destination is disabled: use `postseal destination enable`\n"
+    assert outbound("dead-letter", "redrive", "acme", "apollo", first).text == f"1 redriven. 1 {advice}"
+    assert outbound("dead-letter", "redrive", "--all", "--yes").text == f"2 redriven. 2 {advice}"
+
+
+@pytest.mark.parametrize(
+    ("module", "command", "is_change"),
+    [
+        ("operations", "dead-letter redrive --all --yes", True),
+        ("operations", "dead-letter list", False),
+        ("recovery", "archive --to {folder} --older-than-days 1", True),
+        ("recovery", "recover", True),
+        ("recovery", "recover --dry-run", False),
+        ("serve", "sweep --once", True),
+    ],
+)
+def test_an_interrupted_change_says_that_its_outcome_is_unknown(
+    outbound: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, command: str, *, is_change: bool
+) -> None:
+    monkeypatch.setattr(f"postseal.cli.{module}.run_until_signal", interrupt)
+    ran = outbound(*command.format(folder=tmp_path).split())
+    assert (ran.code, "outcome is unknown" in ran.err) == (130, is_change)
+
+
+def test_an_interrupted_enqueue_prints_the_idempotency_key_that_it_used(
+    outbound: Cli, destination: Destination, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    content = data()
+    with monkeypatch.context() as patch:
+        patch.setattr("postseal.cli.operations.run_until_signal", lambda flow: asyncio.run(flow) and sys.exit(130))
+        advice = outbound("delivery", "enqueue", "acme", "apollo", destination.name, "--data", content).err
+    assert enqueued(outbound, "--data", content, *advice.split()[-2:])["sequence"] == 1
 
 
 def test_a_redrive_does_not_count_an_expired_command_as_rejected(

@@ -2,8 +2,9 @@
 
 import os
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AsyncExitStack, closing, contextmanager
+from contextlib import AsyncExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from inspect import Parameter, Signature
 from pathlib import Path
 from time import monotonic, sleep
@@ -19,7 +20,7 @@ from postseal.cli.output import OUTCOME_UNKNOWN, confirm, echo, fail, print_json
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
 from postseal.errors import REPEATED_PAGE, AdminError, PostsealError, Refused, TenantFenced, Unavailable
-from postseal.process import run_until_signal
+from postseal.process import explaining_interruption, run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
     AnyOperation,
@@ -313,6 +314,8 @@ def _runner(
 
 
 def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, request: Request) -> Any:
+    request, if_unknown = _prepare_repeat(operation, request)
+
     async def run(access: Access) -> Any:
         async with AsyncExitStack() as stack:
             admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
@@ -335,7 +338,22 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
     may_be_first = operation.command.startswith("tenant create")
     with session.access(migrates=may_be_first, creates=may_be_first) as access:
         access.check(needs_durability=False)
-        return run_until_signal(run(access))
+        with explaining_interruption(partial(say, if_unknown)) if if_unknown else nullcontext():
+            return run_until_signal(run(access))
+
+
+def _prepare_repeat(operation: AnyOperation, request: Any) -> tuple[Request, str]:
+    """Return the request, and the advice for an unknown outcome. A read needs no advice.
+
+    The command chooses a missing idempotency key itself, so that the user or a proxy can repeat the request with it.
+    """
+    if operation.method != "POST":
+        return request, ""
+    if "idempotency_key" not in operation.fields:
+        return request, OUTCOME_UNKNOWN
+    key = request.idempotency_key or str(uuid4())
+    advice = f"The outcome is unknown: repeat it only with --idempotency-key {key}"
+    return msgspec.structs.replace(request, idempotency_key=key), advice
 
 
 class Pager:
@@ -451,16 +469,14 @@ class RemoteService:
 
     def run(self, operation: AnyOperation, request: Request) -> Any:
         """Return the operation's result with all its pages. Raises like `send`."""
+        request, if_unknown = _prepare_repeat(operation, request)
         pager = Pager(operation, request)
         while pager.request is not None:
             path, values = _encode(operation, pager.request)
             arguments: dict[str, Any] = {"query": values}
             if operation.method == "POST":
                 has_body = operation.fields.keys() - operation.path_fields
-                arguments = {"document": values if has_body else None, "if_unknown": OUTCOME_UNKNOWN}
-                if "idempotency_key" in operation.fields:  # Choose it here, so that a proxy's retry reuses it.
-                    key = values.setdefault(operation.fields["idempotency_key"].json_name, str(uuid4()))
-                    arguments["if_unknown"] = f"The outcome is unknown: repeat it only with --idempotency-key {key}"
+                arguments = {"document": values if has_body else None, "if_unknown": if_unknown}
             work_s = 0 if operation.method == "GET" and operation.atomic else BULK_WORK_S
             pager.add(self.send(operation.method, path, operation.result_type, work_s=work_s, **arguments))
         return pager.result

@@ -4,7 +4,7 @@
 
 from collections import Counter
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from typer import BadParameter, Exit, Option, Typer
 
 from postseal.cli.command import Session, command
 from postseal.cli.output import (
+    OUTCOME_UNKNOWN,
     Record,
     echo,
     fail,
@@ -149,7 +150,7 @@ def archive_events(
     from postseal.recovery.archive import archive, open_storage
 
     storage, age = open_storage(to), timedelta(days=older_than_days)
-    with session.access(as_owner=True) as access:
+    with session.access(as_owner=True) as access, explaining_interruption(partial(say, OUTCOME_UNKNOWN)):
         archived = run_until_signal(archive(access, storage, age, session.account, only=tenant))
     session.print(record(archived))
     if archived.locked:
@@ -267,7 +268,8 @@ def recover_database(
         raise BadParameter("Use --skip or --dry-run, not both.")
     with session.access() as access:
         access.check()
-        result = record(run_until_signal(run(access)))
+        with nullcontext() if dry_run else explaining_interruption(partial(say, OUTCOME_UNKNOWN)):
+            result = record(run_until_signal(run(access)))
     result |= {name: section(result[name]) for name in ("leases", "deadLetters", "gaps", "quiet")}
     (print_json if session.as_json else _print_recovery)(result)
 

@@ -18,13 +18,19 @@ from typer import BadParameter, Option, Typer, progressbar
 
 from postseal import logs, tracing
 from postseal.cli.command import Session, command
-from postseal.cli.output import echo, fail, print_json, print_table, record
+from postseal.cli.output import OUTCOME_UNKNOWN, echo, fail, print_json, print_table, record, say
 from postseal.cli.program import parse_text
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS, home_of
 from postseal.database.pool import Part
 from postseal.errors import StartupError
-from postseal.process import allow_open_files, collect_rarely, run_until_signal, shutdown_on_signal
+from postseal.process import (
+    allow_open_files,
+    collect_rarely,
+    explaining_interruption,
+    run_until_signal,
+    shutdown_on_signal,
+)
 from postseal.settings import MAX_PORT
 
 WORKER_STOP_TIMEOUT_S = 15.0  # in addition to `stop_grace_s`
@@ -185,7 +191,8 @@ def sweep(
     with session.access(migrates=True) as access:
         access.check()
         if once:
-            counts = run_until_signal(run_once(access), uvloop.run)
+            with explaining_interruption(lambda: say(OUTCOME_UNKNOWN)):
+                counts = run_until_signal(run_once(access), uvloop.run)
             session.print({"swept": counts.swept, "expiriesSet": counts.expiries_set})
             return
         uvloop.run(run(access))

@@ -283,7 +283,7 @@ _REDRIVE: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
 ), targets AS MATERIALIZED (
-    SELECT d.tenant, d.stream, d.mode
+    SELECT d.tenant, d.stream, d.mode, d.disabled_at
     FROM (SELECT DISTINCT tenant, stream FROM found WHERE stream = ANY (%(locked)s::bigint[])) AS f
     CROSS JOIN LATERAL (
         SELECT * FROM destinations d WHERE d.tenant = f.tenant AND d.stream BETWEEN f.stream AND f.stream
@@ -318,7 +318,7 @@ WITH found AS MATERIALIZED (
           AND n.sequence > v.sequence
         ORDER BY n.replace_key, n.sequence LIMIT 1
     ) AS n ON true
-    RETURNING expires_at, code
+    RETURNING stream, expires_at, code
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, r.number
     FROM (SELECT tenant, stream, count(*) AS number FROM removed GROUP BY tenant, stream) AS r
@@ -329,7 +329,11 @@ WITH found AS MATERIALIZED (
     FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
 SELECT count(*), (SELECT count(*) FROM ordered), count(*) FILTER (WHERE expires_at <= clock_timestamp()),
-       count(*) FILTER (WHERE code = 'rejected' AND expires_at <= clock_timestamp() IS NOT TRUE)
+       count(*) FILTER (WHERE code = 'rejected' AND expires_at <= clock_timestamp() IS NOT TRUE),
+       count(*) FILTER (
+           WHERE stream IN (SELECT stream FROM targets WHERE disabled_at IS NOT NULL)
+             AND expires_at <= clock_timestamp() IS NOT TRUE
+       )
 FROM queued
 """
 _NAMED: LiteralString = """
@@ -388,6 +392,7 @@ class Scan:
     expired: int = 0
     """The number of redriven deliveries that are past their expiry or replaced."""
     rejected: int = 0
+    disabled: int = 0
     is_done: bool = False
 
     async def advance(
@@ -416,12 +421,14 @@ class Redriven(Result, omit_defaults=True):
 
     `skipped` counts matches that stay dead. `expired` counts redriven deliveries that are not sent, because they are
     past their expiry or replaced. `rejected` counts redriven commands whose device will repeat its final rejection.
+    `disabled` counts redriven deliveries that wait until their destination is enabled.
     """
 
     redriven: int
     skipped: int = 0
     expired: int = 0
     rejected: int = 0
+    disabled: int = 0
 
 
 async def _redrive(
@@ -431,8 +438,8 @@ async def _redrive(
     await block_sweep(connection, tenant)
     locked = [stream async for (stream,) in await execute_indexed(connection, lock, values)]
     cursor = await execute_indexed(connection, change, values | {"locked": arrays.int8s(locked)})
-    [[redriven, eligible, expired, rejected]] = await cursor.fetchall()
-    return Redriven(redriven, expired=expired, rejected=rejected), eligible - redriven
+    [[redriven, eligible, expired, rejected, disabled]] = await cursor.fetchall()
+    return Redriven(redriven, expired=expired, rejected=rejected, disabled=disabled), eligible - redriven
 
 
 async def redrive_one(
@@ -467,6 +474,7 @@ async def redrive_some(
     scan.wanted -= taken
     scan.expired += result.expired
     scan.rejected += result.rejected
+    scan.disabled += result.disabled
     return result.redriven
 
 
@@ -488,6 +496,8 @@ def _format_redriven(result: Document) -> str:
     hint += f", {skipped} skipped (no payload, or retired device)" if skipped else ""
     if rejected := result.get("rejected"):
         hint += f". {rejected} will be dead again, because a rejection is final: dismiss those, and send new commands"
+    if disabled := result.get("disabled"):
+        hint += f". {disabled} will not be sent while the destination is disabled: use `postseal destination enable`"
     return f"{result['redriven']} redriven{hint}"
 
 
@@ -608,8 +618,8 @@ async def _change_all(
     action: str,
     count_name: str,
     **detail: Any,
-) -> tuple[int, int, int, int]:
-    """Apply `change` in audited batches, and return the numbers of changed, skipped, expired and rejected matches.
+) -> tuple[int, int, int, int, int]:
+    """Apply `change` in audited batches, and return the counts in the order of `Redriven`.
 
     After a failure, earlier batches stay committed.
     """
@@ -624,7 +634,7 @@ async def _change_all(
             await operator.audit(action, project, **detail, **{count_name: changed})
         return changed
 
-    total = wanted = expired = rejected = 0
+    total = wanted = expired = rejected = disabled = 0
     for tenant, project in await operator.transact(_find_projects, filters):
         scan, left = Scan(), MAX_COUNTED
         with operator.skip_if_fenced(tenant):
@@ -635,7 +645,8 @@ async def _change_all(
         wanted += scan.wanted
         expired += scan.expired
         rejected += scan.rejected
-    return total, wanted - total, expired, rejected
+        disabled += scan.disabled
+    return total, wanted - total, expired, rejected, disabled
 
 
 async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminError:
