@@ -270,6 +270,28 @@ def test_pages_shrink_only_after_slow_or_repeated_losses(
     assert limits == expected
 
 
+def test_a_lost_long_poll_is_a_warning_only_if_it_cannot_be_shortened(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    """Regression: behind a proxy with a short timeout, the log kept saying that the service may be down."""
+    clock, warnings = Mock(), dict[int, int]()
+    clock.monotonic.return_value = 0.0
+
+    def time_out(_client: HttpClient, _method: str, path: str, *_: object) -> Response:
+        warnings[int(path.partition("wait=")[2])] = len(caplog.records)
+        clock.monotonic.return_value += 4
+        raise RequestLost("lost")
+
+    caplog.set_level(logging.WARNING)
+    monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.001)
+    monkeypatch.setattr("postseal.consumer.transport.time", clock)
+    monkeypatch.setattr(HttpClient, "request", time_out)
+    client = Transport("http://127.0.0.1:1", "credential", "apollo", retry_for_s=24, allow_http=True)
+    with closing(client), pytest.raises(Unavailable):
+        client.call("GET", "/events", object, wait_s=30)
+    assert warnings == {30: 0, 15: 0, 8: 0, 4: 0, 2: 0, 1: 1}
+
+
 def test_a_repeated_long_poll_waits_only_for_the_remaining_time(monkeypatch: pytest.MonkeyPatch):
     clock, waits_s = Mock(), list[int]()
     clock.monotonic.return_value = 0.0

@@ -4,6 +4,7 @@ A success or a refusal counts only if it echoes the nonce of its request.
 """
 
 import asyncio
+import logging
 import math
 import threading
 import time
@@ -193,25 +194,29 @@ class Transport:
                     doubt = if_unknown
                 if self.closed.is_set() or cancelled.is_set():
                     break
+                level = logging.WARNING
                 if scaled and isinstance(error, RequestLost):
-                    self._on_lost(time.monotonic() - started_s)
+                    level = self._on_lost(time.monotonic() - started_s, poll_s)
                 advice = error.advice.replace(RETRIES, "If this persists,") or "If this persists, check the service."
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
                     advice = f"{advice} {doubt}" if doubt else f"Try again. {advice}"
                     raise Unavailable(f"{error.problem}. {advice}") from None
-                log.warning("postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
+                log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
             finally:
                 if self.closed.is_set():
                     self._client.close()  # `close` leaves the socket open while a request is using it.
         raise Unavailable(f"The client is closed. Create a new one. {doubt}".rstrip())
 
-    def _on_lost(self, elapsed_s: float) -> None:
+    def _on_lost(self, elapsed_s: float, poll_s: float) -> int:
+        """Shrink the following requests if necessary, and return the log level of the loss."""
         self._losses += 1
         if elapsed_s >= QUICK_LOSS_S or self._losses > QUICK_REPEATS:  # A flaky gateway loses requests of any size.
             self._scale = max(self._scale / 2, MIN_SCALE)
+        # A long poll keeps growing back into a proxy's timeout. That is no fault while a shorter poll can avoid it.
+        return logging.INFO if elapsed_s >= QUICK_LOSS_S and poll_s > 1 else logging.WARNING
 
 
 def require_names(**names: str | None) -> None:
