@@ -6,6 +6,7 @@ import re
 import socket
 import threading
 import time
+from collections import ChainMap
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -14,13 +15,14 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingTCPServer
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from urllib.parse import urlsplit
 
 import msgspec
 
 from postseal.client_tls import create_client_context
 from postseal.delivery.push.secrets import ID, PROBE, SignatureInvalid, Verifier
+from postseal.device.events import ANY_KIND
 from postseal.errors import PostsealError, Reason, Refused
 from postseal.limits import Cache
 from postseal.sensitive import hides_locals
@@ -135,7 +137,9 @@ class Echo:
         self, verifier: Verifier, keys: EnvelopeKeys, audience: str | None, kinds: Kinds = NO_KINDS, fail_first: int = 0
     ) -> None:
         self._verifier, self._keys = verifier, keys
-        self._audience, self._kinds, self._fail_first = audience, kinds, fail_first
+        self._audience, self._fail_first = audience, fail_first
+        # The service has checked a custom kind before signing, so a kind without a schema here is accepted.
+        self._kinds: Kinds = ChainMap(dict(kinds), cast("Any", ANY_KIND))
         self._seen = Cache[bytes, bool](entries=MAX_TRACKED, ttl_s=math.inf, clock=time.monotonic)
         self._sequences = Cache[tuple[object, ...], bool](entries=MAX_TRACKED, ttl_s=math.inf, clock=time.monotonic)
         self._failures = Cache[str, int](entries=MAX_TRACKED, ttl_s=math.inf, clock=time.monotonic)

@@ -32,7 +32,7 @@ def receive(
     port: Annotated[int, Option(min=0, max=65_535, help="Port to listen on; 0 picks a free port.")] = 0,
     audience: Annotated[str | None, Option(metavar="DESTINATION", help="Accept only this destination.")] = None,
     kinds: Annotated[
-        Path | None, Option(metavar="FOLDER", parser=parse_folder, help="Schemas of custom payload kinds.")
+        Path | None, Option(metavar="FOLDER", parser=parse_folder, help="Check custom kinds against these schemas.")
     ] = None,
     fail_first: Annotated[int, Option(min=0, max=100, help="Fail this many attempts of each delivery.")] = 0,
     as_json: Annotated[bool, Option("--json", help="Print one JSON object per line.")] = False,

@@ -93,19 +93,20 @@ def test_invalid_envelopes_are_refused():
         (delivery(audience=None), "payload_invalid"),
         (delivery(audience="crm"), "route_mismatch"),
         (delivery(schemaVersion=2), "schema_version_unsupported"),
-        (delivery(data={"kind": "acme.job", "id": 1}), "payload_invalid"),
+        (delivery(data={"kind": "job", "id": 1}), "payload_invalid"),
     ):
         result = post(make_echo(audience="erp"), body)
         assert (result.status, result.why.partition(":")[0], result.event) == (400, reason, None)
 
 
-def test_custom_kind_is_accepted(tmp_path: Path):
+def test_a_custom_kind_is_checked_only_if_its_schema_is_given(tmp_path: Path):
     (tmp_path / "acme.job.json").write_text(
         '{"type":"object","additionalProperties":false,"required":["kind","id"],"properties":'
         '{"kind":{"const":"acme.job"},"id":{"type":"integer","minimum":0,"maximum":9}}}'
     )
-    result = post(make_echo(kinds=load_kinds(tmp_path)), delivery(data={"kind": "acme.job", "id": 1}))
-    assert result.event["kind"] == "acme.job"
+    bodies = [delivery(data={"kind": kind, "id": n}) for kind, n in (("acme.job", 1), ("acme.job", 10), ("acme.x", 1))]
+    assert [post(make_echo(), body).status for body in bodies] == [204, 204, 204]
+    assert [post(make_echo(kinds=load_kinds(tmp_path)), body).status for body in bodies] == [204, 400, 204]
 
 
 def test_fail_first_counts_per_delivery_and_spares_destination_tests():
