@@ -13,6 +13,7 @@ from hostile import answer, listening, read_request, responding
 from plane import Opened, Plane, program, run_program, send, set_url
 
 from certificates import make_authority
+from family import stat_of
 from postseal.device import Device, DeviceError
 from until import until
 
@@ -268,7 +269,8 @@ def test_a_timeout_from_a_signal_handler_is_no_fault_of_the_network(device: Devi
             read_request(connection)
             connection.sendall(answer("200 OK"))
         if connection.recv(1) and next(requests) == 0:
-            until(lambda: bool(children))
+            # Python misses a signal that arrives just before a blocking system call, until that call ends.
+            until(lambda: bool(children) and stat_of(children[0].pid)[0] == "S")
             children[0].send_signal(signal.SIGALRM)
             children[0].wait()
         connection.close()
