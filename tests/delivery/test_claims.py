@@ -305,7 +305,7 @@ def scan(access: Access, after: Position = START, limit: int = 100) -> list[Due]
 
 
 def due(access: Access) -> list[Due]:
-    return [replace(each, fresh_from_ms=0) for each in scan(access) if each.fresh_due or each.retries_due]
+    return [replace(each, fresh_from_us=0) for each in scan(access) if each.fresh_due or each.retries_due]
 
 
 def test_streams_with_something_due_are_found(access: Access):

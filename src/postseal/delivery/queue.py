@@ -23,7 +23,7 @@ The statements are therefore written so that only one plan is possible, which th
 """
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cache
 from operator import attrgetter
@@ -118,7 +118,7 @@ class ClaimLimit(Struct, frozen=True):
     stream: int
     fresh: int
     retries: int
-    fresh_from_ms: int = 0
+    fresh_from_us: int = 0
     """The scan position: first attempts that were due before this Unix time are skipped."""
 
 
@@ -131,7 +131,7 @@ class Claimed(Struct, frozen=True):
     dead: Counter[str]
     """The dead letters among them, by destination path."""
     positions: dict[int, int] = {}
-    """The next `fresh_from_ms`, by stream."""
+    """The next `fresh_from_us`, by stream."""
 
 
 # Expiry takes precedence over exhausted attempts, because an expired delivery cannot be redriven.
@@ -145,7 +145,7 @@ _CLAIM: LiteralString = """
 WITH limits AS MATERIALIZED (
     SELECT w.*
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(stage)s::text[], %(max_rows)s::bigint[],
-                %(from_ms)s::bigint[]) AS w (tenant, stream, stage, max_rows, from_ms)
+                %(from_us)s::bigint[]) AS w (tenant, stream, stage, max_rows, from_us)
 ), picked AS MATERIALIZED (
     SELECT w.tenant, w.stream, d.project, d.destination, d.unordered, d.url, h.failing_long, h.resumes, q.*,
            q.expires_at <= statement_timestamp() IS TRUE AS expired,
@@ -174,7 +174,7 @@ WITH limits AS MATERIALIZED (
         SELECT * FROM (
             SELECT {columns} FROM queue q
             WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.mode = '{mode}' AND q.stage = w.stage
-              AND d.unordered AND q.due_at BETWEEN to_timestamp(w.from_ms / 1000.0) AND statement_timestamp()
+              AND d.unordered AND q.due_at BETWEEN to_timestamp(w.from_us / 1e6) AND statement_timestamp()
             ORDER BY q.due_at LIMIT w.max_rows FOR UPDATE SKIP LOCKED
         ) AS others
         UNION ALL
@@ -232,7 +232,7 @@ WITH limits AS MATERIALIZED (
     FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
 )
 SELECT NULL AS dead_destination, true AS is_leased,
-       CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1000)::bigint END AS position,
+       CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1e6)::bigint END AS position,
        c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
        c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long,
        %(token)s::uuid, statement_timestamp() + %(lease)s::interval AS lease_ends,
@@ -282,9 +282,9 @@ async def claim(
     """
     token = token or uuid4()
     ranges = [
-        (limit.stream, stage, count, from_ms)
+        (limit.stream, stage, count, from_us)
         for limit in limits
-        for stage, count, from_ms in (("fresh", limit.fresh, limit.fresh_from_ms), ("retry", limit.retries, 0))
+        for stage, count, from_us in (("fresh", limit.fresh, limit.fresh_from_us), ("retry", limit.retries, 0))
         if count > 0
     ]
     parameters = {
@@ -292,7 +292,7 @@ async def claim(
         "stream": arrays.int8s([stream for stream, _, _, _ in ranges]),
         "stage": arrays.texts([stage for _, stage, _, _ in ranges]),
         "max_rows": arrays.int8s([count for _, _, count, _ in ranges]),
-        "from_ms": arrays.int8s([from_ms for _, _, _, from_ms in ranges]),
+        "from_us": arrays.int8s([from_us for _, _, _, from_us in ranges]),
         "total": arrays.int8(total),
         "max_bytes": arrays.int8(CLAIM_BYTES[mode] - used_bytes),
         "lease": arrays.interval(timedelta(seconds=lease_s)),
@@ -465,23 +465,41 @@ async def settle(
     )
 
 
+# The probe is chosen by sequence, because a random time would nearly always fall between two bursts of deliveries.
+# If the chosen delivery has been tried, its `due_at` may be later than that of every first attempt.
 READ_LOAD: LiteralString = """
 SELECT w.stream, cardinality(ARRAY(
+           SELECT q.due_at FROM queue q
+           WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'push' AND q.stage = 'leased'
+             AND q.due_at > now()
+           ORDER BY q.due_at
+       )),
+       coalesce(floor(date_part('epoch', least(probe.due_at, newest.due_at)) * 1e6)::bigint, 0)
+FROM unnest(%(streams)s::bigint[], %(places)s::float8[]) AS w (stream, place)
+LEFT JOIN LATERAL ({fresh} ORDER BY q.due_at LIMIT 1) AS oldest ON true
+LEFT JOIN LATERAL ({fresh} ORDER BY q.due_at DESC LIMIT 1) AS newest ON true
+LEFT JOIN LATERAL (
     SELECT q.due_at FROM queue q
-    WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'push' AND q.stage = 'leased' AND q.due_at > now()
-    ORDER BY q.due_at
-)), coalesce((
-    SELECT floor(date_part('epoch', q.due_at) * 1000)::bigint FROM queue q
+    WHERE q.tenant = %(tenant)s AND q.stream = w.stream
+      AND q.sequence >= oldest.sequence + (w.place * (newest.sequence - oldest.sequence))::bigint
+    ORDER BY q.sequence LIMIT 1
+) AS probe ON true
+""".replace(
+    "{fresh}",
+    """
+    SELECT q.sequence, q.due_at FROM queue q
     WHERE q.tenant = %(tenant)s AND q.stream = w.stream AND q.mode = 'push' AND q.stage = 'fresh' AND q.due_at <= now()
-    ORDER BY q.due_at DESC LIMIT 1
-), 0)
-FROM unnest(%(streams)s::bigint[]) AS w (stream)
-"""
+    """,
+)
 
 
-async def read_load(connection: Connection, tenant: str, streams: Sequence[int]) -> list[tuple[int, int, int]]:
-    """Return each stream, its pushes in flight in all workers, and the scan position of its newest first attempt."""
-    return await _execute(connection, READ_LOAD, {"tenant": tenant, "streams": list(streams)})
+async def read_load(connection: Connection, tenant: str, places: Mapping[int, float]) -> list[tuple[int, int, int]]:
+    """Return each stream, its pushes in flight in all workers, and the scan position of a first attempt.
+
+    `places` selects that first attempt for each stream, from 0 (the oldest) to 1 (the newest).
+    """
+    parameters = {"tenant": tenant, "streams": list(places), "places": list(places.values())}
+    return await _execute(connection, READ_LOAD, parameters)
 
 
 FIND_CLAIMED: LiteralString = """

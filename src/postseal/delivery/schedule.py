@@ -57,7 +57,7 @@ class Due(Struct, frozen=True, gc=False):
     stream: int
     fresh_due: bool
     retries_due: bool
-    fresh_from_ms: int = 0
+    fresh_from_us: int = 0
     """The scan position among first attempts. Claims advance it, and each scan resets it to the oldest one.
 
     While an old snapshot is open, the index keeps an entry for every finished delivery. Claims skip those entries.
@@ -103,7 +103,7 @@ WITH RECURSIVE streams AS (
     ) AS n
 )
 SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
-       floor(greatest(date_part('epoch', due.fresh), 0) * 1000)::bigint, coalesce(h.resumes, 0),
+       floor(greatest(date_part('epoch', due.fresh), 0) * 1e6)::bigint, coalesce(h.resumes, 0),
        h.failing_since IS NOT NULL,
        greatest(date_part('epoch', h.paused_until) - date_part('epoch', statement_timestamp()), 0)
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s

@@ -56,7 +56,8 @@ LONG_FAILURE_S = 60.0
 SPREAD_S = 20.0
 MAX_SPREAD_STEPS = 180
 OUTAGE_HOSTS = 3
-NEWEST_SHARE = 0.5
+PROBE_SHARE = 0.9
+"""The share of claims that probe while payloads may hang a receiver. The other claims keep retries from starving."""
 STALL_S = 2.0
 """A process that does not run for this time may miss responses and deadlines, which is not the receivers' fault."""
 
@@ -373,7 +374,7 @@ class Worker:
         permits = Counter(self._concurrency.acquire(tenant, streams, queue.MAX_CLAIMED, failing))
         if not permits:
             return dues
-        limits = [_split_permits(due, permits[due.stream], self._chance) for due in dues if due.stream in permits]
+        limits = self._split_permits(tenant, [due for due in dues if due.stream in permits], permits)
         flows = {stream: self._concurrency.get_flow(tenant, stream) for stream in permits}
         batch.renewed_s, token = self._clock(), uuid4()
         claim = partial(queue.claim, tenant=tenant, limits=limits, mode="push", lease_s=lease_s, commit=True)
@@ -395,19 +396,40 @@ class Worker:
     async def _prepare_probes(self, tenant: str, dues: Sequence[Due], flows: dict[int, Flow]) -> list[Due]:
         """Tell `flows` how many pushes all workers have in flight. Returns `dues` with the scan positions to use."""
         by_stream = {due.stream: due for due in dues}
-        count = partial(queue.read_load, tenant=tenant, streams=list(flows))
-        for stream, leased, newest_ms in await self._database.transact(count, tenant=tenant):
+        # Bad payloads may have caused the failures. An open circuit breaker probes with the newest delivery.
+        # After timeouts, a quarter of the probes take each end of the backlog, and half take a random delivery.
+        places = {
+            stream: 1.0 if flow.is_probing else min(max(2 * self._chance() - 0.5, 0.0), 1.0)
+            for stream, flow in flows.items()
+        }
+        count = partial(queue.read_load, tenant=tenant, places=places)
+        for stream, leased, position in await self._database.transact(count, tenant=tenant):
             # The count misses the leases that another batch of this worker is claiming right now.
             in_flight = max(leased, self._concurrency.count_permits(tenant, stream))
             flow, due = flows[stream], by_stream[stream]
             flow.shared.on_counted(in_flight, self._clock())
-            # Bad payloads may have caused the failures, so probe with the newest delivery.
-            if flow.is_probing and due.fresh_due:
-                by_stream[stream] = msgspec.structs.replace(due, fresh_from_ms=newest_ms, retries_due=False)
-            # The oldest payloads may hang the receiver, or the newest. Trying both ends finds a delivery that works.
-            elif flow.shared.suspects_payloads and self._chance() < NEWEST_SHARE:
-                by_stream[stream] = msgspec.structs.replace(due, fresh_from_ms=newest_ms)
+            if due.fresh_due and (flow.is_probing or (flow.shared.suspects_payloads and self._chance() < PROBE_SHARE)):
+                by_stream[stream] = msgspec.structs.replace(due, fresh_from_us=position, retries_due=False)
         return list(by_stream.values())
+
+    def _split_permits(self, tenant: str, dues: Sequence[Due], permits: Mapping[int, int]) -> list[ClaimLimit]:
+        """Divide permits between first attempts and retries so that neither starves. A single permit goes to either.
+
+        Retries in flight count against the retries' half. Otherwise retries that hang would soon have every permit.
+        """
+        surplus = Counter[int]()  # Retries in flight minus first attempts in flight, by stream.
+        if any(due.fresh_due and due.retries_due for due in dues):
+            for push in (push for batch in self._running if batch.tenant == tenant for push in batch.sending):
+                surplus[push.lease.stream] += 1 if push.lease.attempt > 1 else -1
+        limits: list[ClaimLimit] = []
+        for due in dues:
+            count = permits[due.stream]
+            fresh = count if due.fresh_due else 0
+            if due.fresh_due and due.retries_due:
+                shared = count + max(0, surplus[due.stream])
+                fresh = min(count, (shared + 1) // 2) if shared > 1 else round(self._chance())
+            limits.append(ClaimLimit(due.stream, fresh, count - fresh, due.fresh_from_us))
+        return limits
 
     async def _release_claim(
         self, tenant: str, streams: Sequence[int], token: UUID, failed_s: float, connection: Connection
@@ -670,14 +692,6 @@ async def _build_request(lease: Lease, target: Target) -> PushRequest | Code:
         return Code.SENDER_FAILED
 
 
-def _split_permits(due: Due, permits: int, chance: Callable[[], float]) -> ClaimLimit:
-    """Divide permits between first attempts and retries so that neither starves. A single permit goes to either."""
-    fresh = permits if due.fresh_due else 0
-    if due.fresh_due and due.retries_due:
-        fresh = (permits + 1) // 2 if permits > 1 else round(chance())
-    return ClaimLimit(due.stream, fresh, permits - fresh, due.fresh_from_ms)
-
-
 def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: Claimed) -> Sequence[Due]:
     """List the destinations that got no permits, then the destinations that reached a limit."""
     if claimed.ended:
@@ -695,7 +709,7 @@ def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: 
         fresh_due = due.fresh_due and (is_full or fresh[due.stream] >= limit.fresh)
         retries_due = due.retries_due and (is_full or retries[due.stream] >= limit.retries)
         if fresh_due or retries_due:
-            position = claimed.positions.get(due.stream, due.fresh_from_ms)
+            position = claimed.positions.get(due.stream, due.fresh_from_us)
             served.append(Due(due.tenant, due.stream, fresh_due, retries_due, position, is_failing=due.is_failing))
     return [*unserved.values(), *served]
 

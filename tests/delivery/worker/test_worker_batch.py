@@ -594,6 +594,49 @@ async def test_the_circuit_breaker_probes_with_the_newest_delivery(access: Acces
     assert row_of(access, 100)["attempt"] == 1
 
 
+@pytest.mark.parametrize(
+    ("good", "retried", "probes"),
+    [(range(16, 116), 0, 5), (range(1, 11), 10, 100)],
+    ids=["in the middle", "retries"],
+)
+async def test_probes_find_the_payloads_that_do_not_hang_the_receiver(
+    access: Access, database: Database, good: range, retried: int, probes: int
+):
+    """Probes took only the oldest or the newest delivery, so hanging payloads at both ends blocked all others."""
+    destination, clock = make_destination(access, queued=retried, stage="retry"), StillClock()
+    fill(access, destination, 130 - retried)
+    sql(access, "UPDATE queue SET due_at = '2020-01-01'::timestamptz + sequence * interval '1 us'")  # One batch.
+    good_ids = {row[0] for row in sql(access, "SELECT delivery FROM payloads WHERE sequence = ANY (%s)", [list(good)])}
+
+    async def answer(request: PushRequest) -> AttemptResult:
+        return AttemptResult(None if request.delivery in good_ids else Code.SEND_TIMEOUT)
+
+    one = batch_worker(database, FakeSender(answer), clock=clock)
+    flow = one._concurrency.get_flow(destination.tenant, destination.stream)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=clock.now_s - 15, now_s=clock.now_s)
+    for _ in range(probes):
+        clock.now_s += 15
+        counts = await run_batch(one)
+        assert counts.claimed == 1
+        if counts.delivered:
+            break
+    assert stages(access)["delivered"] == 1
+
+
+async def test_retries_that_hang_leave_half_of_the_concurrency_to_first_attempts(access: Access, database: Database):
+    """Each claim gave half of the free permits to retries, so hanging retries soon had every permit."""
+    fill(access, make_destination(access, queued=30, stage="retry"), 100)
+
+    async def answer(request: PushRequest) -> AttemptResult:
+        if request.attempt > 1:
+            await asyncio.Event().wait()
+        return AttemptResult()
+
+    sender = FakeSender(answer)
+    async with make_worker(database, sender, stop_grace_s=0.0):
+        await until_async(lambda: len(sender.ended) == 100)
+
+
 async def test_a_delivery_is_retried_until_its_attempt_limit(access: Access, database: Database):
     make_destination(access, queued=1, limit=3)
     sender = answering(AttemptResult(Code.STATUS_5XX, status=502))
