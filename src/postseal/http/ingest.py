@@ -78,7 +78,7 @@ class EnvelopeEndpoints:
             cached = self._authenticator.peek(request.credential)
             return caller if cached else await self._authenticator.identify(request.peer, request.credential)
 
-        if request.deadline is not None:  # The credential may have been revoked while the body was arriving.
+        if request.has_late_body:  # The credential may have been revoked while the body was arriving.
             request.caller = caller = await authenticate()
         return Inbound(caller, body, authenticate)
 

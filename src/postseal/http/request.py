@@ -153,7 +153,8 @@ class Request:
         self.tenant: str | None = None
         self.on_tenant: Callable[[str], None] | None = None
         self._receive = receive
-        self.deadline = deadline
+        self._deadline = deadline
+        self.has_late_body = deadline is not None  # Whether the body was still arriving when the request began.
         self._budget = budget
         self._timeout: asyncio.Timeout | None = None  # Set while the body is arriving.
         self.limits: dict[str, int] = {}
@@ -217,14 +218,14 @@ class Request:
         if self.caller or max_bytes > UNCOUNTED_BYTES:
             self.limits = self._budget.limits_of(self.caller, self.peer)
         body = bytearray()
-        if self.deadline is None:
+        if self._deadline is None:
             return await self._read_into(body, max_bytes)
-        timeout = asyncio.timeout_at(self.deadline)
+        timeout = asyncio.timeout_at(self._deadline)
         try:
             async with timeout as self._timeout:
                 return await self._read_into(body, max_bytes)
         except TimeoutError:
-            if timeout.when() != self.deadline:  # `evict` has made the timeout expire early.
+            if timeout.when() != self._deadline:  # `evict` has made the timeout expire early.
                 raise _no_room() from None
             raise BodyRefused(Reason.REQUEST_TIMEOUT, "The body did not arrive in time.", bytes(body)) from None
         finally:

@@ -240,9 +240,9 @@ class Router:
         raw = await request.read_body(body.content.media_type, body.max_bytes)
         if not request.declared_bytes:
             self.authenticator.charge_caller(caller, len(raw) // BYTES_PER_PERMIT)
-        if request.deadline is not None:  # Many awaited bodies can arrive at once, so queue for the event loop again.
+        if request.has_late_body:  # Many awaited bodies can arrive at once, so queue for the event loop again.
             await share.begin()
-        if request.deadline is not None or not request.declared_bytes:
+        if request.has_late_body or not request.declared_bytes:
             self.authenticator.require_no_debt(caller)
         await request.reserve_decoded(raw)
         decoded = body.decode(raw)

@@ -292,7 +292,11 @@ class CommitConnection:
             await self._connection.close()
 
     async def commit(self, entries: Sequence[Entry]) -> list[Verdict | None]:
-        """Return a verdict for each entry, or None if its stream is locked elsewhere. Raises only Unavailable."""
+        """Commit one group and return a verdict for each entry. Raises only Unavailable.
+
+        None means that the entry was skipped, because its stream or feed is locked elsewhere or its tenant is fenced.
+        The Committer submits a skipped entry again.
+        """
         if not entries and (problem := self._failures.describe()):
             raise Unavailable(problem)  # The empty group of a readiness probe writes no row, so it would succeed.
         self._skips_locked = time.monotonic() < self._skip_locked_until_s

@@ -152,38 +152,13 @@ class Inbox:
         await share.begin()
         try:
             for line in lines:
-                entries.append(await self._check(caller, line, unknown_kinds))
+                entries.append(await self._check(caller, line, unknown_kinds))  # 2 to 4
                 await share.pause_if_busy()
         except Unavailable:
             return [unavailable(new_correlation_id()) for _ in lines]
         if inbound.authenticate:
             await inbound.authenticate()
-        return await self._collect_verdicts(entries)
-
-    async def _collect_verdicts(self, entries: list[Entry]) -> list[Verdict]:
-        """Commit the entries and return their verdicts. Undecodable lines with the same error share an audit event."""
-        committed: list[Entry] = []
-        index_of_error: dict[tuple[Reason, str], int] = {}
-        indexes: list[int] = []
-        for entry in entries:
-            index = len(committed)
-            if isinstance(entry, AuditOnly) and entry.undecodable:
-                index = index_of_error.setdefault((entry.reason, entry.detail), index)
-            if index == len(committed):
-                committed.append(entry)
-            elif isinstance(first := committed[index], AuditOnly):
-                committed[index] = replace(first, occurrences=first.occurrences + 1)
-            indexes.append(index)
-        verdicts = await self._committer.commit(committed)
-        for entry, verdict in zip(committed, verdicts, strict=True):
-            self._on_verdict(entry, verdict)
-        return [verdicts[index] for index in indexes]
-
-    def _on_verdict(self, entry: Entry, verdict: Verdict) -> None:
-        self._presence.on_verdict(entry.caller, entry.project, verdict)
-        if isinstance(verdict, Refusal) and verdict.reason is Reason.UNAVAILABLE and isinstance(entry, Arrival):
-            # A restore may have given the device another stream id.
-            self._signers.discard((entry.caller.tenant, entry.caller.device or "", entry.project, entry.keyid))
+        return await self._commit_batch(entries)  # 5 to 7
 
     async def refuse(self, inbound: Inbound, reason: Reason, detail: str) -> Refusal:
         """Audit a refusal by the HTTP layer. Beyond the rate limit, refusals share an audit event."""
@@ -219,7 +194,7 @@ class Inbox:
     async def _check_payload(
         self, caller: VerifiedIdentity, envelope: Envelope, unknown_kinds: set[str], run: Callable[..., Any]
     ) -> Entry:
-        """Check the route, key, signature and payload. `run` wraps the costly checks to charge their CPU time."""
+        """Check the route, key, signature and payload. `run` calls a check, and charges a large payload's CPU time."""
         project = None
         try:
             claims: Claims = run(read_claims, envelope.payload)
@@ -252,6 +227,31 @@ class Inbox:
             signature=envelope.signature,
             correlation_id=new_correlation_id(),
         )
+
+    async def _commit_batch(self, entries: list[Entry]) -> list[Verdict]:
+        """Commit the entries and return their verdicts. Undecodable lines with the same error share an audit event."""
+        committed: list[Entry] = []
+        index_of_error: dict[tuple[Reason, str], int] = {}
+        indexes: list[int] = []
+        for entry in entries:
+            index = len(committed)
+            if isinstance(entry, AuditOnly) and entry.undecodable:
+                index = index_of_error.setdefault((entry.reason, entry.detail), index)
+            if index == len(committed):
+                committed.append(entry)
+            elif isinstance(first := committed[index], AuditOnly):
+                committed[index] = replace(first, occurrences=first.occurrences + 1)
+            indexes.append(index)
+        verdicts = await self._committer.commit(committed)
+        for entry, verdict in zip(committed, verdicts, strict=True):
+            self._on_verdict(entry, verdict)
+        return [verdicts[index] for index in indexes]
+
+    def _on_verdict(self, entry: Entry, verdict: Verdict) -> None:
+        self._presence.on_verdict(entry.caller, entry.project, verdict)
+        if isinstance(verdict, Refusal) and verdict.reason is Reason.UNAVAILABLE and isinstance(entry, Arrival):
+            # A restore may have given the device another stream id.
+            self._signers.discard((entry.caller.tenant, entry.caller.device or "", entry.project, entry.keyid))
 
     def _charge_size(self, caller: VerifiedIdentity, body: bytes) -> None:
         if extra_permits := len(body) // BYTES_PER_EXTRA_PERMIT:
