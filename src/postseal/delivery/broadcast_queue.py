@@ -17,7 +17,7 @@ from postseal.rules.delivery import State
 
 MAX_TARGETS: Final = 1_000  # per transaction
 MAX_DESTINATIONS: Final = 200  # per transaction
-MAX_FINISHED: Final = 10  # per transaction, because each broadcast can have 100,000 results to count
+MAX_COUNTED: Final = 10_000  # results per transaction, plus the rest of the last broadcast
 
 HAS_UNFINISHED: LiteralString = "SELECT FROM broadcasts WHERE tenant = %(tenant)s AND request IS NOT NULL LIMIT 1"
 
@@ -171,15 +171,18 @@ async def cancel_for_destinations(connection: Connection, tenant: str, streams: 
 
 # A cancellation has its own audit event, so cancelled commands are not counted.
 FINISH: LiteralString = """
-WITH finished AS (
+WITH signed AS MATERIALIZED (
+    SELECT ctid AS row_id, number, devices FROM broadcasts b
+    WHERE tenant = %(tenant)s AND project = %(project)s AND request IS NOT NULL AND (
+        SELECT stream FROM broadcast_queue
+        WHERE tenant = b.tenant AND number BETWEEN b.number AND b.number AND number > 0
+        ORDER BY number, stream LIMIT 1
+    ) IS NULL
+    FOR NO KEY UPDATE SKIP LOCKED
+), finished AS (
     UPDATE broadcasts SET request = NULL WHERE ctid = ANY (ARRAY(
-        SELECT ctid FROM broadcasts b
-        WHERE tenant = %(tenant)s AND project = %(project)s AND request IS NOT NULL AND (
-            SELECT stream FROM broadcast_queue
-            WHERE tenant = b.tenant AND number BETWEEN b.number AND b.number AND number > 0
-            ORDER BY number, stream LIMIT 1
-        ) IS NULL
-        LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+        SELECT row_id FROM (SELECT row_id, sum(devices) OVER (ORDER BY number) - devices AS earlier FROM signed) AS s
+        WHERE earlier < %(limit)s
     ))
     RETURNING tenant, project, account, broadcast, number, unknown
 )
@@ -202,12 +205,12 @@ WHERE refused.total > 0
 
 
 async def finish(connection: Connection, tenant: str, project: str) -> None:
-    """Audit the refused commands of up to MAX_FINISHED broadcasts without targets, and erase the broadcasts' data.
+    """Audit the refused commands of the oldest broadcasts without targets, and erase the broadcasts' data.
 
     The data then remains only in payloads, where retention applies.
     """
     await connection.execute(f"SELECT {SET_PLANS}")
-    values = {"tenant": tenant, "project": project, "limit": MAX_FINISHED}
+    values = {"tenant": tenant, "project": project, "limit": MAX_COUNTED}
     await connection.execute(FINISH, values | {"correlation_id": UUID(bytes=new_correlation_id())})
 
 

@@ -517,6 +517,19 @@ async def test_the_refused_commands_of_a_broadcast_share_one_audit_event(
         assert owner.execute(query).fetchall() == [(PROJECT, "owner-1", "broadcast.send", 3, detail)]
 
 
+@pytest.mark.usefixtures("devices")
+async def test_a_transaction_finishes_many_small_broadcasts_but_only_one_large_one(outbox: Outbox, access: Access):
+    """Regression: counting the results of ten large broadcasts timed out in every attempt, so their data stayed."""
+    for number in range(14):
+        await send(outbox, f"command-{number}")
+    with as_owner(access) as owner:
+        owner.execute("DELETE FROM broadcast_queue")
+        owner.execute("UPDATE broadcasts SET devices = 100000 WHERE idempotency_key IN ('command-0', 'command-1')")
+        for unfinished in (13, 12, 0):
+            await outbox.relay_broadcasts(TENANT, PROJECT)
+            assert owner.execute("SELECT count(request) FROM broadcasts").fetchall() == [(unfinished,)]
+
+
 @pytest.mark.parametrize(("project", "max_destinations"), [(PROJECT, 3), ("zeus", 1), ("zeus", 200)])
 async def test_a_backlog_does_not_hold_up_a_broadcast_to_another_device(
     outbox: Outbox,
