@@ -507,6 +507,19 @@ async def test_a_login_of_the_same_name_in_the_target_does_not_gain_the_tenant(c
     await cells.move()
 
 
+async def test_a_login_that_is_allowed_after_the_first_checks_stops_the_move(cells: Cells) -> None:
+    allow = "INSERT INTO enqueue_logins VALUES ('app', %s, '{apollo}')"
+    new_tenant(cells.target, "umbra")
+    execute(cells.target, allow, "umbra")
+
+    def allow_late(step: str) -> None:
+        if step == "paused":
+            execute(cells.source, allow, "acme")
+
+    with pytest.raises(AdminError, match="login app"):
+        await cells.move(allow_late)
+
+
 async def test_a_credential_id_that_the_target_has_stops_the_move_before_the_pause(
     cells: Cells, healthy: Healthy
 ) -> None:
@@ -639,6 +652,15 @@ async def test_a_forged_number_does_not_exhaust_a_sequence_of_the_target(cells: 
     execute(cells.source, FORGED_BROADCAST)
     await cells.move()
     assert execute(cells.target, "SELECT FROM broadcasts_number_seq WHERE last_value < 10000000")
+
+
+async def test_an_added_table_with_a_narrow_identity_column_moves(cells: Cells) -> None:
+    for cell in (cells.source, cells.target):
+        execute(cell, "CREATE TABLE notes (tenant text, id integer GENERATED ALWAYS AS IDENTITY)")
+        execute(cell, "ALTER TABLE notes OWNER TO postseal_owner")
+    execute(cells.source, "INSERT INTO notes VALUES ('acme')")
+    await cells.move()
+    assert execute(cells.target, "SELECT FROM notes")
 
 
 async def test_the_next_signing_key_may_stay_on_another_machine(cells: Cells) -> None:

@@ -51,7 +51,7 @@ from postseal.errors import ArchiveError
 from postseal.private_files import exists, sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
 from postseal.recovery.cells import allow_long_work, skip_stream_ids
-from postseal.recovery.invariants import ADVANCE_SEQUENCES, UNREACHABLE
+from postseal.recovery.invariants import ADVANCE_SEQUENCES, FORGED_FROM
 from postseal.recovery.verify import Report, accept_read_only, run_checks
 from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
 from postseal.registry.operation import record_event
@@ -332,9 +332,9 @@ WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = login) ORDER BY login
 
 # The delivery role chooses a timeline's number, and the restore needs a higher one.
 DROP_FORGED_TIMELINES: LiteralString = """
-WITH dropped AS (DELETE FROM timelines WHERE timeline >= %(unreachable)s),
-     behind AS (UPDATE destinations SET timeline = 0 WHERE timeline >= %(unreachable)s)
-UPDATE credentials SET timeline = 0 WHERE timeline >= %(unreachable)s
+WITH dropped AS (DELETE FROM timelines WHERE timeline >= %(forged_from)s),
+     behind AS (UPDATE destinations SET timeline = 0 WHERE timeline >= %(forged_from)s)
+UPDATE credentials SET timeline = 0 WHERE timeline >= %(forged_from)s
 """
 
 SEQUENCE_NAMES: LiteralString = "SELECT sequencename FROM pg_sequences WHERE schemaname = 'postseal'"
@@ -457,7 +457,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
                     )
                 [[advance]] = await (await connection.execute(ADVANCE_SEQUENCES)).fetchall()
                 await connection.execute(advance)
-            await connection.execute(DROP_FORGED_TIMELINES, {"unreachable": UNREACHABLE})
+            await connection.execute(DROP_FORGED_TIMELINES, {"forged_from": FORGED_FROM})
             await begin_timeline(connection)
             await skip_stream_ids(connection)
             detail = {

@@ -35,7 +35,7 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
 from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
-from postseal.recovery.invariants import UNREACHABLE
+from postseal.recovery.invariants import FORGED_FROM
 from postseal.recovery.watchdog import reporting_slow_commit
 from postseal.registry.operation import record_event
 from postseal.registry.retention import is_on_hold
@@ -47,7 +47,8 @@ DRAIN_POLL_S = 0.02
 COPY_CHUNK_BYTES = 1024 * 1024
 BATCH_ROWS = 1_000
 IF_LOST = "If no cell has it, restore the cell that lost it from a backup."
-STILL_OPEN = "The tenant is {state}, but {blocker} is still open. End it, then try again."
+STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. End it, then try again."
+STILL_PAUSED = "The tenant is paused, but {} is still open. End it, then try again."
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
 """These rows stay in the old cell, so that it tells the tenant's callers to retry instead of refusing them."""
 TIMELINE_TABLES = ("credentials", "destinations")
@@ -101,7 +102,8 @@ class Move:
         move = (fence and fence.move) or uuid4()
         if not has_switched:
             await self._pause(move, is_active=fence is None)
-            await self._check_keys()  # An operator may have added one before the pause.
+            await _check_logins(source, target)  # An operator may have added a login or a key before the pause.
+            await self._check_keys()
             await source.query(END_SESSIONS)
             await self._copy(move)
             self.on_step("verified")
@@ -153,16 +155,17 @@ class Move:
         """Fence the source and wait for older transactions. If one stays open, an active tenant remains active."""
         source = self.source
         # The first wait finds a frozen application while the tenant still works.
-        if not (blocker := is_active and await _drain(source)):
-            async with source.transaction():
-                await _set_fence(source, self.account, Fence("leaving", move, self.target.number))
-            self.on_step("paused")
-            if not (blocker := await _drain(source)):
-                return
-            if is_active:  # The target has not seen this move. An earlier command's pause needs the checks of `abort`.
-                await resume(source, self.account)
-                self.on_step("resumed")
-        raise conflict(STILL_OPEN.format(state="active here" if is_active else "paused", blocker=blocker))
+        if is_active and (blocker := await _drain(source)):
+            raise conflict(STILL_ACTIVE.format(blocker))
+        async with source.transaction():
+            await _set_fence(source, self.account, Fence("leaving", move, self.target.number))
+        self.on_step("paused")
+        if blocker := await _drain(source):
+            if not is_active:  # Only `abort` can undo an earlier command's pause, because the target may have a copy.
+                raise conflict(STILL_PAUSED.format(blocker))
+            await resume(source, self.account)
+            self.on_step("resumed")
+            raise conflict(STILL_ACTIVE.format(blocker))
 
     async def _read_own_fence(self) -> Fence | None:
         """Return the source's fence. Raises AdminError unless it belongs to a move to this target."""
@@ -289,7 +292,7 @@ class Move:
                 await _change_rows(target, table, MAP_TIMELINE, old=old_timeline, new=new_timeline)
             for table, column, sequence in await target.query(IDENTITY_COLUMNS, tables=tables):
                 advance = sql.SQL(ADVANCE_SEQUENCE).format(sql.Identifier(column), sql.Identifier(table))
-                await target.query(advance, sequence=sequence, unreachable=UNREACHABLE)
+                await target.query(advance, sequence=sequence, forged_from=FORGED_FROM)
 
 
 async def delete_tenant(cell: Cell, account: str, reason: str, *, is_forced: bool = False) -> list[str]:
@@ -317,7 +320,7 @@ async def delete_tenant(cell: Cell, account: str, reason: str, *, is_forced: boo
             "To delete the rows here although they may be the last copy, add --force."
         )
     if blocker := await _drain(cell):
-        raise conflict(STILL_OPEN.format(state="paused", blocker=blocker))
+        raise conflict(STILL_PAUSED.format(blocker))
     await refuse_legal_hold()  # A transaction that missed the fence may have placed one.
     await cell.query(END_SESSIONS)  # Every sign-in deletes the expired sessions, and must not wait for our locks.
     async with cell.transaction():
@@ -367,7 +370,7 @@ WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND
 # Other tenants can call nextval between our nextval and setval. The margin keeps setval from moving the sequence back.
 ADVANCE_SEQUENCE: LiteralString = """
 SELECT setval(%(sequence)s::regclass, used + 1000000)
-FROM (SELECT max({0}) AS used FROM {1} WHERE tenant = %(tenant)s AND {0} < %(unreachable)s) AS t
+FROM (SELECT max({0}) AS used FROM {1} WHERE tenant = %(tenant)s AND {0} < %(forged_from)s) AS t
 WHERE nextval(%(sequence)s::regclass) < used
 """
 
