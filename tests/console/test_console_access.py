@@ -341,6 +341,14 @@ def test_another_site_cannot_choose_the_action_of_an_audit_event(site: ConsoleSi
     assert tenant.sql(query) == ["request"]
 
 
+def test_a_link_to_a_form_is_not_audited_as_its_operation(site: ConsoleSite, tenant: Tenant):
+    visitor = site.sign_in(site.link(tenant.name))
+    assert visitor.get("/invented/apollo/" + RETIRE).status == 404
+    query = "SELECT action FROM audit_events WHERE tenant = %s AND reason = 'not_found'"
+    until(lambda: tenant.sql(query))
+    assert tenant.sql(query) == ["GET /{tenant}/{project}/operations/{operation}"]
+
+
 @pytest.mark.parametrize(("method", "has_tenant"), [("POST", True), ("POST", False), ("GET", True)])
 def test_invalid_chunks_are_audited(site: ConsoleSite, tenant: Tenant, method: str, has_tenant: bool):
     cookie = site.sign_in(site.link(tenant.name if has_tenant else None)).cookie

@@ -180,9 +180,10 @@ class Console:
         grant = await self._find_session(request, cookie)
         expected_bytes = min(request.declared_bytes, LARGE_BODY_BYTES)
         self._service.authenticator.take_permits(grant.caller, PAGE_PERMITS + expected_bytes // BYTES_PER_PERMIT)
-        # The origin is checked by now, so another site's form cannot choose the audited action.
-        name = request.path.get("operation", "")
-        request.action = name if name in operations() else f"{request.scope['method']} {request.route or '/'}"
+        # Another site can link to a form, but a POST has passed the origin check. So no other site can name a write.
+        name, method = request.path.get("operation", ""), request.scope["method"]
+        is_attempt = name in operations() and operations()[name].method == method
+        request.action = name if is_attempt else f"{method} {request.route or '/'}"
         tenant, project = request.path.get("tenant", NONE), request.path.get("project", NONE)
         if len(request.scope["query_string"]) > MAX_QUERY_BYTES and "operation" not in request.path:
             raise Refused(Reason.REQUEST_INVALID, "the query is too long: use fewer or shorter filters")
