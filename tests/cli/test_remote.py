@@ -85,12 +85,22 @@ def test_remote_output_equals_local_output(local: Cli, remote: Cli, tenant: str)
     assert remote("device", "retire", tenant, "d1").why == local("device", "retire", tenant, "d1").why
 
 
-def test_only_the_database_shows_the_audit_log_of_the_platform(local: Cli, remote: Cli, tenant: str) -> None:
+def test_only_the_database_shows_the_audit_log_of_the_platform(
+    local: Cli, remote: Cli, tenant: str, shared_access: Access
+) -> None:
     name = f"new-{uuid4()}"
     assert local("tenant", "create", name).code == 0
-    [event] = local("audit", "list", "--search", name, "--outcome", "done", "--json").document["items"]
+    with as_owner(shared_access) as owner:
+        owner.execute("""
+            INSERT INTO platform_audit_events (account, action, detail, correlation_id)
+            VALUES ('forger', 'request', '{"occurrences": "many"}', gen_random_uuid())""")
+    ran = local("audit", "list", "--search", name, "--outcome", "done", "--json")
+    [event] = json.loads(ran.out)["items"]
     assert (event["action"], event["detail"]) == ("tenant.create", {"tenant": name})
-    assert name not in local("audit", "list", "--outcome", "refused").text + local("audit", "list", tenant).text
+    assert "name a tenant" in ran.err
+    assert "forger" in local("audit", "list").out
+    assert name not in local("audit", "list", "--outcome", "refused").out + local("audit", "list", tenant).text
+    assert "no tenant" in local("audit", "list", "").why
     assert remote("audit", "list").text == remote("audit", "list", tenant).text
 
 
@@ -273,9 +283,10 @@ def test_a_command_for_a_moved_tenant_says_where_to_repeat_it(
         owner.execute("INSERT INTO fences VALUES (%s, 'moved', gen_random_uuid(), 2)", [tenant])
     retire = "device", "retire", tenant, "d1"
     assert local(*retire).why.endswith("or was deleted: see `postseal tenant list`\n")
-    advice = "or was deleted: after a move, repeat the command with the URL of the tenant's new cell"
+    advice = "or was deleted: after a move, use the URL of the tenant's new cell"
     assert remote(*retire).why.endswith(f"{advice}\n")
-    assert f"{advice} and --idempotency-key command-1" in remote(*send, "--idempotency-key", "command-1").why
+    why = remote(*send, "--idempotency-key", "command-1").why
+    assert f"{advice}. Repeat the command only with --idempotency-key command-1" in why
 
 
 def test_a_failing_wait_is_retried_and_prints_the_command(cli: Cli, url: str, send: tuple[str, ...]) -> None:

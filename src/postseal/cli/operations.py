@@ -490,10 +490,10 @@ class RemoteService:
         except Unavailable as error:
             if (fenced := str(TenantFenced())) not in str(error):
                 raise RemoteUnavailable(str(error)) from None
-            advice = "after a move, repeat the command with the URL of the tenant's new cell"
+            advice = "after a move, use the URL of the tenant's new cell"
             # The key matters if the move began between two transactions of the operation.
             if (document := arguments.get("document")) and (key := document.get("idempotencyKey")):
-                advice += f" and --idempotency-key {key}"
+                advice += f". Repeat the command only with --idempotency-key {key}"
             raise RemoteUnavailable(f"{fenced}: {advice}") from None
         except KeyboardInterrupt:
             if advice := arguments.get("if_unknown"):

@@ -124,12 +124,12 @@ WHERE matches OR ordinal = %(max_scanned)s
 ORDER BY {order} LIMIT %(limit)s
 """
 _OF_TENANT: LiteralString = "audit_events WHERE tenant = %(tenant)s"
-# In the platform's log, only a refusal has `occurrences`.
+# In the platform's log, only a refusal has `occurrences`. A malformed number must not make the log unreadable.
 _OF_PLATFORM: LiteralString = """(
     SELECT *, NULL::text AS project, NULL::text AS device, NULL::bytea AS event_identity, false AS undecodable,
            CASE WHEN detail ? 'occurrences' THEN 'refused' ELSE 'done' END AS outcome,
            CASE WHEN detail ? 'occurrences' THEN detail ->> 'reason' END AS reason,
-           coalesce((detail -> 'occurrences')::bigint, 1) AS occurrences
+           coalesce(substring(detail ->> 'occurrences' FROM '^[0123456789]{1,15}$')::bigint, 1) AS occurrences
     FROM platform_audit_events
 ) AS platform WHERE true"""
 
@@ -164,6 +164,8 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
     if request.device is not None:
         await require_visible(operator, request.device)
     is_forward, is_platform = request.after is not None, operator.is_local and operator.tenant_filter is None
+    if is_platform:  # Other commands without a tenant cover all tenants.
+        operator.warnings.add("this is only the platform's log: name a tenant to see its events")
     await operator.execute(f"SELECT {SET_PLANS}")
     rows = await operator.fetch(
         _ScannedEvent,
