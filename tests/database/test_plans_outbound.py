@@ -432,6 +432,15 @@ def test_a_claim_reads_at_most_a_hundred_rows_per_plan_node(access: Access):
     assert max(rows) <= 101
 
 
+def test_counting_the_load_reads_the_oldest_delivery_only_for_a_probe(access: Access):
+    """While an old snapshot is open, finding the oldest delivery reads the index entries of all finished ones."""
+    orders = new_recipient(access)
+    orders.publish(2)
+    values = {"tenant": "'acme'", "streams": f"'{{{orders.stream}}}'"}
+    newest, middle = (sum(rows_read(orders, READ_LOAD, values | {"places": f"'{{{place}}}'"})) for place in (1, 0.5))
+    assert newest < middle
+
+
 def test_a_scan_does_not_read_disabled_or_future_backlogs(access: Access):
     disabled, waiting, orders = (new_recipient(access, name) for name in ("disabled", "waiting", "orders"))
     for each in (disabled, waiting):

@@ -23,7 +23,7 @@ from orders import (
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
-from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, bring_forward, claim
+from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, bring_forward, claim, read_load
 from postseal.delivery.schedule import START, Due, Position, find_due
 from postseal.delivery.store import insert_deliveries, lock_destinations
 from postseal.errors import Unavailable
@@ -306,6 +306,14 @@ def scan(access: Access, after: Position = START, limit: int = 100) -> list[Due]
 
 def due(access: Access) -> list[Due]:
     return [replace(each, fresh_from_us=0) for each in scan(access) if each.fresh_due or each.retries_due]
+
+
+def test_an_infinite_due_time_does_not_fail_a_probe(access: Access):
+    orders = new_recipient(access)
+    orders.publish(2)
+    orders.as_owner("UPDATE queue SET due_at = '-infinity' WHERE sequence = 1")
+    load = transact(access, lambda connection: read_load(connection, orders.tenant, {orders.stream: 0.0}))
+    assert load == [(orders.stream, 0, 0)]
 
 
 def test_streams_with_something_due_are_found(access: Access):

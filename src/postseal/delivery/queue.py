@@ -466,7 +466,8 @@ async def settle(
 
 
 # The probe is chosen by sequence, because a random time would nearly always fall between two bursts of deliveries.
-# If the chosen delivery has been tried, its `due_at` may be later than that of every first attempt.
+# The chosen delivery may be a retry that is due after every first attempt. The position is then that of the newest.
+# `oldest` is read only if necessary, because it is slow while an old snapshot is open. See `Due.fresh_from_us`.
 READ_LOAD: LiteralString = """
 SELECT w.stream, cardinality(ARRAY(
            SELECT q.due_at FROM queue q
@@ -474,9 +475,9 @@ SELECT w.stream, cardinality(ARRAY(
              AND q.due_at > now()
            ORDER BY q.due_at
        )),
-       coalesce(floor(date_part('epoch', least(probe.due_at, newest.due_at)) * 1e6)::bigint, 0)
+       floor(greatest(date_part('epoch', least(probe.due_at, newest.due_at)), 0) * 1e6)::bigint
 FROM unnest(%(streams)s::bigint[], %(places)s::float8[]) AS w (stream, place)
-LEFT JOIN LATERAL ({fresh} ORDER BY q.due_at LIMIT 1) AS oldest ON true
+LEFT JOIN LATERAL ({fresh} AND w.place < 1 ORDER BY q.due_at LIMIT 1) AS oldest ON true
 LEFT JOIN LATERAL ({fresh} ORDER BY q.due_at DESC LIMIT 1) AS newest ON true
 LEFT JOIN LATERAL (
     SELECT q.due_at FROM queue q

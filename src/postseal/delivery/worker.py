@@ -398,10 +398,10 @@ class Worker:
         by_stream = {due.stream: due for due in dues}
         # Bad payloads may have caused the failures. An open circuit breaker probes with the newest delivery.
         # After timeouts, a quarter of the probes take each end of the backlog, and half take a random delivery.
-        places = {
-            stream: 1.0 if flow.is_probing else min(max(2 * self._chance() - 0.5, 0.0), 1.0)
-            for stream, flow in flows.items()
-        }
+        places = dict.fromkeys(flows, 1.0)
+        for stream, flow in flows.items():
+            if flow.shared.suspects_payloads and not flow.is_probing:
+                places[stream] = min(max(2 * self._chance() - 0.5, 0.0), 1.0)
         count = partial(queue.read_load, tenant=tenant, places=places)
         for stream, leased, position in await self._database.transact(count, tenant=tenant):
             # The count misses the leases that another batch of this worker is claiming right now.

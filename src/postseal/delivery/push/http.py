@@ -54,7 +54,7 @@ MAX_TEST_ATTEMPTS = 4
 MAX_TEST_S = 25.0  # A remote command waits 30 s for the result.
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
-_NUMBERS = re.compile(r"[0-9a-f]*:[0-9a-f:]*|[0-9.]+")  # Includes IP addresses.
+_NUMBERS = re.compile(r"[0-9a-f]*:[0-9a-f:]*|[0-9.]+")  # Matches numbers and IP addresses.
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _LIMIT_PARAMETER = re.compile(r"; *([rt])=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-10
 _LIMIT_MEMBER = re.compile(r"(?:^|,) *(remaining|reset)=([0-9]+)")  # draft-ietf-httpapi-ratelimit-headers-07
@@ -182,7 +182,7 @@ class HttpSender:
 
     def log_advice(self, request: PushRequest, result: AttemptResult) -> None:
         """Log each cause of failure at most once per tenant in ten minutes. Advice must not quote the URL."""
-        cause = _NUMBERS.sub("", result.advice or "")  # A receiver could vary them to flood the log.
+        cause = _NUMBERS.sub("", result.advice or "")  # A receiver could vary the numbers to flood the log.
         key = request.tenant, cause
         if cause and not self._has_warned.peek(key):
             self._has_warned.put(key, value=True)
