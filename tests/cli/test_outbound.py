@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import AsyncMock
 from uuid import uuid4
 
+import psycopg
 import pytest
 from ran import Cli
 
@@ -20,6 +21,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import pending
 from postseal.delivery.push.http import classify_response
+from postseal.errors import Unavailable
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.status import Gauges, read_outbound_backlog
@@ -333,6 +335,7 @@ def test_a_redrive_says_that_a_destination_is_disabled(outbound: Cli, destinatio
     [
         ("operations", "dead-letter redrive --all --yes", True),
         ("operations", "dead-letter list", False),
+        ("operations", "destination test acme apollo orders", False),
         ("recovery", "archive --to {folder} --older-than-days 1", True),
         ("recovery", "recover", True),
         ("recovery", "recover --dry-run", False),
@@ -347,13 +350,19 @@ def test_an_interrupted_change_says_that_its_outcome_is_unknown(
     assert (ran.code, "outcome is unknown" in ran.err) == (130, is_change)
 
 
-def test_an_interrupted_enqueue_prints_the_idempotency_key_that_it_used(
-    outbound: Cli, destination: Destination, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("failure", [SystemExit(130), Unavailable("no commit"), psycopg.OperationalError("closed")])
+def test_an_enqueue_with_an_unknown_outcome_prints_the_idempotency_key_that_it_used(
+    outbound: Cli, destination: Destination, monkeypatch: pytest.MonkeyPatch, failure: BaseException
 ) -> None:
+    def fail_after_commit(flow: Coroutine[Any, Any, object]) -> None:
+        asyncio.run(flow)
+        raise failure
+
     content = data()
     with monkeypatch.context() as patch:
-        patch.setattr("postseal.cli.operations.run_until_signal", lambda flow: asyncio.run(flow) and sys.exit(130))
+        patch.setattr("postseal.cli.operations.run_until_signal", fail_after_commit)
         advice = outbound("delivery", "enqueue", "acme", "apollo", destination.name, "--data", content).err
+    assert advice.count("outcome is unknown") == 1
     assert enqueued(outbound, "--data", content, *advice.split()[-2:])["sequence"] == 1
 
 

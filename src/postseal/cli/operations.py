@@ -16,7 +16,18 @@ from msgspec import inspect
 from typer import Argument, BadParameter, Option, Typer
 
 from postseal.cli.command import Session, command
-from postseal.cli.output import OUTCOME_UNKNOWN, confirm, echo, fail, print_json, print_record, print_table, say, text
+from postseal.cli.output import (
+    OUTCOME_UNKNOWN,
+    confirm,
+    echo,
+    fail,
+    one_line_errors,
+    print_json,
+    print_record,
+    print_table,
+    say,
+    text,
+)
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
 from postseal.errors import REPEATED_PAGE, AdminError, PostsealError, Refused, TenantFenced, Unavailable
@@ -338,7 +349,10 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
     may_be_first = operation.command.startswith("tenant create")
     with session.access(migrates=may_be_first, creates=may_be_first) as access:
         access.check(needs_durability=False)
-        with explaining_interruption(partial(say, if_unknown)) if if_unknown else nullcontext():
+        with (
+            one_line_errors(if_unknown) if "idempotency_key" in operation.fields and if_unknown else nullcontext(),
+            explaining_interruption(partial(say, if_unknown)) if if_unknown else nullcontext(),
+        ):
             return run_until_signal(run(access))
 
 
@@ -347,7 +361,7 @@ def _prepare_repeat(operation: AnyOperation, request: Any) -> tuple[Request, str
 
     The command chooses a missing idempotency key itself, so that the user or a proxy can repeat the request with it.
     """
-    if operation.method != "POST":
+    if operation.method != "POST" or not operation.changes_state:
         return request, ""
     if "idempotency_key" not in operation.fields:
         return request, OUTCOME_UNKNOWN

@@ -113,7 +113,7 @@ def text(value: object) -> str:
 
 
 @contextmanager
-def one_line_errors() -> Generator[None]:
+def one_line_errors(if_unknown: str = OUTCOME_UNKNOWN) -> Generator[None]:
     """Report expected errors in one line and exit with 1. Bugs keep their traceback."""
     try:
         yield
@@ -124,7 +124,7 @@ def one_line_errors() -> Generator[None]:
     except Unavailable as error:
         # A command prints no log, so it names the cause itself.
         cause = error.__cause__ or error.__context__
-        fail(_explain_database_error(cause) or f"{str(error).rstrip('.')}. {OUTCOME_UNKNOWN}")
+        fail(_explain_database_error(cause, if_unknown) or f"{str(error).rstrip('.')}. {if_unknown}")
     except PostsealError as error:
         fail(str(error))
     except OSError as error:
@@ -133,12 +133,12 @@ def one_line_errors() -> Generator[None]:
         advice = ". Free some space, or write to another disk." if error.errno == errno.ENOSPC else ""
         fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}{advice}")
     except Exception as error:
-        if explanation := _explain_database_error(error):
+        if explanation := _explain_database_error(error, if_unknown):
             fail(explanation)
         raise
 
 
-def _explain_database_error(error: BaseException | None) -> str | None:
+def _explain_database_error(error: BaseException | None, if_unknown: str) -> str | None:
     """Return the problem and the remedy of a psycopg error, or None for any other error."""
     if (diagnostic := getattr(error, "diag", None)) is None:
         return None
@@ -150,9 +150,9 @@ def _explain_database_error(error: BaseException | None) -> str | None:
     if is_lost:
         return (
             f"lost the connection to the database: {problem}. The server may have stopped, or this command stalled "
-            f"for 10 s. {OUTCOME_UNKNOWN}"
+            f"for 10 s. {if_unknown}"
         )
-    remedy = REMEDIES.get(diagnostic.sqlstate, f"See PostgreSQL's log. {OUTCOME_UNKNOWN}")
+    remedy = REMEDIES.get(diagnostic.sqlstate, f"See PostgreSQL's log. {if_unknown}")
     return f"the database refused: {problem}. {remedy}"
 
 

@@ -661,6 +661,7 @@ def _test_view(result: Document) -> View:
     PATH + "/{destination}/test",
     errors=[Reason.CONFLICT],
     atomic=False,
+    changes_state=False,
     sends=True,
     command="destination test TENANT PROJECT DESTINATION",
     show=_test_view,

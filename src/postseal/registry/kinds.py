@@ -247,6 +247,7 @@ class Examples(Request):
     "/v1/admin/infer-kind",
     checks_projects=True,
     may_do_nothing=True,
+    changes_state=False,
     max_body_bytes=MAX_SCHEMA_BYTES,  # Inference blocks the event loop.
     command="kind infer",
     show=format_schema,

@@ -499,6 +499,8 @@ class Operation(Generic[In, Out]):
     """If False, the function opens its own transactions with `Operator.transact`."""
     may_do_nothing: bool = False
     """If False, an atomic POST that wrote no audit event counts as a bug and is rolled back."""
+    changes_state: bool = True
+    """If False, a POST is safe to repeat, so its command never reports an unknown outcome."""
     sends: bool = False
     """The function needs `Operator.delivery_database`."""
 
