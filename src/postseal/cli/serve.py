@@ -131,7 +131,7 @@ def worker(
     async def run(access: Access) -> None:
         with shutdown_on_signal(settings.stop_grace_s + WORKER_STOP_TIMEOUT_S) as shutdown:
             async with (
-                running_worker(settings, access) as delivery,
+                running_worker(settings, access, stop=shutdown.requested) as delivery,
                 saving(delivery.database, delivery.worker.outcomes),
                 watched_database(delivery.database, delivery.outbox.gate, lease_s=settings.lease_s),
             ):
