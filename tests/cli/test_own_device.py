@@ -613,7 +613,7 @@ def test_a_home_without_a_device_is_named(machine: Machine):
 
 def test_refused_code_leaves_nothing_that_blocks_a_retry(machine: Machine, service: Service):
     ran = machine("init", "acme", "d1", "--url", service.url, "--code", "wrong")
-    assert "ask an operator for a new one" in ran.why
+    assert "Check the tenant and the name first" in ran.why
     assert "keyring" in machine("init", "acme", "d1", "--url", service.url, "--code", "wrong", "--keyring").why
     assert not (machine.home / "keyring").exists()
 
@@ -622,8 +622,48 @@ def test_enrolling_as_another_device_names_the_old_one_and_keeps_its_keys(device
     assert "are in files" in device("init", "--code", "c", "--keyring").why
     code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
     ran = device("init", tenant, "d2", "--code", code)
-    assert ran.err == f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n"
+    assert ran.err == f"postseal: this home was d1 of {tenant}\n"
     assert ran.out.startswith(f"d2 of {tenant}, at ")
+
+
+def test_a_rename_names_the_events_that_it_moves(device: Machine, operator: Cli, tenant: str):
+    device("send", "heartbeat", HEARTBEAT)
+    code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
+    ran = device("init", tenant, "d2", "--code", code, "--skip-sync")
+    assert ran.err == f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n"
+
+
+def test_a_terminal_is_asked_before_the_home_becomes_another_device(
+    device: Machine, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
+):
+    def invite(*words: str) -> str:
+        return operator("device", "invite", tenant, *words, "--project", "apollo", "--json").document["code"]
+
+    monkeypatch.setattr(own_device, "_is_interactive", lambda: True, raising=False)
+    assert device("init", "--code", invite("d1", "--add-key")).text.startswith("d1 of ")
+    rename = ("init", tenant, "d2", "--code", invite("d2"))
+    declined = device(*rename, stdin="\n")
+    assert (declined.code, declined.out) == (1, "")
+    assert f"is d1 of {tenant}. A second device needs its own --home." in declined.err
+    assert device("status").text.startswith("d1 of ")
+    assert device(*rename, stdin="y\n").out.startswith("d2 of ")  # The code is still valid.
+    assert device("init", tenant, "d3", "--code", invite("d3"), "--yes").out.startswith("d3 of ")
+
+
+def test_a_url_with_the_api_version_is_explained(machine: Machine, service: Service):
+    assert "Remove /v1" in machine("init", "acme", "d1", "--url", f"{service.url}/v1/", "--code", "c").why
+
+
+def test_an_oversized_event_is_listed_briefly_with_the_payload_limit(device: Machine, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(own_device, "_is_interactive", lambda: True, raising=False)
+    assert device("outbox", "list").err == ""
+    device("send", "acme.note", json.dumps({"log": "x" * 100_000}))
+    device("sync")
+    listed = device("outbox", "list")
+    assert len(listed.out) < 500
+    assert "payload may have at most 65536 bytes" in listed.out
+    assert re.search("outbox retry.*outbox drop", listed.err)
+    assert len(device("outbox", "list", "--json").document["events"][0]["data"]["log"]) == 100_000
 
 
 def lock_out(device: Machine, operator: Cli, tenant: str, faults: str) -> None:

@@ -29,7 +29,7 @@ from typing import IO, Any, NoReturn, TypeVar, cast
 
 from postseal import tracing
 from postseal.cli import ON_DEVICE
-from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
+from postseal.cli.output import age, confirm, echo, fail, one_line_errors, print_json, print_table, record, say
 from postseal.device import Command, Device, Event, OutboxFull, Reject, Sent, Status, system
 from postseal.device.claims import MAX_WAIT_S
 from postseal.device.client import load_lazy_modules
@@ -69,6 +69,7 @@ STUCK_SYNC = ("sending", "stuck")
 LOG_WAIT_S = 0.1
 EXIT_WAIT_S = 1.0  # The longest wait for another thread after a signal.
 MAX_LOG_CHARACTERS = 1_000  # A pipe that has room takes 4,096 bytes without blocking.
+MAX_LISTED_CHARACTERS = 100  # Of an event's data in a table.
 
 D = TypeVar("D", bound=Device)
 
@@ -183,6 +184,7 @@ def parser() -> ArgumentParser:
     option("--skip-sync", action="store_true", help="Change the name, tenant or service without a last sync.")
     option("--restored", action="store_true", help="Confirm that the service is this device's, restored from a backup.")
     option("--recover", action="store_true", help="Resume after this device was restored or cloned. Needs no code.")
+    option("--yes", action="store_true", help="Do not ask on a terminal before changing the name or tenant.")
 
     option = add("send", _send)
     option("kind", metavar="KIND", help="heartbeat, task-status, … or a custom kind.")
@@ -255,6 +257,10 @@ def _find_identity(home: Home) -> Identity | None:
     return None
 
 
+def _is_interactive() -> bool:
+    return os.isatty(0) and os.isatty(2)
+
+
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
     """Return whether this is a boot script's repeat: a fleet code for an enrolled home, without --restored."""
     old = _find_identity(home)
@@ -263,6 +269,10 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     required = ("url", "tenant") if is_fleet_code else target
     if missing := [name for name in required if not target[name]]:
         args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE")
+    was, becomes = old and f"{old.device} of {old.tenant}", "{device} of {tenant}".format_map(target)
+    is_renamed = was not in (None, becomes) and not (is_fleet_code or args.restored)  # Neither of these can rename.
+    if is_renamed and not args.yes and _is_interactive():
+        confirm(f"{home.root} is {was}. A second device needs its own --home. Replace {was} with {becomes}?")
     home.create()
     is_repeat = old is not None and is_fleet_code and not args.restored
     if enables_keyring := args.keyring and not exists(home.keyring):
@@ -281,8 +291,9 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
         if not (is_repeat and isinstance(error, CodeRefused | Unreachable)):
             raise
         say(str(error))  # A proxy may be the cause. The application must start, and store its events meanwhile.
-    if old and not is_fleet_code and (old.tenant, old.device) != (target["tenant"], target["device"]):
-        say(f"this home was {old.device} of {old.tenant}: pending events are sent under the new name")
+    if is_renamed:
+        has_pending = any(stream.pending for stream in Device.inspect(home.root).streams)
+        say(f"this home was {was}" + (": pending events are sent under the new name" if has_pending else ""))
     return is_repeat
 
 
@@ -653,7 +664,12 @@ def _list(args: Namespace) -> None:
         print_json({"events": rows, "next": cursor})
         return
     details = ("reason", "detail") if args.state == "rejected" else ("sequence",)
+    for row in rows:
+        if len(data := json.dumps(row["data"], separators=(",", ":"))) > MAX_LISTED_CHARACTERS:
+            row["data"] = f"{data[:MAX_LISTED_CHARACTERS]}... (see --json)"
     print_table(rows, ("number", "project", *details, "data"))
+    if rows and args.state == "rejected" and _is_interactive():
+        say("fix the cause and run `postseal device outbox retry NUMBER`, or delete an event with `outbox drop NUMBER`")
     if cursor is not None:
         say(f"there may be more: --after {cursor}")
 

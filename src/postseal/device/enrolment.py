@@ -11,6 +11,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from http import HTTPStatus
 from typing import TypeVar
+from urllib.parse import urlsplit
 from uuid import uuid4
 
 import msgspec
@@ -100,6 +101,8 @@ def enrol(
             "the service's URL must be https://… with a valid host and path, and without a login or query"
             " (http:// only for localhost)"
         )
+    if urlsplit(url).path.rstrip("/").endswith("/v1"):
+        raise DeviceError("the URL ends in /v1, which the device adds itself", "Remove /v1 from the URL.")
     home.create()
     with translate_disk_errors(home.root), closing(_open_store(home)) as store:
         is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code, restored=restored)
@@ -545,9 +548,9 @@ def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) 
     """List the possible causes, because the service does not say why it refuses a code."""
     if not code.startswith(FLEET_CODE_PREFIX):
         return CodeRefused(
-            "the code is wrong, expired, already used, or not for this tenant and device:"
-            " ask an operator for a new one. If that fails too, the device may be retired or have too many keys",
-            f"If it has too many keys, ask the operator to revoke old ones. {NEW_NAME}",
+            f"the code is not for {device} of {tenant}, or is wrong, expired or already used",
+            "Check the tenant and the name first, then ask an operator for a new code. If that fails too, the device"
+            f" may be retired, or have too many keys: ask the operator to revoke old ones. {NEW_NAME}",
         )
     if is_own_name:
         return CodeRefused(

@@ -182,7 +182,8 @@ class Inbox:
         try:
             require_role(caller, Role.DEVICE)  # 1
             if len(body) > self._max_envelope_bytes:
-                raise Refused(Reason.BODY_TOO_LARGE, f"an envelope has at most {self._max_envelope_bytes} bytes")
+                detail = f"its payload may have at most {self._max_payload_bytes} bytes"
+                raise Refused(Reason.BODY_TOO_LARGE, f"the envelope exceeds {self._max_envelope_bytes} bytes: {detail}")
             envelope = unwrap(body, self._max_payload_bytes)  # 2
         except Refused as refused:
             return _undecodable(caller, body, refused)
