@@ -20,6 +20,8 @@ def test_an_inferred_schema_is_stored_shown_and_removed(
     for _ in range(2):
         assert on_database("kind", "put", "acme", file).text == "kind acme.reading of tenant acme stored\n"
     assert "remove one" in on_database("kind", "put", "acme", other).why
+    (nameless := tmp_path / "nameless").write_text('{"properties": {}}')
+    assert "#/properties/kind: is missing" in on_database("kind", "put", "acme", nameless).why
     assert [each["kind"] for each in on_database("kind", "list", "acme", "--json").document["items"]] == [
         "acme.reading"
     ]
@@ -37,7 +39,7 @@ def test_infer_merges_examples_and_names_what_it_cannot_describe(cli: Cli):
     schema = json.loads(cli("kind", "infer", '{"a": [1], "b": true}', '{"a": [1.5]}').text)
     assert (schema["required"], schema["properties"]["a"]["items"]) == (["kind", "a"], {"type": "number"})
     assert "#/properties/a/type" in cli("kind", "infer", '{"a": null}').why
-    assert "with a dot" in cli("kind", "infer", "{}", "--kind", "reading").why
+    assert "--kind needs a lower-case name with a dot" in cli("kind", "infer", "{}", "--kind", "reading").why
     assert "expected a JSON object" in cli("kind", "infer", "[]").why
 
 

@@ -240,7 +240,6 @@ def test_an_unregistered_kind_is_kind_unknown():
         ({"progress": "s3cret"}, "$.data.progress is invalid: expected integer"),
         ({"status": "s3cret"}, "$.data.status is not one of the allowed values"),
         ({"digest": "s3cret"}, "$.data.digest does not match the schema's pattern"),
-        ({"s3cret": 1}, "$.data has an unknown member"),
         ({"note": "s3cret" * 9}, "$.data.note is invalid: the schema's maxLength is 40"),
         ({"kind": "acme.tree"}, "$.data has no root"),
         ({"progress": json.loads("[" * 300 + "]" * 300)}, "$.data is nested too deep"),
@@ -251,6 +250,22 @@ def test_an_error_gives_the_location_without_quoting_input(changes: dict[str, An
         open_payload(canonical(sample() | {"data": task() | changes}), KINDS)
     assert caught.value.detail == detail
     assert caught.value.__suppress_context__ or caught.value.__context__ is None
+
+
+@pytest.mark.parametrize(
+    ("name", "count", "ending"),
+    [("x", 0, "put`"), ("007", 2, "put`"), ("7", 2, "members: m0, m1"), ("items", 400, ", m21, ...")],
+)
+def test_an_unknown_member_lists_the_allowed_members(name: str, count: int, ending: str):
+    row = {"type": "object", "additionalProperties": False, "properties": {f"m{n}": TEXT for n in range(count)}}
+    rows = {"type": "array", "maxItems": 2, "items": {"$ref": "#/$defs/row"}}
+    members = {"kind": {"const": "acme.job"}, name: rows}
+    [kind] = read(schema_with(TEXT, properties=members, required=["kind"]) | {"$defs": {"row": row}}).values()
+    for data, expected in (({name: [{"s3cret": 1}]}, ending), ({"s3cret": 1}, f"members: kind, {name}")):
+        fault = kind.fault({"kind": "acme.job"} | data) or ""
+        assert re.fullmatch(r"\S+ has an unknown member: .*`postseal kind put`.*", fault)
+        assert fault.endswith(expected)
+        assert "s3cret" not in fault
 
 
 def test_custom_kinds_work_in_both_directions():

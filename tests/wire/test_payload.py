@@ -82,6 +82,13 @@ def test_2b_a_missing_or_non_object_route_is_out_of_bounds(payload: dict[str, An
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
+@pytest.mark.parametrize(("value", "rule"), [(0, "expected a whole number >= 1"), ("s3cret", "expected a whole")])
+def test_an_invalid_sequence_names_the_rule_but_not_the_value(value: object, rule: str):
+    with pytest.raises(Refused, match=f"sequence is invalid: {rule}") as caught:
+        read_claims(canonical(changed("sequence", value))).identities()
+    assert "s3cret" not in caught.value.detail
+
+
 def test_2b_any_strings_are_a_route():
     """Strings of any form, and further members, pass here: they match no caller, and step 4 is strict."""
     payload = changed("route", {"tenant": "", "project": "A\n", "producer": "\u00e9", "audience": 1, "x": None})

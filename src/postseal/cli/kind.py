@@ -8,6 +8,7 @@ from typer import Argument, Option, Typer
 from postseal.cli.output import echo, one_line_errors
 from postseal.errors import AdminError, Reason
 from postseal.registry.kinds import DEFAULT_KIND, Examples, format_schema
+from postseal.wire.payload import CUSTOM_KIND
 
 app = Typer()
 
@@ -19,6 +20,8 @@ def infer(
     kind: Annotated[str, Option(metavar="NAME", help="The kind's name, unless the data has one.")] = DEFAULT_KIND,
 ) -> None:
     """Print a schema for example data. Edit it, and pass it to `kind put`."""
+    if not CUSTOM_KIND.fullmatch(kind):
+        raise AdminError(Reason.REQUEST_INVALID, "--kind needs a lower-case name with a dot, such as acme.reading")
     try:
         request = Examples([msgspec.json.decode(each, type=dict[str, Any]) for each in examples], kind)
     except (ValueError, RecursionError):

@@ -44,11 +44,12 @@ UTF8_BYTES: Final = 4
 """The longest character. The regex engine works on bytes."""
 REGEX_CACHE_BYTES: Final = 65_536
 MAX_COMPILED_BYTES: Final = 16_000_000
+MAX_LISTED_CHARS: Final = 100
+"""For the member names in a violation. A device keeps 200 characters of a detail."""
 ANNOTATIONS: Final = ("title", "description", "$comment")
 META: Final[dict[str, Any]] = json.loads(read_schema("kind.meta.json"))
 
 _VIOLATIONS = {
-    "additionalProperties": "has an unknown member",
     "enum": "is not one of the allowed values",
     "pattern": "does not match the schema's pattern",
     "uniqueItems": "repeats an item",
@@ -127,8 +128,10 @@ def check_tenant_schema(raw: bytes) -> str:
                     (), "the schema needs too much memory: use less nesting, or fewer members or patterns"
                 )
             return compile_kind(name, schema).name
-        case _:
+        case {"properties": {"kind": _}}:
             raise SchemaError(("properties", "kind"), 'must be a name with a dot, such as {"const": "acme.reading"}')
+        case _:
+            raise SchemaError(("properties", "kind"), 'is missing: add a name, such as {"const": "acme.reading"}')
 
 
 def parse_schema(raw: bytes) -> Any:
@@ -365,7 +368,7 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
                 raise error.__cause__ from None
             # The path is safe to show: an unknown member is reported at its parent, so all names come from the schema.
             location = ".".join(("$.data", *map(str, error.instance_path)))
-            return f"{location} {_describe_violation(error)}"
+            return f"{location} {_describe_violation(error, schema)}"
         except ValueError:  # The data is nested deeper than any closed schema allows.
             return "$.data is nested too deep"
         return None
@@ -373,8 +376,14 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
     return Kind(name, schema, fault)
 
 
-def _describe_violation(error: ValidationError) -> str:
+def _describe_violation(error: ValidationError, root: dict[str, Any]) -> str:
     """Name the violated rule. The text reaches logs, so it quotes only the schema and never the data."""
+    if error.schema_path[-1:] == ["additionalProperties"]:
+        names = ", ".join(_find_members(root, root, error.instance_path))
+        if len(names) > MAX_LISTED_CHARS:
+            names = f"{names[:MAX_LISTED_CHARS].rpartition(' ')[0]} ..."
+        allowed = f". Allowed members: {names}" if names else ""
+        return f"has an unknown member: remove it, or widen the kind with `postseal kind put`{allowed}"
     match error.kind.name, error.kind.as_dict():
         case "required", {"property": name}:
             return f"has no {name}"
@@ -386,6 +395,17 @@ def _describe_violation(error: ValidationError) -> str:
             return f"is invalid: the schema's {keyword} is {limit}"
         case keyword, _:
             return _VIOLATIONS.get(keyword, "is invalid")
+
+
+def _find_members(root: dict[str, Any], schema: dict[str, Any], path: list[str | int]) -> dict[str, Any]:
+    """Return the `properties` of the subschema for the object at `path` in the data.
+
+    The result can be empty for a member named "007", which the validator reports as 7.
+    """
+    while "$ref" in schema:
+        schema = root["$defs"][schema["$ref"].removeprefix("#/$defs/")]
+    members = schema.get("properties", {})
+    return _find_members(root, schema.get("items") or members.get(str(path[0]), {}), path[1:]) if path else members
 
 
 def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:

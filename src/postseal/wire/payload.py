@@ -313,7 +313,7 @@ class Claims:
         try:
             identities = msgspec.convert(members, Identities)
         except msgspec.ValidationError as error:
-            raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, f"{_error_path(error)} is invalid") from None
+            raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, _describe_error(error)) from None
         # msgspec also accepts a UUID in upper case or without hyphens.
         if str(identities.event_id) != members["eventId"]:
             raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "eventId must be a lower-case UUID")
