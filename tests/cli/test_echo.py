@@ -110,4 +110,5 @@ def test_invalid_options_fail_at_startup_without_printing_the_secret(
 def test_port_in_use_is_reported_in_one_line(cli: Cli, keys: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        assert "in use" in cli("echo", "--port", port, "--keys", keys, "--public-key", for_receiver(PAIR)).why
+        why = cli("echo", "--port", port, "--keys", keys, "--public-key", for_receiver(PAIR)).why
+    assert "in use. Stop the other program, or choose another port with --port" in why

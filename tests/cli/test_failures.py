@@ -122,6 +122,11 @@ def test_port_in_use_is_reported_before_startup(on_database: Cli, monkeypatch: p
         port = taken.getsockname()[1]
         why = on_database("serve", "--port", port).why
     assert why.startswith(f"postseal: cannot listen on 127.0.0.1 port {port}: Address already in use")
+    assert "--port" in why
+
+
+def test_invalid_json_names_the_argument(cli: Cli) -> None:
+    assert "Invalid value for JSON: " in cli("command", "send", "acme", "apollo", "d1", "acme.fan", "{'on':1}").err
 
 
 def test_too_many_processes_for_the_embedded_database_fail_startup(

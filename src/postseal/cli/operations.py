@@ -134,9 +134,9 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
             raise BadParameter("use " + " or ".join(f"`{usage}`" for usage in usages))
         operation = usage.operation
         if either_url is not None:
-            service_url, given["url"] = _assign_url(operation, given, service_url, either_url)
+            service_url, given["url"] = _assign_url(usage, given, service_url, either_url)
         calls = [given | {name: value} for value in given[name]] if (name := usage.repeated) else [given]
-        requests = [_request(operation, each) for each in calls]
+        requests = [_request(usage, each) for each in calls]
         is_refused = False
         with _runner(session, operation, given.get("tenant"), service_url, credential_file) as run:
             for done, (each, request) in enumerate(zip(calls, requests, strict=True), 1):
@@ -269,7 +269,8 @@ def _flag_name(flag: str) -> str:
     return flag.removeprefix("--").replace("-", "_")
 
 
-def _request(operation: AnyOperation, given: dict[str, Any]) -> Request:
+def _request(usage: Usage, given: dict[str, Any]) -> Request:
+    operation = usage.operation
     values: dict[str, Any] = {}
     for name, field in operation.fields.items():
         if field.null_option:
@@ -280,22 +281,21 @@ def _request(operation: AnyOperation, given: dict[str, Any]) -> Request:
             try:
                 values[name] = field.parse(given[name]) if field.parse else given[name]
             except ValueError as error:
-                raise BadParameter(str(error), param_hint=_option(field)) from None
+                hint = _metavar(field) if name in usage.arguments else _option(field)
+                raise BadParameter(str(error), param_hint=hint) from None
     try:
         return operation.validate(operation.request_type(**values))
     except ValueError as error:
         raise BadParameter(str(error)) from None
 
 
-def _assign_url(
-    operation: AnyOperation, given: dict[str, Any], service: str | None, url: str
-) -> tuple[str | None, str]:
+def _assign_url(usage: Usage, given: dict[str, Any], service: str | None, url: str) -> tuple[str | None, str]:
     """Return the URLs of the service and the webhook. `--url` is accepted only if it can mean just one of them."""
     if "url" not in given:
-        if service is not None or operation.fields["url"].is_required:
+        if service is not None or usage.operation.fields["url"].is_required:
             return service, url
         try:
-            _request(operation, given)
+            _request(usage, given)
         except BadParameter:  # The command is incomplete without a webhook.
             return None, url
     elif service is None:

@@ -130,7 +130,10 @@ def one_line_errors(if_unknown: str = OUTCOME_UNKNOWN) -> Generator[None]:
     except OSError as error:
         if error.errno == errno.EPIPE:
             raise
-        advice = ". Free some space, or write to another disk." if error.errno == errno.ENOSPC else ""
+        advice = {
+            errno.ENOSPC: ". Free some space, or write to another disk.",
+            errno.EADDRINUSE: ". Stop the other program, or choose another port with --port.",
+        }.get(error.errno or 0, "")
         fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}{advice}")
     except Exception as error:
         if explanation := _explain_database_error(error, if_unknown):

@@ -85,7 +85,7 @@ def has_private_host(settings: Settings) -> bool:
 @contextmanager
 def bind_console(settings: Settings) -> Generator[socket.socket]:
     """Yield the console's listening socket. Raises StartupError."""
-    with bind(settings.console_host, settings.console_port) as listener, ExitStack() as stack:
+    with bind(settings.console_host, settings.console_port, "`console_port`") as listener, ExitStack() as stack:
         if has_private_host(settings):
             # Browsers try ::1 first for `*.localhost`. Bind that port without listening, so no other program gets it.
             port = listener.getsockname()[1]

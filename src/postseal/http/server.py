@@ -7,6 +7,7 @@ and lets other connections run between rounds. `request.py` limits body sizes, a
 """
 
 import asyncio
+import errno
 import math
 import os
 import re
@@ -82,7 +83,7 @@ _END_OF_UPGRADE = re.compile(rb"(\nupgrad)e", re.IGNORECASE)
 _log = structlog.get_logger()
 
 
-def bind(host: str, port: int) -> socket.socket:
+def bind(host: str, port: int, option: str = "--port") -> socket.socket:
     """Return a listening socket. Port 0 picks a free port. Raises StartupError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -90,7 +91,8 @@ def bind(host: str, port: int) -> socket.socket:
     except OSError as error:
         # Python's message repeats the address, and resolver errors have no system error number.
         cause = os.strerror(code) if (code := error.errno or 0) >= 0 else "the host name cannot be resolved"
-        raise StartupError(f"cannot listen on {host} port {port}: {cause}") from None
+        advice = f". Stop the other program, or choose another port with {option}." if code == errno.EADDRINUSE else ""
+        raise StartupError(f"cannot listen on {host} port {port}: {cause}{advice}") from None
 
 
 def address_of(listener: socket.socket) -> str:

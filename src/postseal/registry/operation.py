@@ -674,7 +674,8 @@ def _from_sql(value: object) -> object:
 
 def out_of_scope() -> AdminError:
     """Return the error for an object that is missing or belongs to others. A caller must not learn which."""
-    return AdminError(Reason.NOT_FOUND, "not found in the projects of this credential")
+    detail = "the project or object was not found in the projects of this credential: check its name"
+    return AdminError(Reason.NOT_FOUND, detail)
 
 
 def _forbidden(alternative: str = "") -> Refused:
