@@ -281,6 +281,29 @@ def test_readable_events_leave_a_damaged_outbox_that_has_no_room_for_a_repair(
     assert plane.cursor("sensor") == (count, count)
 
 
+@pytest.mark.parametrize("earlier", [0, 400])
+def test_a_repair_needs_little_more_room_than_the_database(
+    plane: Plane, tmp_path: Path, request: pytest.FixtureRequest, earlier: int
+):
+    """Regression: the estimate for small events was too high, and a copy of reused pages was 40 % larger."""
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    with mounted(tmp_path / "disk", 8) as disk, patch("postseal.device.repair.READ_RETRY_S", 0.0):
+        enrol(plane, home := disk / "home")
+        with Device(home) as device:
+            device.send_all([SMALL] * earlier)
+            device.sync()
+            device.send_all([Event(SMALL.kind, {"text": "x"})] * 2_000)
+        content = (file := home / "device.db").read_bytes()
+        page = content.index(b'"sequence":%d}' % (earlier + 1)) // 4_096 * 4_096
+        file.write_bytes(content[:page] + bytes(4_096) + content[page + 4_096 :])
+        (disk / "others").write_bytes(bytes(shutil.disk_usage(disk).free - len(content) * 108 // 100))
+        with Device(home) as device:
+            with suppress(OutboxFull):  # The disk may now be too full for the heartbeats.
+                device.sync()
+            assert "database_repaired" in [each.code for each in device.status().conditions]
+
+
 def test_a_brief_read_fault_does_not_stop_a_disk_full_of_pending_events(
     plane: Plane, small_home: Path | None, tmp_path: Path
 ):

@@ -23,7 +23,7 @@ VERSION: Final = 8  # Change it only together with SCHEMA: another version with 
 BUSY_TIMEOUT_S: Final = 30.0
 VERIFY_INTERVAL_S: Final = 1.0
 CHECKPOINT_BYTES: Final = 4 << 20  # A larger WAL is checkpointed before the next transaction.
-ROW_BYTES: Final = 512  # The approximate size of an event's other columns and its index entries.
+MIN_ROW_BYTES: Final = 256  # A low estimate for an event's index entries and its columns besides the payload.
 MIN_SQLITE: Final = (3, 26)  # With 3.22, a repair or a failed fsync can lose events.
 IOERR_CORRUPTFS: Final = 8458  # A Python that was built with SQLite before 3.34 lacks this constant.
 READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, IOERR_CORRUPTFS}
@@ -315,12 +315,15 @@ def is_intact(database: sqlite3.Connection) -> bool:
 
 
 def has_unsent_beyond(database: sqlite3.Connection, room_bytes: float) -> bool:
-    """Whether a copy of the readable pending and rejected events would need more than this room, by estimate."""
+    """Whether a copy of the readable pending and rejected events would need more than this room.
+
+    The estimate is low, because a repair that fits must not wait.
+    """
     select = "SELECT id FROM events WHERE state = 'pending' UNION ALL SELECT id FROM events WHERE state = 'rejected'"
     measure = "SELECT total(length(payload) + ?) FROM events WHERE id = ?"
     for [number] in database.execute(select):  # This reads only the indexes.
         with suppress(sqlite3.DatabaseError):
-            if (room_bytes := room_bytes - database.execute(measure, [ROW_BYTES, number]).fetchone()[0]) < 0:
+            if (room_bytes := room_bytes - database.execute(measure, [MIN_ROW_BYTES, number]).fetchone()[0]) < 0:
                 return True
     return False
 

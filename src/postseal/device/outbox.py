@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 
-from postseal.device.database import ROW_BYTES, Damaged
+from postseal.device.database import Damaged
 from postseal.device.events import Event, EventWriter, PendingEvent, Sent, read_member
 from postseal.device.home import interruptible
 from postseal.device.identity import KeyStore
@@ -41,6 +41,7 @@ STEP_BYTES: Final = RESERVE_BYTES // 4
 SHARED_BYTES: Final = 4 << 20  # The most disk space that a project's unsent events leave for the other projects.
 SHARE_RATIO: Final = 3  # A project leaves 1 byte free per SHARE_RATIO bytes of unsent events, up to SHARED_BYTES.
 RESULT_ALLOWANCE_BYTES: Final = RESERVE_BYTES // 8  # The pending results that a project may have beyond its share.
+ROW_BYTES: Final = 512  # The approximate size of an event's other columns and its index entries.
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
 RESTORED: Final = "service_restored"

@@ -503,10 +503,17 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool) -> _Report:
 
 
 def _read_records(pages: _Pages) -> Iterator[tuple[int, list[Any]]]:
-    free = _free_pages(pages)  # Their rows were deleted or moved.
-    for number in sorted({*pages.list_numbers(), *pages.changed}):
-        page = b"" if number in free else pages.read(number)
-        for offset in _find_cells(page):
+    """Yield the rows, roughly by id. In the order of reused pages, they would leave the copy's pages half empty."""
+
+    def read_first_id(number: int) -> int:
+        with suppress(LookupError, ValueError):  # The page has no rows, or is damaged.
+            _, offset = _read_varint(page := pages.read(number), _find_cells(page)[0])
+            return _read_varint(page, offset)[0]
+        return 0
+
+    used = {*pages.list_numbers(), *pages.changed} - _free_pages(pages)  # A free page's rows were deleted or moved.
+    for number in sorted(sorted(used), key=read_first_id):
+        for offset in _find_cells(page := pages.read(number)):
             with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
                 yield _read_cell(pages, page, offset)
 
