@@ -336,6 +336,21 @@ def test_a_request_from_an_outage_stops_waiting_once_another_request_works(plane
         assert isinstance(request.exception(WAIT_LIMIT_S), TimedOut)
 
 
+def test_a_request_that_loses_its_extension_still_gets_the_usual_timeout(monkeypatch: pytest.MonkeyPatch):
+    """Regression: a response was cut off while it arrived, because the request had spent the usual time in a queue."""
+    monkeypatch.setattr("postseal.device.connection.WATCH_INTERVAL_S", 0.001)
+    monkeypatch.setattr("postseal.device.connection.time", clock := Mock(monotonic=Mock(return_value=0.0)))
+    checks = threading.Semaphore(0)
+
+    def limit_s() -> float:
+        clock.monotonic.return_value = 100.0
+        checks.release()
+        return 30.0
+
+    with Connection(group=Session()).deadline(240, limit_s):
+        assert all(checks.acquire(timeout=WAIT_LIMIT_S) for _ in range(2))
+
+
 def test_a_run_does_not_wait_longer_after_a_run_that_could_not_connect(home: Path, monkeypatch: pytest.MonkeyPatch):
     gateway = Gateway(monkeypatch, 0)
     with monkeypatch.context() as offline, Device(home) as first:

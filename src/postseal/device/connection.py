@@ -178,7 +178,7 @@ class Connection:
         Parallel requests share the link. Whenever this request makes progress, the bytes of all requests postpone its
         deadline, at MIN_BYTES_PER_S. A silent request therefore times out, however busy the others are.
         The yielded function reports bytes of the body. The kernel also shows uploads and incomplete TLS records.
-        A suspension during the block sets `was_suspended`. The timeout shrinks whenever `limit_s()` is lower.
+        A suspension during the block sets `was_suspended`. The remaining time never exceeds `limit_s()`.
         """
         started_s, has_ended = time.monotonic(), threading.Event()
         self.busy_until_s = deadline_s = started_s + timeout_s
@@ -208,9 +208,9 @@ class Connection:
                 self._detect_suspension()
                 on_progress(0)
                 with lock:
-                    cut_s = max(timeout_s - limit_s(), 0)
-                    timeout_s, deadline_s = timeout_s - cut_s, deadline_s - cut_s
-                if time.monotonic() >= deadline_s and not has_ended.is_set():
+                    timeout_s = min(timeout_s, limit_s())
+                    deadline_s = min(deadline_s, time.monotonic() + timeout_s)
+                if time.monotonic() >= deadline_s:
                     self._shut_down_socket()
                     return
 
