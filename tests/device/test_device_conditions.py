@@ -116,6 +116,8 @@ def test_a_sync_does_not_clear_the_failure_of_a_send_without_a_key(
         assert (restarted.sync().acknowledged, problems(restarted)) == (1, {"key": "key_unusable"})
     assert "outbox works again" not in caplog.text
     (home / "lost").rename(home / "keys")
+    assert problems(restarted) == {"outbox": "key_unusable"}, "the status may run as another user than the application"
+    send(restarted, 2)
     assert problems(restarted) == {}
 
 
@@ -1121,3 +1123,15 @@ def test_a_disk_with_only_the_reserve_left_is_a_condition(device: Device, monkey
     assert problems(device) == {"outbox": "disk_full"}
     free_bytes = 1 << 29
     assert problems(device) == {}
+
+
+def test_the_status_that_starts_a_postponed_repair_shows_only_its_result(home: Path):
+    """Regression: after the user had freed space, the status still said that the disk was too full for the repair."""
+    with Device(home) as device:
+        for number in range(30):
+            send(device, number)
+        device._home.conditions.report_error("sending", store.disk_full(device._home.database))
+    content = (file := home / "device.db").read_bytes()
+    page = content.index(b'"sequence":20}') // 4_096 * 4_096
+    file.write_bytes(content[:page] + bytes(4_096) + content[page + 4_096 :])
+    assert [each.code for each in Device.inspect(home).conditions] == ["database_repaired"]

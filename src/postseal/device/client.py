@@ -53,10 +53,10 @@ from postseal.errors import (
     DeviceError,
     EventInvalid,
     HomeUnusable,
-    KeyUnusable,
     NotEnrolled,
     OutboxFull,
     Reason,
+    Repaired,
     Unreachable,
     require_seconds,
     require_type,
@@ -396,11 +396,13 @@ class Device:
     def status(self) -> Status:
         """Return the state and all current problems, without using the network. Raises NotEnrolled."""
         try:
+            # On a read-only or full disk, the stored conditions may not show that damage stops a sync.
+            if self._home.is_read_only() or any(each.code == "disk_full" for each in self._home.conditions.current()):
+                with suppress(Repaired):
+                    self._store.require_intact()
             identity, streams = read_identity(self._store), self.outbox.streams()
             ages_s = {stream.project: self.outbox.pending_age_s(stream.project) for stream in streams}
             full = self.outbox.projects_full_of_results()
-            if self._home.is_read_only() or any(each.code == "disk_full" for each in self._home.conditions.current()):
-                self._store.require_intact()  # On these disks, the conditions may not show that damage stops a sync.
         except (HomeUnusable, OutboxFull) as error:
             return _status(self._home, *read_saved_state(self._home), error)
         try:
@@ -474,8 +476,6 @@ def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_
         return FileLock(home.program_lock(project)).is_held()
     if (condition.subject, condition.code) == ("outbox", "outbox_full"):  # Only the application knows its limit.
         return any(stream.pending or stream.rejected for stream in streams)
-    if (condition.subject, condition.code) == ("outbox", KeyUnusable.code):  # `_status` checks the key itself.
-        return False
     if condition.code == "disk_full" and condition.subject != "results":  # Results wait until the next sync.
         return not has_room
     return condition.code not in {"stuck", "handler_hangs"}  # `Home.find_stuck` and `check_handlers` check the locks.
@@ -549,6 +549,7 @@ def _status(
         try:
             KeyStore(home).find(identity.keyid)  # Bypass the cache: the next process must be able to load the key.
         except HomeUnusable as error:
+            conditions = [each for each in conditions if (each.subject, each.code) != ("outbox", error.code)]
             conditions.append(Condition("key", error.code, error.problem, error.advice))
     silence_s = ((identity and identity.since_contact_ms()) or 0) / 1_000
     if (idle_s := min(pending_age_s, home.idle_s("syncing"))) > UNATTENDED_S:
