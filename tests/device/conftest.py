@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from plane import Opened, Plane, open_pools, running_plane
+from commanding import credential
+from plane import PROJECT, Opened, Plane, open_pools, running_plane
 
 from certificates import make_authority
 from fleet import as_owner
+from postseal.consumer import Commands
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.device import Device, background, batches, claims, client, http, sender, sync, system
@@ -85,6 +87,13 @@ def home(plane: Plane, projects: tuple[str, ...], tmp_path: Path) -> Path:
 def device(home: Path, opened: Opened) -> Device:
     """The device named `sensor`."""
     return opened(home)
+
+
+@pytest.fixture
+def commands(plane: Plane) -> Iterator[Commands]:
+    """A sender's client for the default project."""
+    with Commands(plane.url, credential(plane), PROJECT) as commands:
+        yield commands
 
 
 @pytest.fixture

@@ -253,3 +253,8 @@ def require_once(plane: Plane, device: Device, name: str, sent: dict[str, int]) 
     numbers = [payload["data"]["uptimeMs"] for payload in events]
     assert numbers == sorted(numbers)
     assert {payload["eventId"]: payload["data"]["uptimeMs"] for payload in events}.items() <= sent.items()
+
+
+def problems(device: Device) -> dict[str, str]:
+    """The codes of the device's conditions, by subject."""
+    return {condition.subject: condition.code for condition in device.status().conditions}
