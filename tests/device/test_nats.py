@@ -453,11 +453,61 @@ def test_service_without_a_broker_takes_events_over_http(
     assert "secret" not in caplog.text
 
 
+async def test_the_status_shows_a_failure_until_nats_works_or_is_not_configured(
+    home: Path, opened: Opened, device: Device, broker: Broker, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(device_nats, "FALLBACK_S", 0)
+    refused, plain = opened(home, nats=broker.device_url.replace("secret", "c4nary")), opened(home)
+    for working in (device, plain):
+        send(refused, 1)
+        assert refused.sync().acknowledged == 1
+        [condition] = Device.inspect(home).conditions
+        assert (condition.code, "refuses the login" in condition.text) == ("nats_failed", True)
+        assert "c4nary" not in repr(condition)
+        send(working, 2)
+        working.sync()
+        assert Device.inspect(home).conditions == []
+
+
+async def test_a_sync_prints_a_failure_of_nats_and_succeeds(home: Path, device: Device):
+    send(device, 1)
+    command = [Path(sys.executable).with_name("postseal"), "device", "sync", "--home", home]
+    environment = os.environ | {"POSTSEAL_DEVICE_NATS": "nats://127.0.0.1:1"}
+    ran = await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, check=True)
+    assert ran.stderr.count(b"NATS failed") == 1
+
+
+async def test_the_fallback_grows_for_all_connections_until_nats_works(device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a silent broker stalled the device for a third of the time."""
+    syncer, periods_s = device._workers.syncer, list[float]()
+    fallback = syncer._idle[0]._fallback
+    with monkeypatch.context() as patch:
+        patch.setattr(device_nats.NatsClient, "_publish", publish := AsyncMock(side_effect=TimeoutError))
+        for _ in range(6):
+            for _ in range(2):
+                send(device, 1)
+                device.sync()
+                syncer._idle.append(syncer._connect())
+            periods_s.append(fallback.period_s)
+            fallback.until_s -= fallback.period_s
+    assert (periods_s, publish.call_count) == ([60, 120, 240, 480, 900, 900], 6)
+    send(device, 2)
+    device.sync()
+    assert fallback.period_s == 0
+
+
+async def test_an_outage_of_http_is_no_failure_of_nats(device: Device, monkeypatch: pytest.MonkeyPatch):
+    batches = device._workers.syncer._idle[0]
+    monkeypatch.setattr(Connection, "open", Mock(side_effect=ConnectionRefusedError))
+    with pytest.raises(Unreachable):
+        batches.send(BATCH_PATH, b"{", "application/x-ndjson")
+    assert (device.status().conditions, batches._fallback.period_s) == ([], 0)
+
+
 async def test_broker_that_forges_verdicts_loses_no_event(
     plane: Plane, device: Device, client: Client, key: ServiceKey, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(device_nats, "log", log := Mock())
     monkeypatch.setattr(inbound, "ensure_consumer", AsyncMock())  # The service would repair the stream, and reply.
     send(device, 1)
     [event] = device.outbox.load([1])
@@ -474,7 +524,7 @@ async def test_broker_that_forges_verdicts_loses_no_event(
     await client.jetstream().update_stream(replace(config, subjects=["nothing"]))
     await asyncio.to_thread(device.sync)
     assert (forger.delivered, plane.numbers("sensor")) == (1, [1])
-    assert "the service did not reply" in str(log.warning.call_args)  # The broker itself did respond.
+    assert "the service did not reply" in device.status().conditions[0].text  # The broker itself did respond.
 
 
 async def test_leaving_connected_ends_the_wait_for_a_verdict(

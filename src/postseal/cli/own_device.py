@@ -36,7 +36,7 @@ from postseal.device.client import load_lazy_modules
 from postseal.device.commands import Handler, HandlerUnusable
 from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
-from postseal.device.home import Condition, Home, condition_log, file_error
+from postseal.device.home import TRANSPORT, Condition, Home, condition_log, file_error
 from postseal.device.http import HttpClient, Session
 from postseal.device.identity import Identity, read_identity
 from postseal.device.repair import can_repair, list_losses
@@ -364,8 +364,9 @@ def _sync(args: Namespace) -> None:
         say(known.get((f"project {project}", reason)) or ". ".join(explain_blocked(project, reason)))
     if report.rejected:
         problems.append(rejected_condition(report.rejected))
-    # A stuck receiver cannot log its own problem, so the sync prints it without failing.
-    for problem in (*problems, *(each for each in conditions if (each.subject, each.code) == ("receiving", "stuck"))):
+    # These conditions do not fail the sync. A stuck receiver cannot log its own problem.
+    notes = [c for c in conditions if c.subject == TRANSPORT or (c.subject, c.code) == ("receiving", "stuck")]
+    for problem in (*problems, *notes):
         say(str(problem))
     if len(list_losses(home.database)) > earlier_losses:  # Only this run fails, because the device works again.
         fail("a repair of the outbox may have lost events. See `postseal device status`.")

@@ -34,6 +34,7 @@ STUCK_S: Final = 300.0  # A process that holds a lock for longer, and shows no a
 # A successful request does not disprove these conditions, because it may not have used the key.
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
 UPKEEP_SUBJECTS: Final = ("checking streams", "retrying unknown kinds", "refreshing keys")
+TRANSPORT: Final = "transport"  # The subject of a failure of NATS.
 ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
 # A sparse file needs no block, so on a full disk its size stores one of these codes, counted from 1. Only append.
 SPARSE_CODES: Final = (

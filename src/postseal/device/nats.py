@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
 from http.client import HTTPMessage
 from importlib import import_module
 from typing import Final
@@ -17,6 +18,7 @@ from nacl.exceptions import CryptoError
 from postseal import broker
 from postseal.device import system
 from postseal.device.connection import LoginRefused
+from postseal.device.home import TRANSPORT, Conditions
 from postseal.device.http import HttpClient, Session
 from postseal.device.logs import log
 from postseal.device.responses import Response
@@ -26,32 +28,60 @@ from postseal.wire.nats import KEY_PATH, Exchange, NatsKey, Reply
 
 REPLY_TIMEOUT_S: Final = 30.0
 STOPPING_TIMEOUT_S: Final = 1.0  # Replaces REPLY_TIMEOUT_S during a shutdown, which must leave time for HTTP.
-FALLBACK_S: Final = 60.0  # How long batches use HTTP after a failure.
+FALLBACK_S: Final = 60.0  # How long batches use HTTP after a failure. This doubles with each further failure.
+LONGEST_FALLBACK_S: Final = 900.0
 POLL_S: Final = 0.1
 # Any other publisher can use up the broker's peer limit. All cells have the same key, so the reply may come from a cell
 # that the tenant has left or never used.
 RETRIED_OVER_HTTP: Final = (Reason.PEER_RATE_LIMITED, Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
 
 
+@dataclass(slots=True)
+class Fallback:
+    """The time in which batches use HTTP. All connections share it, so that their timeouts do not add up."""
+
+    conditions: Conditions
+    until_s: float = 0.0
+    period_s: float = 0.0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether batches use HTTP now."""
+        return time.monotonic() < self.until_s
+
+    def on_failure(self, cause: str) -> None:
+        """Start the next period, and show the cause in the status."""
+        if not self.is_active:  # Concurrent batches fail together.
+            self.period_s = min(max(2 * self.period_s, FALLBACK_S), LONGEST_FALLBACK_S)
+            self.until_s = time.monotonic() + self.period_s
+        advice = "The device tries NATS again with later events. To use only HTTP, unset POSTSEAL_DEVICE_NATS."
+        self.conditions.report(TRANSPORT, "nats_failed", f"NATS failed, so events use HTTP: {cause}", advice)
+
+    def on_success(self) -> None:
+        """Reset the period, and remove the cause from the status."""
+        self.period_s = 0.0
+        self.conditions.clear(TRANSPORT)
+
+
 class NatsClient(HttpClient):
     """An HttpClient that diverts batches to a broker. Raises DeviceError for a bad URL or a missing library."""
 
-    def __init__(self, session: Session, nats_url: str, is_stopping: Callable[[], bool]) -> None:
+    def __init__(self, session: Session, nats_url: str, fallback: Fallback, is_stopping: Callable[[], bool]) -> None:
         try:
             broker.check_url(nats_url)
         except ValueError as error:
             raise DeviceError(f"NATS cannot be used: {error}", "Check POSTSEAL_DEVICE_NATS.") from None
         import_module("nats.aio.client")  # Not later in a background thread: see `Device.connected`.
         super().__init__(session)
-        self._nats_url, self._is_stopping = nats_url, is_stopping
+        self._nats_url, self._fallback, self._is_stopping = nats_url, fallback, is_stopping
         self._service_key: bytes | None = None
         self._subject = ""
-        self._fallback_until_s = 0.0
 
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
-        if path == BATCH_PATH and body and not self.connection.is_closed and time.monotonic() >= self._fallback_until_s:
+        if path == BATCH_PATH and body and not (self.connection.is_closed or self._fallback.is_active):
+            key = None
             try:
                 if self._service_key is None:
                     key = super()._exchange("GET", url, KEY_PATH, None, headers, 0.0).read(NatsKey)
@@ -59,16 +89,20 @@ class NatsClient(HttpClient):
                         raise Unreachable("the service does not use NATS")
                     self._service_key, self._subject = from_base64url(key.public_key), key.subject
                 if response := self._send_batch(Exchange.start(self._service_key), headers["Authorization"], body):
+                    self._fallback.on_success()
                     return response
             except LoginRefused:  # The fallback would be a second failed login.
                 raise
             except Exception as error:  # noqa: BLE001 - HTTP does not depend on the broker
                 if self.connection.aborted.is_set():
                     raise Unreachable("the request was aborted") from None
-                self._service_key = None  # The service may have a new key.
-                self._fallback_until_s = time.monotonic() + FALLBACK_S
                 cause = error.problem if isinstance(error, DeviceError) else broker.describe(error)
-                log.warning("NATS failed, so events use HTTP: %s", cause.replace("nats_url", "the NATS URL"))
+                if key or self._service_key:
+                    self._fallback.on_failure(cause.replace("nats_url", "the NATS URL"))
+                else:  # An outage of HTTP has its own condition, and must not keep the device from NATS for long.
+                    self._fallback.until_s = max(self._fallback.until_s, time.monotonic() + FALLBACK_S)
+                    log.warning("the request for the service's NATS key failed, so events use HTTP: %s", cause)
+                self._service_key = None  # The service may have a new key.
         return super()._exchange(method, url, path, body, headers, wait_s)
 
     def _send_batch(self, exchange: Exchange, authorization: str, body: bytes) -> Response | None:

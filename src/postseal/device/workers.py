@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from postseal import tracing
-from postseal.device.home import Home, IdentityChanged
+from postseal.device.home import TRANSPORT, Home, IdentityChanged
 from postseal.device.http import SLOW_UPKEEP_S, HttpClient
 from postseal.device.identity import KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.logs import log
@@ -49,11 +49,11 @@ class Workers:
         with suppress(DeviceError):  # The first request reports it.
             identity = read_identity(store)
         self.session = session = StoredSession(home, store, keys, identity)
-        connect = partial(HttpClient, session)
+        connect, self._uses_nats = partial(HttpClient, session), bool(nats)
         if nats:
-            from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
+            from postseal.device.nats import Fallback, NatsClient  # noqa: PLC0415 - asyncio slows the start
 
-            connect = partial(NatsClient, session, nats, lambda: store.is_stopping)
+            connect = partial(NatsClient, session, nats, Fallback(home.conditions), lambda: store.is_stopping)
         # Sending, receiving and upkeep have their own connections, so that none of them delays another.
         self.syncer = Syncer(home, store, keys, outbox, connect)
         self.down, http = HttpClient(session), HttpClient(session)
@@ -80,6 +80,8 @@ class Workers:
         """
         syncer, upkeep = self.syncer, self.upkeep
         upkeep.has_found_work = False
+        if not self._uses_nats:  # Not at the start, because a shell that only shows the status may lack the URL.
+            self._conditions.clear(TRANSPORT)
         steps = [
             partial(self.renewer.renew_if_due, stop),
             partial(syncer.retry_known_kinds, upkeep.http, stop),
