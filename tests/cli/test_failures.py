@@ -329,10 +329,11 @@ def test_a_large_argument_does_not_delay_the_start(monkeypatch: pytest.MonkeyPat
     [
         ("RAISE insufficient_privilege", "refused: insufficient_privilege. Use the login that owns the database"),
         ("RAISE lock_not_available", "refused: lock_not_available. Another session holds the lock"),
-        ("RAISE disk_full", "refused: disk_full. See PostgreSQL's log"),
+        ("RAISE disk_full", "refused: disk_full. The database's disk is full. Free some space"),
+        ("RAISE io_error", "refused: io_error. See PostgreSQL's log"),
         ("PERFORM pg_terminate_backend(pg_backend_pid())", "lost the connection to the database: .+ try again"),
     ],
-    ids=["privilege", "lock", "disk", "connection"],
+    ids=["privilege", "lock", "disk", "other", "connection"],
 )
 def test_a_database_error_has_its_cause_and_a_remedy(
     on_database: Cli, access: Access, action: LiteralString, message: str

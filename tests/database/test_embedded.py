@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -276,6 +277,21 @@ def test_a_failed_start_reports_the_servers_error(home: Path):
     finally:
         config.write_text(good)
     assert not server_lives(Home(home))
+
+
+@pytest.mark.parametrize(
+    ("cause", "advice"), [("No space left on device", "Free some space"), ("Input/output error", "See .*postgres.log")]
+)
+def test_other_errors_do_not_blame_the_password(home: Path, monkeypatch: pytest.MonkeyPatch, cause: str, advice: str):
+    error = psycopg.OperationalError(f"FATAL: could not write init file: {cause}")
+    monkeypatch.setattr(embedded, "_is_ready", Mock(side_effect=error))
+    with pytest.raises(StartupError, match=f"^Cannot use the embedded database: .*{cause}.*{advice}"):
+        start(home)
+
+
+def test_a_start_on_a_full_disk_has_a_remedy():
+    assert "Free some space" in last_error("FATAL: could not write lock file: No space left on device")
+    assert "Free some space" not in last_error("FATAL: could not create semaphores: No space left on device")
 
 
 def test_last_error_skips_rejected_connections():

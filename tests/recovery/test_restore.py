@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import psycopg
@@ -321,6 +322,14 @@ def test_damaged_or_incompatible_archive_is_refused(taken: Path, access: Access,
         with pytest.raises(ArchiveError, match=why):
             restore(access, copied, "os:tester")
         assert is_unused(access)
+
+
+def test_a_full_disk_is_reported_with_a_remedy(taken: Path, access: Access, monkeypatch: pytest.MonkeyPatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(psycopg.AsyncCopy, "write", AsyncMock(side_effect=psycopg.errors.DiskFull))
+        with pytest.raises(ArchiveError, match=r"disk is full.*restore again"):
+            restore(access, taken, "os:tester")
+    restore(access, taken, "os:tester")
 
 
 @pytest.fixture

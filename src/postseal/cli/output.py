@@ -19,6 +19,7 @@ REMEDIES = {  # by SQLSTATE
         "Use the login that owns the database and has CREATEROLE. "
         "`postseal migrate` restores missing grants only in the schema postseal"
     ),
+    "53100": "The database's disk is full. Free some space, check the state, then try again",
     "55P03": "Another session holds the lock. Try again, or look for the session in pg_locks",
 }
 

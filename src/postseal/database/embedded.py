@@ -62,6 +62,7 @@ MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 
 STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
 CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
+SPACE_ADVICE = "The disk of the data directory is full. Free some space, but delete no file of the database."
 FIND_DATABASE = "SELECT FROM pg_database WHERE datname = 'postseal'"
 
 BUFFERS_VARIABLE = "POSTSEAL_PG_BUFFERS_MB"
@@ -438,7 +439,14 @@ def last_error(output: str) -> str:
     """Return the last error in PostgreSQL's output, or else the last line. Skips rejections of our own pings."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     errors = [line for line in lines if re.search(r"(FATAL|PANIC|error):(?! +the database system is )", line)]
-    return (errors or lines or ["no output"])[-1]
+    line = (errors or lines or ["no output"])[-1]
+    return f"{line}. {SPACE_ADVICE}" if _is_disk_full(line) else line
+
+
+def _is_disk_full(message: str) -> bool:
+    """Search PostgreSQL's text, because neither its log nor a failed connection has a SQLSTATE."""
+    is_kernel_limit = re.search(r"semaphore|shared memory", message)  # These limits also give ENOSPC.
+    return not is_kernel_limit and any(os.strerror(number) in message for number in (errno.ENOSPC, errno.EDQUOT))
 
 
 def home_of(settings: Settings) -> Path:
@@ -550,10 +558,14 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
             undo.pop_all()
             return server
     except psycopg.Error as error:
-        passfile, reason = Home(folder).passfile, first_line(error)
-        if "password" in reason:
-            reason += ". Put back your copy of that file, or restore a backup into a new --data-dir."
-        raise StartupError(f"Cannot use the embedded database with the password in {passfile}: {reason}") from None
+        files, reason = Home(folder), first_line(error)
+        subject, advice = "the embedded database", f"See {files.log_file}."
+        if _is_disk_full(reason):
+            advice = SPACE_ADVICE
+        elif "password" in reason:
+            subject += f" with the password in {files.passfile}"
+            advice = "Put back your copy of that file, or restore a backup into a new --data-dir."
+        raise StartupError(f"Cannot use {subject}: {reason}. {advice}") from None
     except OSError as error:
         raise StartupError(f"cannot use {folder}: {error}. Fix this or choose another --data-dir") from None
 

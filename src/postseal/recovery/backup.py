@@ -530,6 +530,8 @@ async def _load_table(connection: Connection, table: str, archive: Path, manifes
         except psycopg.Error as error:
             if connection.broken:
                 raise
+            if isinstance(error, errors.DiskFull):
+                raise ArchiveError("The database's disk is full. Give it more space, then restore again.") from None
             # Omit the server's message, which quotes the row.
             is_unfit = isinstance(error, errors.DataError | errors.IntegrityError | errors.StatementTooComplex)
             problem = "do not fit the table" if is_unfit else "could not be loaded"
