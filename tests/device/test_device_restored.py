@@ -117,6 +117,8 @@ def test_running_device_detects_a_restored_service(access: Access, running: Runn
         with running(older) as restored:
             plane = Plane(older, restored.url, restored.signing, plane.tenant)
             send(device, 6)
+            with pytest.raises(Unreachable, match=r"has lost events.*will resend them"):
+                device.sync(retry_for_s=0)
             report = device.sync()
             assert (report.lost, report.filled) == (3, 2)
             assert plane.numbers("sensor") == [0, 0, 3, 4, 5, 6]

@@ -33,7 +33,7 @@ def test_a_restore_keeps_positions_and_refuses_the_lost_ones(access: Access, tar
     lost = send_and_read(access, device, 3)
     restore(target, tmp_path / "archive", "os:ada")
     assert send_and_read(target, device) == kept
-    with pytest.raises(Refused, match=r"position_lost: The feed ends at position 2.*restart the reader"):
+    with pytest.raises(Refused, match=r"position_lost: The feed ends at position 2.*failover.*from position 0"):
         send_and_read(target, device, after=lost.next)
     with pytest.raises(Refused, match="position_lost: Position 3 has another item"):
         send_and_read(target, other, 1, 2, after=lost.next, check=lost.check)

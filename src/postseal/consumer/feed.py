@@ -275,7 +275,8 @@ class Feed(_Reader):
     """An iterator over a project's events, for one thread. It reconnects without skipping or repeating an event.
 
     Entering and iterating raise Unavailable after `retry_for_s`, and Refused if a retry cannot help: `reader_fenced`
-    if another reader has taken over the subscription, `position_lost` after a restore, and `signature_invalid`.
+    if another reader has taken over the subscription, `position_lost` after a restore or a failover, and
+    `signature_invalid`.
 
     Example:
         with Feed(url, credential, project="apollo", subscription="billing") as feed:

@@ -487,7 +487,9 @@ class Sender:
         self._count(actions, job.report)
         if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
             self._reconciled_inode = None  # The service has lost events. Find out which.
-            return _Step.DEFER
+            batcher.store_stuck()
+            problem = "the service has lost events in a restore or a failover, so the device will resend them"
+            raise Unreachable(problem, advice=f"{RETRIES} ask the service's operator.")
         if RefusalAction.BLOCK in actions:
             reason = reasons[actions.index(RefusalAction.BLOCK)]
             if job.renewer.replace_refused_key(reason, job.stop):

@@ -262,8 +262,9 @@ class FeedReader:
             positions = ranges[-1].last_position - max(after, ranges[0].first_position - 1)
             self.permits += min(limit - 1, positions) / RANGES_PER_PERMIT
         advice = (
-            "If the database was restored, restart the reader. Without a subscription, read again from before the "
-            "backup. Skip the eventIds that you know."
+            "After a restore or a failover of the database, restart the reader. Without a subscription, read again "
+            "from position 0, or from a position that you reached before the lost changes. Skip the eventIds that you "
+            "know."
         )
         if after > head:
             raise Refused(Reason.POSITION_LOST, f"The feed ends at position {head}, before {after}. {advice}")
