@@ -201,6 +201,26 @@ def test_a_repair_after_a_shrink_restores_no_dropped_event_and_loses_none(
     assert wal != "intact" or 30 not in rejected
 
 
+def test_the_old_copy_of_a_moved_page_does_not_replace_newer_rows(home: Path, tmp_path: Path):
+    """Regression: the old copy began with a row that was deleted later, so the repair read that copy first."""
+    with Device(home) as device:
+        device.send_all([Event("acme.unknown", {"text": "x" * 1_000})] * 60)
+        state = "CASE WHEN id < 49 THEN 'acknowledged' ELSE 'rejected' END"
+        device._store.write(f"UPDATE events SET state = {state}, reason = 'x'")  # noqa: S608
+    file = tmp_path / "crashed" / "device.db"
+    with Device(home) as device, closing(sqlite3.connect(home / "device.db")) as reader:
+        reader.executescript("BEGIN; SELECT * FROM device")  # The reader blocks the checkpoint.
+        device.outbox.drop_acknowledged()
+        device.outbox.drop(59)
+        retried = device.outbox.retry(60)
+        shutil.copytree(home, file.parent)
+    scribble(Path(f"{file}-wal"), 1, b"damage")
+    repair.rebuild(file, create, keeps_acknowledged=True)
+    with closing(sqlite3.connect(file)) as database:
+        waiting = database.execute("SELECT sequence FROM events WHERE state = 'pending'").fetchall()
+    assert waiting == [(retried.sequence,)]
+
+
 @pytest.mark.parametrize("cause", ["was damaged", "a write failed", "a condition"])
 def test_a_log_handler_can_send_what_the_store_logs(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, cause: str

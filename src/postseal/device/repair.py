@@ -503,7 +503,10 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool) -> _Report:
 
 
 def _read_records(pages: _Pages) -> Iterator[tuple[int, list[Any]]]:
-    """Yield the rows, roughly by id. In the order of reused pages, they would leave the copy's pages half empty."""
+    """Yield the rows, roughly by id. Another order would leave the new database's pages half empty.
+
+    The pages beyond the database's size come last, because a shrink leaves old copies there and the first copy wins.
+    """
 
     def read_first_id(number: int) -> int:
         with suppress(LookupError, ValueError):  # The page has no rows, or is damaged.
@@ -512,7 +515,8 @@ def _read_records(pages: _Pages) -> Iterator[tuple[int, list[Any]]]:
         return 0
 
     used = {*pages.list_numbers(), *pages.changed} - _free_pages(pages)  # A free page's rows were deleted or moved.
-    for number in sorted(sorted(used), key=read_first_id):
+    page_count = int.from_bytes(pages.read(1)[28:32]) or math.inf
+    for number in sorted(used, key=lambda number: (number > page_count, read_first_id(number), number)):
         for offset in _find_cells(page := pages.read(number)):
             with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
                 yield _read_cell(pages, page, offset)
