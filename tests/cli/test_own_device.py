@@ -651,7 +651,7 @@ def test_a_terminal_is_asked_before_the_home_becomes_another_device(
 
 
 def test_a_url_with_the_api_version_is_explained(machine: Machine, service: Service):
-    assert "Remove /v1" in machine("init", "acme", "d1", "--url", f"{service.url}/v1/", "--code", "c").why
+    assert "adds /v1 itself" in machine("init", "acme", "d1", "--url", f"{service.url}/v1/", "--code", "c").why
 
 
 def test_an_oversized_event_is_listed_briefly_with_the_payload_limit(device: Machine, monkeypatch: pytest.MonkeyPatch):

@@ -44,6 +44,19 @@ def enrol_with(plane: Plane, home: Path, code: str, name: str = "sensor", tenant
     enrol(Home(home), url=plane.url, tenant=tenant or plane.tenant, device=name, code=code)
 
 
+def test_the_prefix_of_a_proxy_may_end_in_v1(plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    exchange = HttpClient._exchange
+
+    def remove_prefix(client: HttpClient, method: str, url: str, *others: Any) -> Response:
+        return exchange(client, method, url.removesuffix("/api/v1"), *others)
+
+    monkeypatch.setattr(HttpClient, "_exchange", remove_prefix)
+    enrol(Home(tmp_path), url=f"{plane.url}/api/v1", tenant=plane.tenant, device="d1", code=plane.invite("d1"))
+    with Device(tmp_path) as device:
+        send(device, 1)
+        assert device.sync().acknowledged == 1
+
+
 @pytest.mark.parametrize("nth", range(1, 4))
 @pytest.mark.parametrize("arrives", [False, True])
 def test_interrupted_enrolment_can_be_retried_with_the_same_code(

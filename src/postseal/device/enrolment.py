@@ -11,7 +11,6 @@ from dataclasses import asdict, replace
 from functools import partial
 from http import HTTPStatus
 from typing import TypeVar
-from urllib.parse import urlsplit
 from uuid import uuid4
 
 import msgspec
@@ -101,8 +100,6 @@ def enrol(
             "the service's URL must be https://… with a valid host and path, and without a login or query"
             " (http:// only for localhost)"
         )
-    if urlsplit(url).path.rstrip("/").endswith("/v1"):
-        raise DeviceError("the URL ends in /v1, which the device adds itself", "Remove /v1 from the URL.")
     home.create()
     with translate_disk_errors(home.root), closing(_open_store(home)) as store:
         is_enrolled = partial(_is_enrolled, home, store, url, tenant, device, code, restored=restored)

@@ -234,7 +234,10 @@ def parse(
         # After a timeout, a proxy may request its error page from the service, with this request's nonce.
         if is_problem and problem.status in (None, status):
             if problem.detail == UNKNOWN_PATH:
-                advice = "Check the URL, and look for a proxy that rewrites paths or requests an error page."
+                advice = (
+                    "Check the URL: the client adds /v1 itself."
+                    " Also look for a proxy that rewrites paths or requests an error page."
+                )
                 raise RequestLost("the service does not know the path", advice=advice, code="path_unknown")
             # A proxy may have set the header, so the pause is limited. A retry that comes too early costs no permit.
             seconds = headers.get("retry-after", "") if status in _RETRY_STATUSES else ""
