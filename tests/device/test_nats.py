@@ -461,11 +461,14 @@ async def test_the_status_shows_a_failure_until_nats_works_or_is_not_configured(
     for working in (device, plain):
         send(refused, 1)
         assert refused.sync().acknowledged == 1
+        plain.sync()  # The process that reported the failure still runs.
         [condition] = Device.inspect(home).conditions
         assert (condition.code, "refuses the login" in condition.text) == ("nats_failed", True)
         assert "c4nary" not in repr(condition)
         send(working, 2)
-        working.sync()
+        with monkeypatch.context() as patch:
+            patch.setattr("postseal.device.workers.is_running", lambda _: False)
+            working.sync()
         assert Device.inspect(home).conditions == []
 
 

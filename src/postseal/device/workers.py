@@ -19,7 +19,7 @@ from postseal.device.results import Results
 from postseal.device.sender import SyncReport
 from postseal.device.store import Store
 from postseal.device.sync import Syncer
-from postseal.device.system import start_timer
+from postseal.device.system import is_running, start_timer
 from postseal.device.trust import TrustedKeys
 from postseal.errors import DeviceError, NotEnrolled, Unreachable
 from postseal.wire.report import ReportReceipt
@@ -80,7 +80,8 @@ class Workers:
         """
         syncer, upkeep = self.syncer, self.upkeep
         upkeep.has_found_work = False
-        if not self._uses_nats:  # Not at the start, because a shell that only shows the status may lack the URL.
+        failure = None if self._uses_nats else self._conditions.get(TRANSPORT)
+        if failure and not (failure.pid and is_running(failure.pid)):  # A shell may lack the application's NATS URL.
             self._conditions.clear(TRANSPORT)
         steps = [
             partial(self.renewer.renew_if_due, stop),
