@@ -103,7 +103,10 @@ def test_a_service_that_lost_two_renewals_accepts_the_key(
             assert device.sync().acknowledged == 1
 
 
-def test_running_device_detects_a_restored_service(access: Access, running: Running, tmp_path: Path, opened: Opened):
+@pytest.mark.parametrize("retries", [True, False])
+def test_running_device_detects_a_restored_service(
+    access: Access, running: Running, tmp_path: Path, opened: Opened, *, retries: bool
+):
     """An acknowledgement shows that the cursor moved back. Heartbeats replace events that are too old."""
     with running(access) as fresh:
         plane = fresh.with_tenant()
@@ -117,8 +120,9 @@ def test_running_device_detects_a_restored_service(access: Access, running: Runn
         with running(older) as restored:
             plane = Plane(older, restored.url, restored.signing, plane.tenant)
             send(device, 6)
-            with pytest.raises(Unreachable, match=r"has lost events.*will resend them"):
-                device.sync(retry_for_s=0)
+            if not retries:
+                with pytest.raises(Unreachable, match=r"has lost events.*will resend them"):
+                    device.sync(retry_for_s=0)
             report = device.sync()
             assert (report.lost, report.filled) == (3, 2)
             assert plane.numbers("sensor") == [0, 0, 3, 4, 5, 6]
