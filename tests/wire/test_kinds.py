@@ -254,16 +254,16 @@ def test_an_error_gives_the_location_without_quoting_input(changes: dict[str, An
 
 @pytest.mark.parametrize(
     ("name", "count", "ending"),
-    [("x", 0, "put`"), ("007", 2, "put`"), ("7", 2, "members: m0, m1"), ("items", 400, ", m21, ...")],
+    [("x", 0, "the member"), ("007", 2, "the member"), ("7", 2, "use only m0, m1"), ("items", 400, ", m10, ...")],
 )
 def test_an_unknown_member_lists_the_allowed_members(name: str, count: int, ending: str):
     row = {"type": "object", "additionalProperties": False, "properties": {f"m{n}": TEXT for n in range(count)}}
     rows = {"type": "array", "maxItems": 2, "items": {"$ref": "#/$defs/row"}}
     members = {"kind": {"const": "acme.job"}, name: rows}
     [kind] = read(schema_with(TEXT, properties=members, required=["kind"]) | {"$defs": {"row": row}}).values()
-    for data, expected in (({name: [{"s3cret": 1}]}, ending), ({"s3cret": 1}, f"members: kind, {name}")):
+    for data, expected in (({name: [{"s3cret": 1}]}, ending), ({"s3cret": 1}, f"use only kind, {name}")):
         fault = kind.fault({"kind": "acme.job"} | data) or ""
-        assert re.fullmatch(r"\S+ has an unknown member: .*`postseal kind put`.*", fault)
+        assert re.fullmatch(r"\S+ has an unknown member\. Widen the kind, or .*", fault)
         assert fault.endswith(expected)
         assert "s3cret" not in fault
 

@@ -44,8 +44,8 @@ UTF8_BYTES: Final = 4
 """The longest character. The regex engine works on bytes."""
 REGEX_CACHE_BYTES: Final = 65_536
 MAX_COMPILED_BYTES: Final = 16_000_000
-MAX_LISTED_CHARS: Final = 100
-"""For the member names in a violation. A device keeps 200 characters of a detail."""
+MAX_LISTED_CHARS: Final = 45
+"""For the member names in a violation, because a batch's response can have 100 violations."""
 ANNOTATIONS: Final = ("title", "description", "$comment")
 META: Final[dict[str, Any]] = json.loads(read_schema("kind.meta.json"))
 
@@ -382,8 +382,8 @@ def _describe_violation(error: ValidationError, root: dict[str, Any]) -> str:
         names = ", ".join(_find_members(root, root, error.instance_path))
         if len(names) > MAX_LISTED_CHARS:
             names = f"{names[:MAX_LISTED_CHARS].rpartition(' ')[0]} ..."
-        allowed = f". Allowed members: {names}" if names else ""
-        return f"has an unknown member: remove it, or widen the kind with `postseal kind put`{allowed}"
+        remedy = f"use only {names}" if names else "remove the member"
+        return f"has an unknown member. Widen the kind, or {remedy}"
     match error.kind.name, error.kind.as_dict():
         case "required", {"property": name}:
             return f"has no {name}"
