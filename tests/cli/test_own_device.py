@@ -639,7 +639,7 @@ def test_a_terminal_is_asked_before_the_home_becomes_another_device(
     def invite(*words: str) -> str:
         return operator("device", "invite", tenant, *words, "--project", "apollo", "--json").document["code"]
 
-    monkeypatch.setattr(own_device, "_is_interactive", lambda: True, raising=False)
+    monkeypatch.setattr(own_device, "_is_interactive", lambda: True)
     assert device("init", "--code", invite("d1", "--add-key")).text.startswith("d1 of ")
     rename = ("init", tenant, "d2", "--code", invite("d2"))
     declined = device(*rename, stdin="\n")
@@ -655,7 +655,7 @@ def test_a_url_with_the_api_version_is_explained(machine: Machine, service: Serv
 
 
 def test_an_oversized_event_is_listed_briefly_with_the_payload_limit(device: Machine, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(own_device, "_is_interactive", lambda: True, raising=False)
+    monkeypatch.setattr(own_device, "_is_interactive", lambda: True)
     assert device("outbox", "list").err == ""
     device("send", "acme.note", json.dumps({"log": "x" * 100_000}))
     device("sync")
