@@ -394,10 +394,22 @@ def test_a_command_with_a_number_that_json_lacks_is_refused(number: str):
         commands.send("a", "valve.set", {"encoded": msgspec.Raw(b"1"), "limits": [float(number)]})
 
 
-@pytest.mark.parametrize(("client", "path"), [(Feed, "/v1"), (Commands, "/postseal/v1/")])
-def test_a_url_with_the_api_version_is_explained(client: Any, path: str):
-    with pytest.raises(ValueError, match="Remove /v1"):
-        client(f"http://127.0.0.1:1{path}", "credential", project="apollo")
+def test_a_url_with_the_api_version_is_explained(project: Project):
+    feed = Feed(f"http://127.0.0.1:{project.site.port}/v1/", project.consumer, project="apollo", retry_for_s=0)
+    with feed, pytest.raises(Unavailable, match="adds /v1 itself"):
+        next(feed)
+
+
+def test_the_prefix_of_a_proxy_may_end_in_v1(project: Project, monkeypatch: pytest.MonkeyPatch):
+    exchange = HttpClient._exchange
+
+    def remove_prefix(client: HttpClient, method: str, url: str, *others: Any) -> Response:
+        return exchange(client, method, url.removesuffix("/api/v1"), *others)
+
+    monkeypatch.setattr(HttpClient, "_exchange", remove_prefix)
+    project.send(project.a, 1)
+    with Feed(f"http://127.0.0.1:{project.site.port}/api/v1", project.consumer, project="apollo", follow=False) as feed:
+        assert names(feed) == "a1"
 
 
 @pytest.mark.parametrize(

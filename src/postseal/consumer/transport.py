@@ -15,7 +15,7 @@ from dataclasses import replace
 from http import HTTPStatus
 from http.client import HTTPMessage
 from typing import Final, TypeVar
-from urllib.parse import quote, urlencode, urlsplit
+from urllib.parse import quote, urlencode
 
 import msgspec
 
@@ -111,8 +111,6 @@ class Transport:
         require_seconds(retry_for_s=retry_for_s)
         if not is_allowed_url(url, allow_http=allow_http):
             raise ValueError("Use a valid https:// URL without a login or query. Remote http:// needs allow_http=True.")
-        if urlsplit(url).path.rstrip("/").endswith("/v1"):
-            raise ValueError("The URL ends in /v1, which the client adds itself. Remove /v1 from the URL.")
         credential = credential.strip()
         if not (credential and credential.isascii() and credential.isprintable()):
             raise ValueError("The credential is empty or malformed. Create one with `postseal credential create`.")
