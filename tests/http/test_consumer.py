@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import logging
 import math
+import re
 import socket
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ from decimal import Decimal
 from enum import IntEnum
 from fractions import Fraction
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import msgspec
@@ -32,6 +33,7 @@ from postseal.device.http import HttpClient
 from postseal.device.responses import Response
 from postseal.errors import RequestLost
 from postseal.feed.events import FeedReader
+from postseal.http.routing import ApiRequest
 from postseal.wire import ed25519
 from until import WAIT_LIMIT_S, until
 
@@ -375,6 +377,29 @@ def test_an_empty_kind_is_refused():
     """The service took it for no filter, so the reader got the events of all kinds."""
     with pytest.raises(ValueError, match="kind is empty"):
         Feed("http://127.0.0.1:1", "credential", project="apollo", kind="")
+
+
+@pytest.mark.parametrize("subscription", [None, "billing"])
+@pytest.mark.parametrize("kind", ["haertbeat", "job.stauts"])
+def test_a_waiting_reader_is_warned_once_of_an_unknown_kind(
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, kind: str, subscription: Any
+):
+    waits: list[str] = []
+
+    def on_response(path: str, response: Response) -> Response:
+        waits.extend(re.findall(r"wait=(\d+)", path))
+        if len(waits) == 3:
+            feed.close()
+        return response
+
+    intercept(monkeypatch, on_response)
+    monkeypatch.setattr(feed_module, "IDLE_INTERVAL_S", 0)
+    monkeypatch.setattr(feed_module, "LONG_POLL_S", 2)
+    monkeypatch.setattr(ApiRequest, "wait_for_more", AsyncMock(return_value=False))
+    with feed_of(project, follow=True, kind=kind, subscription=subscription) as feed:
+        assert names(feed) == ""
+    assert caplog.text.count(f"until the kind {kind!r} exists") == 1
+    assert waits == ["1", "2", "2"]
 
 
 def test_an_async_function_for_missing_events_is_refused():

@@ -103,6 +103,14 @@ def test_envelopes_count_towards_the_size_of_a_page(project: Project, monkeypatc
     assert [len(project.get(f"events{query}").document["items"]) for query in ("", "?envelope=true")] == [7, 3]
 
 
+def test_a_filter_warns_until_its_tenant_has_the_kind(project: Project):
+    other = Project.create(project.site)
+    assert "warning" not in project.get("events?kind=heartbeat").document
+    assert "'job.status' exists" in project.get("events?kind=job.status").document["warning"]
+    project.sql("INSERT INTO kinds (tenant, kind, schema, account) VALUES (%s, 'job.status', '{}', 'test')")
+    assert ["warning" in each.get("events?kind=job.status").document for each in (project, other)] == [False, True]
+
+
 def test_a_filter_costs_what_it_examines(project: Project, monkeypatch: pytest.MonkeyPatch):
     project.send(project.a, *range(1, 101))
     charged: list[int] = []

@@ -41,6 +41,7 @@ class _Page(Struct):
     next: int
     check: str
     head: int
+    warning: str = ""
 
 
 class _Subscription(Struct, rename="camel"):
@@ -86,7 +87,7 @@ class _Reader:
             after: The last position that is already handled. An existing subscription continues at its own cursor.
             check: The `check` of the event at `after`, to detect a restore of the service's database.
             device: Read only this device's events.
-            kind: Read only events of this kind.
+            kind: Read only events of this kind. If the kind does not exist yet, a warning is logged.
             partition: `(i, n)` reads the i-th of n groups of devices, counting from 1.
             verify: Verify each event's signature in this process too.
             follow: Wait for new events. Otherwise, iteration stops at the end of the feed.
@@ -125,7 +126,8 @@ class _Reader:
         self._follow, self._on_missing = follow, on_missing
         self._reader: str | None = None
         self._reader_pid = 0
-        self._is_open = self._is_at_head = False
+        self._is_open = self._has_warned = False
+        self._is_at_head: bool = False
         self._buffer = deque[Event | Missing]()
         self._next_read_s = self._next_ack_s = 0.0
         # A position passes these four stages in order.
@@ -218,7 +220,8 @@ class _Reader:
         self._transport.closed.wait(self._next_read_s - time.monotonic())
         started_s = time.monotonic()
         expects_ack = self._reader is not None and self._fetched.position > self._saved_position
-        wait_s = 0 if not self._follow else ACK_INTERVAL_S if expects_ack else LONG_POLL_S
+        may_warn = self._filters["kind"] and not self._is_at_head  # A long poll would delay the page's warning.
+        wait_s = 0 if not self._follow else ACK_INTERVAL_S if expects_ack or may_warn else LONG_POLL_S
         query = {
             "after": self._fetched.position,
             "check": self._fetched.check or None,
@@ -231,6 +234,9 @@ class _Reader:
         )
         if (page.items[0].position - 1 if page.items else page.next) < self._fetched.position:
             raise Unavailable(REPEATED_PAGE)
+        if page.warning and not self._has_warned:
+            self._has_warned = True
+            log.warning("postseal: %s", page.warning)
         try:
             for item in page.items:
                 self._buffer.append(self._verifier.verify(item) if self._verifier and isinstance(item, Event) else item)

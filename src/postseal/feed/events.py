@@ -69,6 +69,7 @@ class FeedPage(Result):
     next: int
     check: str
     head: int
+    warning: Annotated[str, doc("Set on an empty last page if the filter's kind does not exist.")] | UnsetType = UNSET
 
 
 class Selection(Struct, frozen=True):

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, TypeVar
@@ -10,7 +11,7 @@ from typing import Annotated, Any, TypeVar
 from msgspec import Meta, Struct
 
 from postseal.database.pool import Connection
-from postseal.errors import Reason, Refused
+from postseal.errors import Reason, Refused, Unavailable
 from postseal.feed import subscriptions
 from postseal.feed.events import (
     CLOUDEVENTS,
@@ -37,8 +38,10 @@ from postseal.http.routing import (
 )
 from postseal.registry.authentication import CALL_PERMITS, RateLimited, Role
 from postseal.registry.feed import FeedKey
+from postseal.registry.kinds import read_kind_names
 from postseal.registry.operation import DEFAULT_LIMIT, DeviceFilter, Limit, Request, Result, Uuid, doc
 from postseal.service.compose import Service
+from postseal.wire.payload import BUILT_IN_KINDS
 
 REREAD_S = 0.02
 """The least time between two reads of a long poll, which would otherwise query after every commit."""
@@ -154,7 +157,7 @@ class FeedEndpoints:
         """List the events of all devices of a project, in order. Set `wait` to long-poll for new ones."""
         query = request.query
         selection = Selection(query.device, query.kind, *_parse_partition(query.partition))
-        return self._respond(request, await self._poll(request, selection, query.after or 0))
+        return await self._respond(request, selection, await self._poll(request, selection, query.after or 0))
 
     async def list_subscription_events(self, request: ApiRequest[SubscriptionEventsQuery, Nothing]) -> Response:
         """List the events after a subscription's cursor, or after `after`. Reading does not move the cursor."""
@@ -167,7 +170,7 @@ class FeedEndpoints:
         page = await self._poll(request, selection, position if query.after is None else query.after, check_reader)
         if query.wait and not page.items:
             await check_reader()
-        return self._respond(request, page)
+        return await self._respond(request, selection, page)
 
     async def put_subscription(self, request: ApiRequest[Nothing, SubscriptionSettings]) -> Response:
         """Create a subscription, unless it exists with the same settings."""
@@ -241,9 +244,19 @@ class FeedEndpoints:
                 waiter.after = page.next
         return page
 
-    def _respond(self, request: ApiRequest[Any, Nothing], page: FeedPage) -> Response:
+    async def _is_known_kind(self, request: ApiRequest[Any, Nothing], kind: str) -> bool:
+        if kind in BUILT_IN_KINDS or kind in self._service.kinds:
+            return True
+        return kind in await self._transact(request, partial(read_kind_names, tenant=request.caller.tenant))
+
+    async def _respond(self, request: ApiRequest[Any, Nothing], selection: Selection, page: FeedPage) -> Response:
         self._service.metrics.feed_items.inc(len(page.items))
         if CLOUDEVENTS not in request.headers.get("accept", "").lower():
+            # An unknown kind is no error, because it can be added later.
+            if (kind := selection.kind) and not page.items and page.next == page.head:
+                with suppress(Unavailable):
+                    if not await self._is_known_kind(request, kind):
+                        page.warning = f"no new event matches until the kind {kind!r} exists: see `postseal kind list`"
             return json_response(page)
         cursor = (b"postseal-next", b"%d" % page.next), (b"postseal-check", page.check.encode())
         body = encode_cloudevents(_feed(request), page.items)
