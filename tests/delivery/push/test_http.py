@@ -37,7 +37,7 @@ from postseal.delivery.push.connections import _ResponseReader
 from postseal.delivery.push.http import MAX_RETRY_AFTER_S, PushRequest, classify_error
 from postseal.delivery.push.secrets import Verifier, for_receiver
 from postseal.rules.delivery import MAX_REFUNDED_RETRIES, AttemptResult, Backoff, Code, Verdict, decide
-from postseal.rules.flow import Flow
+from postseal.rules.flow import Flow, Pause
 from until import LoopClock
 
 pytestmark = pytest.mark.anyio
@@ -183,6 +183,13 @@ async def test_another_refusal_is_a_rate_limit_if_no_request_remains(status: int
     headers = f"X-RateLimit-Remaining: {remaining}\r\nX-RateLimit-Reset: {NOW_S + 90}"
     result = await attempt(response(status, headers), now=lambda: NOW_S)
     assert (result.retry_after_s, result.throttled) == (wait_s, wait_s is not None)
+
+
+@pytest.mark.parametrize("status", [420, 429, 503])
+def test_a_rate_limit_with_retry_after_pauses_the_destination_and_costs_no_attempt(status: int):
+    result = http.classify_response(status, {"retry-after": "120"}, NOW_S)
+    assert Flow(16, 0).record(result, began_s=0, now_s=1) == Pause(120, is_first=True)
+    assert decide(result, attempt=1, attempt_limit=1, backoff=Backoff(), random=0).verdict is Verdict.RELEASE
 
 
 @pytest.mark.parametrize("skew_s", [86_400, -600, 2])

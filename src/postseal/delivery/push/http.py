@@ -62,6 +62,7 @@ _LIMIT_PREFIXES = ("x-rate-limit-", "x-ratelimit-", "ratelimit-")  # A later one
 _MIN_UNIX_TIME_S = 1e9
 _NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR codes
 _UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
+_4XX_WITH_WAIT = {403, 413, 420, 429}  # Some APIs use 420 in place of 429.
 _CODE_BY_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
 _CODE_BY_CLASS = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATUS_5XX}
 
@@ -313,7 +314,7 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
     receiver_now_s = now_s if date_s is None else date_s
     # A wait pauses the destination, so a 500 or another 4xx gets none: it may concern only one delivery.
     # The wait of a 413 delays only its own delivery.
-    may_wait = status in {403, 413, 429} or (code is Code.STATUS_5XX and status != HTTPStatus.INTERNAL_SERVER_ERROR)
+    may_wait = status in _4XX_WITH_WAIT or (code is Code.STATUS_5XX and status != HTTPStatus.INTERNAL_SERVER_ERROR)
     wait_s = _requested_wait_s(status, headers, receiver_now_s) if may_wait else None
     advice, skew_s = None, abs(receiver_now_s - now_s)
     if status in {400, 401, 403, 422} and wait_s is None and skew_s >= MAX_CLOCK_SKEW_S:
