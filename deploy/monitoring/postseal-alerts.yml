@@ -102,7 +102,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Due deliveries or webhooks wait for a worker. Start or add workers, and end long transactions.
+          summary: Due deliveries or webhooks are waiting. Start or add workers, end long transactions, and look for a slow receiver in `postseal destination list`.
 
       - alert: PostsealIntentsOverdue
         expr: max without (instance) (postseal_intent_age_seconds) > 300

@@ -134,7 +134,7 @@ class Metrics:
             "failing_destinations": gauge(
                 "failing_destinations", "Destinations with a failed last attempt and pending or dead deliveries"
             ),
-            "overdue_s": gauge("overdue_seconds", "Longest wait of a due delivery or webhook for a worker"),
+            "overdue_s": gauge("overdue_seconds", "Longest wait of a due delivery or webhook"),
             "dead_letters": gauge("dead_letters", "Dead letters"),
             "intents": gauge("intents", "Intents and broadcast commands awaiting the outbox relay"),
             "intent_age_s": gauge("intent_age_seconds", "Age of the oldest counted intent"),

@@ -28,7 +28,8 @@ from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Databa
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
-from postseal.delivery.schedule import DUE_PUSHES
+from postseal.delivery.queue import HEAD
+from postseal.delivery.schedule import DUE_PUSHES, PUSH_STREAMS
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
 from postseal.errors import StartupError, Unavailable
@@ -154,22 +155,12 @@ FROM (
 ) AS counted
 """
 
-# A loose index scan visits each stream once. Time during which a receiver asked for a pause does not count.
+# Time during which a receiver asked for a pause does not count.
 # A failing destination gets only rare probes, so its wait starts at the last one.
-READ_OVERDUE: LiteralString = """
-WITH RECURSIVE streams AS (
-    (
-        SELECT q.tenant, q.stream FROM queue q WHERE q.mode = 'push' ORDER BY q.tenant, q.stream LIMIT 1
-    )
-    UNION ALL
-    SELECT n.tenant, n.stream
-    FROM streams s
-    CROSS JOIN LATERAL (
-        SELECT q.tenant, q.stream FROM queue q
-        WHERE q.mode = 'push' AND (q.tenant, q.stream) > (s.tenant, s.stream)
-        ORDER BY q.tenant, q.stream LIMIT 1
-    ) AS n
-)
+# The head of a slow ordered destination is nearly always in flight, so the delivery behind the head counts too.
+READ_OVERDUE: LiteralString = (
+    """
+WITH RECURSIVE streams AS ({streams})
 SELECT coalesce(greatest(extract(epoch FROM clock_timestamp() - min(greatest(
            first.due_at, h.paused_until, CASE WHEN h.failing_since IS NOT NULL THEN h.last_failure_at END
        ))), 0), 0)::float8 AS overdue_s
@@ -180,8 +171,21 @@ CROSS JOIN LATERAL (
     ORDER BY d.stream LIMIT 1
 ) AS d
 JOIN destination_health h ON h.tenant = ANY (ARRAY[s.tenant]) AND h.stream = s.stream
-CROSS JOIN LATERAL ({due_pushes}) AS first
-""".replace("{due_pushes}", DUE_PUSHES)
+CROSS JOIN LATERAL (
+    {due_pushes}
+    UNION ALL
+    SELECT behind.stage, behind.due_at
+    FROM ({head}) AS head
+    CROSS JOIN LATERAL (
+        SELECT q.stage, q.due_at FROM queue q
+        WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.sequence > head.sequence ORDER BY q.sequence LIMIT 1
+    ) AS behind
+    WHERE head.stage = 'leased' AND h.failing_since IS NULL
+) AS first
+""".replace("{streams}", PUSH_STREAMS.format(after=""))
+    .replace("{due_pushes}", DUE_PUSHES)
+    .replace("{head}", HEAD)
+)
 
 READ_DEAD: LiteralString = """
 SELECT count(*) AS dead_letters FROM (

@@ -123,6 +123,24 @@ async def test_a_failing_destination_is_overdue_only_since_its_last_attempt(
         assert tried_s <= (shown(service, "overdue_seconds") or 0) < tried_s + 1_800
 
 
+@pytest.mark.parametrize("is_failing", [False, True])
+async def test_deliveries_behind_a_slow_ordered_push_are_overdue(access: Access, tmp_path: Path, is_failing: bool):
+    """Regression: the gauge was zero while the head was in flight, so a growing backlog raised no alert."""
+    make_destination(access, queued=3, due_in_s=-3600)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET unordered = false")
+        owner.execute(
+            "UPDATE queue SET stage = 'leased', attempt = 1, token = gen_random_uuid(),"
+            " due_at = now() + interval '1 h' WHERE sequence = 1"
+        )
+        if is_failing:
+            owner.execute("UPDATE destination_health SET failing_since = now() - interval '1 h'")
+    settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
+    async with running_service(settings, access) as service:
+        await service.sampler.sample_backlog()
+        assert ((shown(service, "overdue_seconds") or 0) >= 3600) != is_failing
+
+
 async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Path):
     make_destination(access, queued=3, stage="retry", due_in_s=3600)
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
