@@ -115,10 +115,10 @@ async def groups(access: Access, device: Device) -> dict[int, dict[str, float]]:
                     [arrival(device, sign_envelope(device, sequence + n, TASK_STATUS), key) for n in range(1, size + 1)]
                 )
                 sequence += size
-            await connection.commit(ready[0])
+            await connection.run_group(ready[0])
             cpu_s, wall_s = time.process_time(), time.perf_counter()
             for group in ready[1:]:
-                await connection.commit(group)
+                await connection.run_group(group)
             envelopes = size * (count - 1)
             figures[size] = {
                 "cpu_us": round((time.process_time() - cpu_s) / envelopes * 1e6, 1),

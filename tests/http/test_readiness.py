@@ -364,7 +364,7 @@ def test_the_log_names_a_read_only_database(access: Access) -> None:
         on_commit=lambda _: None,
     )
     with capture_logs() as logged, pytest.raises(Unavailable):
-        asyncio.run(connection.commit([]))
+        asyncio.run(connection.run_group([]))
     assert "read-only" in logged[0]["why"]
 
 
@@ -461,7 +461,7 @@ async def test_commits_do_not_pile_up_behind_a_missing_standby() -> None:
             with pytest.raises(Unavailable, match="standby"):
                 await database.exchange(lambda c: queue._execute(c, "SELECT", {}, commit_for="acme"), tenant=None)
             with capture_logs() as logged, pytest.raises(Unavailable):
-                await group.commit([])
+                await group.run_group([])
             assert "standby" in logged[0]["why"]
             assert await database.transact(read, tenant=None) == 1
             assert count_waiting() == 1
@@ -779,7 +779,7 @@ async def test_the_probe_does_not_name_the_host_that_refused_the_committer() -> 
 
     connection = CommitConnection(connect, window=1, default_retention_s=1, metrics=Metrics(), on_commit=lambda _: None)
     with pytest.raises(Unavailable) as raised:
-        await connection.commit([])
+        await connection.run_group([])
     assert str(raised.value) == pool.CANNOT_CONNECT
 
 

@@ -205,7 +205,7 @@ async def test_an_unfinished_rollback_closes_the_connection(
     before = await connection.open()
     entry = store.AuditOnly(device.inbound(b"").caller, Reason.ENVELOPE_MALFORMED, bytes(16))
     with trigger(access, "audit_events", raising_first(1, "55P03")):
-        committing = asyncio.create_task(connection.commit([entry]))
+        committing = asyncio.create_task(connection.run_group([entry]))
         await asyncio.wait([committing])
         assert before.closed
     assert committing.cancelled() if is_cancelled else words(committing.result()) == [entry.reason]

@@ -73,14 +73,14 @@ class EnvelopeEndpoints:
             body = await request.read_body(media_type, max_bytes)
         except BodyRefused as refused:
             return await self._inbox.refuse(Inbound(caller, refused.received), refused.reason, refused.detail)
-
-        async def authenticate() -> VerifiedIdentity:
-            cached = self._authenticator.peek(request.credential)
-            return caller if cached else await self._authenticator.identify(request.peer, request.credential)
-
         if request.has_late_body:  # The credential may have been revoked while the body was arriving.
-            request.caller = caller = await authenticate()
-        return Inbound(caller, body, authenticate)
+            request.caller = caller = await self._reauthenticate(request, caller)
+        return Inbound(caller, body, partial(self._reauthenticate, request, caller))
+
+    async def _reauthenticate(self, request: Request, caller: VerifiedIdentity) -> VerifiedIdentity:
+        """Verify the credential again if it has left the cache. Raises Refused if it is no longer valid."""
+        is_cached = self._authenticator.peek(request.credential)
+        return caller if is_cached else await self._authenticator.identify(request.peer, request.credential)
 
     def _respond(self, request: Request, verdict: Verdict) -> Response:
         self._note(request, [verdict])

@@ -178,7 +178,7 @@ class Committer:
         async with aclosing(connection):
             while group := await self._gather():
                 try:
-                    verdicts = await connection.commit([entry for each in group for entry in each.entries])
+                    verdicts = await connection.run_group([entry for each in group for entry in each.entries])
                 except Unavailable as error:
                     _fail(group, error)
                     await self._reconnect(connection)
@@ -291,7 +291,7 @@ class CommitConnection:
         if self._connection is not None:
             await self._connection.close()
 
-    async def commit(self, entries: Sequence[Entry]) -> list[Verdict | None]:
+    async def run_group(self, entries: Sequence[Entry]) -> list[Verdict | None]:
         """Commit one group and return a verdict for each entry. Raises only Unavailable.
 
         None means that the entry was skipped, because its stream or feed is locked elsewhere or its tenant is fenced.
@@ -354,7 +354,7 @@ class CommitConnection:
             await self._disconnect()  # This releases the locks.
             raise
         self._metrics.commits[CommitResult.CERTAIN].inc()
-        if group.retained:  # Only stored events prove recovery: audit events alone may still fit on a full disk.
+        if group.to_store:  # Only stored events prove recovery: audit events alone may still fit on a full disk.
             self._failures = Failures()
         try:
             self._on_commit(group)
@@ -375,7 +375,7 @@ class CommitConnection:
                 if self._skips_locked:
                     await self._stalled_feeds.skip(connection, group, entries)
             verdicts = [decide_entry(group, entry, self._window) for entry in entries]
-            uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.retained}
+            uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.to_store}
             due = {use: kept_s for use, kept_s in uses.items() if (self._key_uses.peek(use) or 0) < kept_s}
             await commit_group(connection, witness, group, due)
         for use, kept_s in due.items():
@@ -476,6 +476,6 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
         group.cursors[key] = cursor = cursor.retaining(entry.sequence)
         group.identity_of_event[key, entry.event_id] = identity
         group.event_of_idempotency_hash[key, entry.idempotency_hash] = entry.event_id
-        group.retained.append(entry)
+        group.to_store.append(entry)
     group.audits.append((entry, result, None))
     return Receipt(result, identity, entry.sequence, cursor.contiguous, cursor.highest, entry.correlation_id)

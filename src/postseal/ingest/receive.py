@@ -77,7 +77,7 @@ class Inbound:
 
     caller: VerifiedIdentity
     body: bytes = field(repr=False)
-    authenticate: Callable[[], Awaitable[object]] | None = field(default=None, repr=False)
+    reauthenticate: Callable[[], Awaitable[object]] | None = field(default=None, repr=False)
     """Checks the credential again before the commit, because validation can wait for a long time."""
 
 
@@ -127,8 +127,8 @@ class Inbox:
         self._take_permits(inbound.caller, 1)  # 1
         await share_of(inbound.caller.tenant).begin()
         entry = await self._check(inbound.caller, inbound.body, set())  # 1 to 4
-        if inbound.authenticate:
-            await inbound.authenticate()
+        if inbound.reauthenticate:
+            await inbound.reauthenticate()
         [verdict] = await self._committer.commit([entry])  # 5 to 7
         self._on_verdict(entry, verdict)
         return verdict
@@ -156,8 +156,8 @@ class Inbox:
                 await share.pause_if_busy()
         except Unavailable:
             return [unavailable(new_correlation_id()) for _ in lines]
-        if inbound.authenticate:
-            await inbound.authenticate()
+        if inbound.reauthenticate:
+            await inbound.reauthenticate()
         return await self._commit_batch(entries)  # 5 to 7
 
     async def refuse(self, inbound: Inbound, reason: Reason, detail: str) -> Refusal:

@@ -99,7 +99,7 @@ class Group(Struct, frozen=True):
     event_of_idempotency_hash: dict[tuple[StreamKey, bytes], bytes] = {}
     fenced: set[str] = set()  # moving tenants, whose refusals must write no audit event
 
-    retained: list[Arrival] = []  # the envelopes to store: neither duplicates nor refused
+    to_store: list[Arrival] = []  # the envelopes that are neither duplicates nor refused
     audits: list[tuple[Entry, str, Reason | None]] = []  # entry, outcome, reason
     cursors: dict[StreamKey, Cursor] = {}  # only the changed ones
     heads: dict[FeedKey, int] = {}  # the last position of each feed that the commit has advanced
@@ -346,22 +346,22 @@ _WRITE = Statement(WRITE)
 
 async def commit_group(connection: Connection, witness: CommitWitness, group: Group, uses: KeyUses) -> None:
     """Write the rows and commit. Raises Unavailable or psycopg.Error unless the commit is confirmed."""
-    retained, cursors = group.retained, group.cursors
+    to_store, cursors = group.to_store, group.cursors
     audits = [entry for entry, _, _ in group.audits]
     now_s = arrays.int8(int(clock.unix_time()))
     write = _WRITE(
         now_s=now_s,
-        tenant=arrays.texts([row.stream.tenant for row in retained]),
-        stream=arrays.int8s([row.stream.stream for row in retained]),
-        sequence=arrays.int8s([row.sequence for row in retained]),
-        event_id=arrays.uuids([row.event_id for row in retained]),
-        idempotency_hash=arrays.uuids([row.idempotency_hash for row in retained]),
-        event_identity=arrays.byteas([row.event_identity for row in retained]),
-        keyid=arrays.texts([row.keyid for row in retained]),
-        payload=arrays.byteas([row.payload for row in retained]),
-        signature=arrays.byteas([row.signature for row in retained]),
-        traceparent=arrays.texts([row.traceparent for row in retained]),
-        retention_s=arrays.int8s([group.streams[row.stream].retention_s for row in retained]),
+        tenant=arrays.texts([row.stream.tenant for row in to_store]),
+        stream=arrays.int8s([row.stream.stream for row in to_store]),
+        sequence=arrays.int8s([row.sequence for row in to_store]),
+        event_id=arrays.uuids([row.event_id for row in to_store]),
+        idempotency_hash=arrays.uuids([row.idempotency_hash for row in to_store]),
+        event_identity=arrays.byteas([row.event_identity for row in to_store]),
+        keyid=arrays.texts([row.keyid for row in to_store]),
+        payload=arrays.byteas([row.payload for row in to_store]),
+        signature=arrays.byteas([row.signature for row in to_store]),
+        traceparent=arrays.texts([row.traceparent for row in to_store]),
+        retention_s=arrays.int8s([group.streams[row.stream].retention_s for row in to_store]),
         a_tenant=arrays.texts([row.caller.tenant for row in audits]),
         a_project=arrays.texts([row.project for row in audits]),
         a_account=arrays.texts([row.caller.account for row in audits]),
