@@ -466,7 +466,8 @@ async def settle(
 
 
 # The probe is chosen by sequence, because a random time would nearly always fall between two bursts of deliveries.
-# The chosen delivery may be a retry that is due after every first attempt. The position is then that of the newest.
+# The probe may be a retry that is due after every first attempt. The query then returns the scan position of the
+# newest first attempt.
 # `oldest` is read only if necessary, because it is slow while an old snapshot is open. See `Due.fresh_from_us`.
 READ_LOAD: LiteralString = """
 SELECT w.stream, cardinality(ARRAY(

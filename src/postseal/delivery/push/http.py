@@ -182,7 +182,10 @@ class HttpSender:
         return result
 
     def log_advice(self, request: PushRequest, result: AttemptResult) -> None:
-        """Log each cause of failure at most once per tenant in ten minutes. Advice must not quote the URL."""
+        """Log each cause of failure at most once per tenant in ten minutes.
+
+        Advice may name an IP address, even one that is the URL's host. It must quote no other part of the URL.
+        """
         cause = _NUMBERS.sub("", result.advice or "")  # A receiver could vary the numbers to flood the log.
         key = request.tenant, cause
         if cause and not self._has_warned.peek(key):
