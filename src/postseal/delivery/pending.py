@@ -21,6 +21,7 @@ from psycopg import AsyncCursor
 from postseal.database import arrays, clock
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
+from postseal.delivery.queue import COUNT_SETTLED
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
     ROWS_PER_PERMIT,
@@ -394,16 +395,8 @@ _END: LiteralString = """{found}, ended AS (
     SELECT tenant, stream, sequence, CASE WHEN expires_at <= clock_timestamp() THEN 'expired' ELSE 'cancelled' END,
            attempt, attempt_limit
     FROM found
-), health AS MATERIALIZED (
-    SELECT h.tenant, h.stream, f.number
-    FROM (SELECT tenant, stream, count(*) AS number FROM found GROUP BY tenant, stream) AS f
-    JOIN destination_health h ON h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
-    ORDER BY h.stream FOR NO KEY UPDATE OF h
-), counted AS (
-    UPDATE destination_health h SET settled = h.settled + f.number
-    FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
-)
-{step}""".replace("{step}", _SELECT_STEP)
+), {count_settled}
+{step}""".replace("{count_settled}", COUNT_SETTLED.format(rows="found")).replace("{step}", _SELECT_STEP)
 CANCEL: LiteralString = _END.replace("{found}", _FOUND.format(matches=_HAS_CODE))
 
 

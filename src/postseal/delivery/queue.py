@@ -62,6 +62,17 @@ HEAD: LiteralString = """
 """
 """The only delivery that an ordered destination `d` may send now. An unordered destination has no head."""
 
+COUNT_SETTLED: LiteralString = """health AS MATERIALIZED (
+    SELECT h.tenant, h.stream, e.number
+    FROM (SELECT tenant, stream, count(*) AS number FROM {rows} GROUP BY tenant, stream) AS e
+    JOIN destination_health h ON h.tenant = ANY (ARRAY[e.tenant]) AND h.stream = e.stream
+    ORDER BY h.stream FOR NO KEY UPDATE OF h
+), counted AS (
+    UPDATE destination_health h SET settled = h.settled + f.number
+    FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
+)"""
+"""Two WITH queries that add the deliveries in `rows` to their destinations' counters, locked in stream order."""
+
 
 class Lease(Struct, frozen=True, gc=False):
     """A delivery that belongs to the caller until `lease_ends`."""
@@ -222,15 +233,7 @@ WITH limits AS MATERIALIZED (
     SELECT tenant, stream, sequence, attempt, 'lease_expired' FROM claimed WHERE stage = 'leased'
     UNION ALL
     SELECT tenant, stream, sequence, attempt, 'lease_expired' FROM ended WHERE stage = 'leased'
-), health AS MATERIALIZED (
-    SELECT h.tenant, h.stream, e.number
-    FROM (SELECT tenant, stream, count(*) AS number FROM ended GROUP BY tenant, stream) AS e
-    JOIN destination_health h ON h.tenant = ANY (ARRAY[e.tenant]) AND h.stream = e.stream
-    ORDER BY h.stream FOR NO KEY UPDATE OF h
-), counted AS (
-    UPDATE destination_health h SET settled = h.settled + f.number
-    FROM health f WHERE h.tenant = ANY (ARRAY[f.tenant]) AND h.stream = f.stream
-)
+), {count_settled}
 SELECT NULL AS dead_destination, true AS is_leased,
        CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1e6)::bigint END AS position,
        c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
@@ -256,7 +259,12 @@ NEXT_ATTEMPT: LiteralString = """(
 _MAY_RECLAIM: LiteralString = f"({{free}} OR {NEXT_ATTEMPT} <= statement_timestamp())"
 CLAIM: dict[Mode, LiteralString] = {
     mode: _CLAIM.format(
-        mode=mode, head=HEAD, columns=_CLAIMED_COLUMNS, may_reclaim=_MAY_RECLAIM, ongoing_since=_ONGOING_SINCE
+        mode=mode,
+        head=HEAD,
+        columns=_CLAIMED_COLUMNS,
+        may_reclaim=_MAY_RECLAIM,
+        ongoing_since=_ONGOING_SINCE,
+        count_settled=COUNT_SETTLED.format(rows="ended"),
     ).format(free="true" if mode == "push" else "false")
     for mode in ("push", "pull")
 }
