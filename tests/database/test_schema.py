@@ -80,6 +80,12 @@ def test_the_tenant_is_the_first_column_of_every_key(shared_access: Access):
     assert {index for index, first in rows if first != "tenant"} == WITHOUT_TENANT_FIRST.keys()
 
 
+def test_json_columns_use_a_domain(shared_access: Access):
+    """A plain column would accept a value that a restore cannot parse."""
+    with as_owner(shared_access) as owner:
+        assert [line for (line,) in owner.execute(COLUMNS) if line.split()[1].startswith("json")] == []
+
+
 def test_hot_tables_have_no_foreign_keys(shared_access: Access):
     """Each would lock the row that it points at, in every transaction of every device."""
     with as_owner(shared_access) as owner:

@@ -22,6 +22,33 @@ GRANT SELECT ON schema_migrations
     TO {prefix}_admin, {prefix}_delivery, {prefix}_enqueue, {prefix}_ingest, {prefix}_sweep;
 
 
+-- JSON
+
+-- A restore parses the text again, so it must be valid UTF-8 and JSON whichever function built it. PostgreSQL's parser
+-- fails at about 14,000 levels of nesting, depending on the server's stack. Data with up to 4,000 opening brackets is
+-- therefore safe. Other data must match the pattern, which allows 100 levels and ignores brackets in strings. The
+-- checks are slow for large data, so they belong to a domain: a table's checks run again on every update of a row.
+CREATE DOMAIN bounded_json AS json
+    CONSTRAINT json_at_most_512_kib CHECK (
+        octet_length(convert_to(VALUE::text, 'UTF8')) <= 524288 AND VALUE::text::json IS NOT NULL
+    )
+    CONSTRAINT json_nested_at_most_100_levels CHECK (
+        octet_length(VALUE::text) - octet_length(translate(VALUE::text, '[{', '')) <= 4000
+        OR VALUE::text ~ (
+            '^' || repeat('(?:[^][{}"]|"(?:[^"\\]|\\.)*"|[[{]', 100)
+                || '(?:[^][{}"]|"(?:[^"\\]|\\.)*")*' || repeat('[]}])*', 100) || '$'
+        )
+    );
+
+-- A backup prints this type as text, and PostgreSQL and Python parse that text again. A stored value can be too deep for
+-- both parsers, and a number of a few bytes can print as thousands of digits. The service stays far below these limits.
+CREATE DOMAIN bounded_jsonb AS jsonb
+    CONSTRAINT jsonb_nested_at_most_32_levels CHECK (NOT VALUE @? 'strict $.**{33}')
+    CONSTRAINT jsonb_numbers_at_most_1e100 CHECK (NOT VALUE @? 'strict $.** ? (@.abs() > 1e100)')
+    CONSTRAINT jsonb_text_at_most_16_mib CHECK (octet_length(convert_to(VALUE::text, 'UTF8')) <= 16777216);
+CREATE DOMAIN audit_detail AS bounded_jsonb CHECK (jsonb_typeof(VALUE) = 'object');
+
+
 -- Tenants and projects
 
 CREATE TABLE tenants (
@@ -180,7 +207,7 @@ CREATE TABLE presence (
     blocked           text,
     client_version    text,
     instances         text[],
-    rejected_events   jsonb,
+    rejected_events   bounded_jsonb,
     lost_events       integer,
     PRIMARY KEY (tenant, device, project)
 ) WITH (fillfactor = 50);
@@ -474,7 +501,7 @@ GRANT SELECT (tenant, stream, sequence, expires_at), DELETE ON payloads TO {pref
 CREATE TABLE kinds (
     tenant     text COLLATE "C" NOT NULL REFERENCES tenants,
     kind       text COLLATE "C" NOT NULL,
-    schema     json NOT NULL,
+    schema     bounded_json NOT NULL,
     account    text COLLATE "C" NOT NULL,
     changed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     PRIMARY KEY (tenant, kind)
@@ -605,22 +632,6 @@ CREATE TABLE enqueue_logins (
 );
 GRANT SELECT, INSERT, DELETE ON enqueue_logins TO {prefix}_admin;
 
--- A restore parses the text again, so it must be valid UTF-8 and JSON whichever function built it. PostgreSQL's parser
--- fails at about 14,000 levels of nesting, depending on the server's stack. Data with up to 4,000 opening brackets is
--- therefore safe. Other data must match the pattern, which allows 100 levels and ignores brackets in strings. The
--- checks are slow for large data, so they belong to a domain: a table's checks run again on every update of a row.
-CREATE DOMAIN intent_data AS json
-    CONSTRAINT intent_data_at_most_512_kib_of_json CHECK (
-        octet_length(convert_to(VALUE::text, 'UTF8')) <= 524288 AND VALUE::text::json IS NOT NULL
-    )
-    CONSTRAINT intent_data_nested_at_most_100_levels CHECK (
-        octet_length(VALUE::text) - octet_length(translate(VALUE::text, '[{', '')) <= 4000
-        OR VALUE::text ~ (
-            '^' || repeat('(?:[^][{}"]|"(?:[^"\\]|\\.)*"|[[{]', 100)
-                || '(?:[^][{}"]|"(?:[^"\\]|\\.)*")*' || repeat('[]}])*', 100) || '$'
-        )
-    );
-
 -- An application inserts an intent in its own transaction, and the outbox relay turns it into a delivery with the same
 -- id. The relay reads in batches, so every value from the application is bounded (tenant and project by the policy).
 CREATE TABLE intents (
@@ -629,7 +640,7 @@ CREATE TABLE intents (
     project         text COLLATE "C" NOT NULL,
     destination     text COLLATE "C" NOT NULL CHECK (destination ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
     idempotency_key text COLLATE "C" NOT NULL CHECK (idempotency_key ~ '^[A-Za-z0-9._:-]{1,128}$'),
-    data            intent_data NOT NULL,
+    data            bounded_json NOT NULL,
     attempt_limit   integer CHECK (attempt_limit BETWEEN 1 AND 100),
     expires_at      timestamptz CHECK (expires_at BETWEEN '1970-01-01Z' AND '2100-01-01Z'),
     created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
@@ -992,7 +1003,7 @@ CREATE TABLE audit_events (
     event_identity bytea,
     undecodable    boolean NOT NULL DEFAULT false,
     occurrences    bigint NOT NULL DEFAULT 1,
-    detail         jsonb,
+    detail         audit_detail,
     correlation_id uuid NOT NULL,
     PRIMARY KEY (tenant, id)
 );
@@ -1011,7 +1022,7 @@ CREATE TABLE platform_audit_events (
     at             timestamptz NOT NULL DEFAULT clock_timestamp(),
     account        text COLLATE "C" NOT NULL,
     action         text NOT NULL,
-    detail         jsonb,
+    detail         audit_detail,
     correlation_id uuid NOT NULL
 );
 GRANT SELECT, INSERT (account, action, detail, correlation_id) ON platform_audit_events TO {prefix}_admin;
