@@ -12,11 +12,6 @@ from postseal.database.embedded import find_binaries
 
 ROWS = sql.SQL("SELECT t::text FROM postseal.{} AS t ORDER BY 1")
 
-FORGED_BROADCAST = """
-INSERT INTO broadcasts (tenant, project, broadcast, number, idempotency_key, content_hash, account)
-OVERRIDING SYSTEM VALUE VALUES ('acme', 'apollo', gen_random_uuid(), 9223372036854775807, 'forged', '', 'ada')
-"""
-
 
 def tables(connection: psycopg.Connection[Any]) -> list[str]:
     """Return all tables except the migrations table, whose timestamps differ between databases."""

@@ -17,7 +17,7 @@ from uuid import uuid4
 
 import psycopg
 import pytest
-from inspection import FORGED_BROADCAST, contents
+from inspection import contents
 from msgspec import structs
 from structlog.testing import capture_logs
 
@@ -646,12 +646,6 @@ async def test_a_transaction_in_flight_stops_a_move_and_leaves_an_active_tenant_
     assert cells.active() == ([] if opened == "after a crash" else [cells.source])
     await cells.move()
     assert execute(cells.target, "SELECT FROM projects WHERE project = 'late'")
-
-
-async def test_a_forged_number_does_not_exhaust_a_sequence_of_the_target(cells: Cells) -> None:
-    execute(cells.source, FORGED_BROADCAST)
-    await cells.move()
-    assert execute(cells.target, "SELECT FROM broadcasts_number_seq WHERE last_value < 10000000")
 
 
 async def test_an_added_table_with_a_narrow_identity_column_moves(cells: Cells) -> None:

@@ -78,8 +78,8 @@ def test_expired_leases_are_released_without_costing_an_attempt(healthy: Healthy
 def test_extreme_values_do_not_prevent_a_recovery(copy: Access):
     with as_owner(copy) as owner:
         owner.execute("""
-            UPDATE queue SET attempt_limit = 2147483647, due_at = CASE sequence WHEN 5 THEN 'infinity' ELSE due_at END;
-            UPDATE settlements SET settled_at = '-infinity'""")
+            UPDATE queue SET attempt_limit = 2147483647, due_at = CASE sequence WHEN 5 THEN 'infinity' ELSE due_at END
+        """)
     assert recovered(copy).released == 1
 
 
@@ -89,7 +89,7 @@ async def test_extreme_values_fail_no_background_work_that_spans_tenants(copy: A
         owner.execute("""
             UPDATE queue SET due_at = '-infinity', stage = 'fresh', token = NULL;
             UPDATE destination_health SET paused_until = '-infinity';
-            UPDATE settlements SET settled_at = '294276-12-31', has_expiry = false;
+            UPDATE settlements SET has_expiry = false;
             UPDATE projects SET payload_retention = '1000000 years';
             UPDATE feed_ranges SET last_position = -9223372036854775808
             WHERE ctid = (SELECT min(ctid) FROM feed_ranges)""")

@@ -15,7 +15,7 @@ from unittest.mock import AsyncMock
 import msgspec
 import psycopg
 import pytest
-from inspection import FORGED_BROADCAST, contents, definitions, events, is_unused
+from inspection import contents, definitions, events, is_unused
 from psycopg.conninfo import conninfo_to_dict
 
 from databases import empty_database
@@ -373,9 +373,8 @@ def test_values_that_a_service_role_forged_do_not_prevent_a_restore(access: Acce
             FROM unnest('{stream.raise-floor, destination.skip}'::text[]) AS action, unnest(ARRAY[
                 '{"to": "x"}', '{"from": 1.5, "to": 3}', '{"from": 9223372036854775807, "to": 1e30}'
             ]) AS detail;
-            INSERT INTO timelines VALUES (9223372036854775807, '', 'infinity');
+            INSERT INTO timelines VALUES (9223372036854775807, '');
             UPDATE destinations SET timeline = 9223372036854775807""")
-        owner.execute(FORGED_BROADCAST)
     back_up(access, archive)
     assert restore(target, archive, "os:tester").report.holds
     with as_owner(target) as owner:

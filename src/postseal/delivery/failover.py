@@ -103,9 +103,7 @@ async def detect_rollback(connection: Connection) -> None:
 
 async def last_rollback(connection: Connection) -> datetime | None:
     """Return when a rollback was last detected, or None."""
-    # The delivery role can store a time that Python cannot represent.
-    query = "SELECT max(began_at) FROM timelines WHERE timeline > 1 AND began_at BETWEEN 'epoch' AND '9999-01-01Z'"
-    row = await (await connection.execute(query)).fetchone()
+    row = await (await connection.execute("SELECT max(began_at) FROM timelines WHERE timeline > 1")).fetchone()
     return row[0] if row else None
 
 

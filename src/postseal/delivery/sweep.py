@@ -57,7 +57,7 @@ async def block_sweep(connection: Connection, tenant: str) -> None:
 # The lock on the settlement keeps out a concurrent redrive, which would need the payload for longer.
 # An old `settled_at` may come from a clock that was behind, so the retention starts at most `skew_s` ago.
 # The batch is not divided among tenants: a delay changes an expiry only if the delay is longer than `skew_s`.
-# The upper limits prevent an overflow, which would fail the batch for all tenants.
+# The upper limit prevents an overflow, which would fail the batch for all tenants.
 SET_EXPIRIES: LiteralString = """
 WITH ended AS MATERIALIZED (
     SELECT s.tenant, s.stream, s.sequence, s.settled_at
@@ -67,7 +67,7 @@ WITH ended AS MATERIALIZED (
     FOR NO KEY UPDATE SKIP LOCKED
 ), kept AS MATERIALIZED (
     SELECT e.tenant, e.stream, e.sequence,
-           least(greatest(e.settled_at, now() - make_interval(secs => %(skew_s)s)), '9999-01-01Z') + least(
+           greatest(e.settled_at, now() - make_interval(secs => %(skew_s)s)) + least(
                coalesce(p.payload_retention, t.payload_retention, make_interval(secs => %(default_s)s)), '9999 years'
            ) AS expires_at
     FROM ended e

@@ -51,7 +51,7 @@ from postseal.errors import ArchiveError
 from postseal.private_files import exists, sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
 from postseal.recovery.cells import allow_long_work, skip_stream_ids
-from postseal.recovery.invariants import ADVANCE_SEQUENCES, FORGED_FROM
+from postseal.recovery.invariants import ADVANCE_SEQUENCES
 from postseal.recovery.verify import Report, accept_read_only, run_checks
 from postseal.recovery.watchdog import reporting_slow_commit, watched, watching
 from postseal.registry.operation import record_event
@@ -330,7 +330,7 @@ SELECT DISTINCT login FROM postseal.enqueue_logins
 WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = login) ORDER BY login
 """
 
-# The delivery role chooses a timeline's number, and the restore needs a higher one.
+# The delivery role chooses a timeline's number, and the restore needs a higher one. No real timeline gets near 2^52.
 DROP_FORGED_TIMELINES: LiteralString = """
 WITH dropped AS (DELETE FROM timelines WHERE timeline >= %(forged_from)s),
      behind AS (UPDATE destinations SET timeline = 0 WHERE timeline >= %(forged_from)s)
@@ -457,7 +457,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
                     )
                 [[advance]] = await (await connection.execute(ADVANCE_SEQUENCES)).fetchall()
                 await connection.execute(advance)
-            await connection.execute(DROP_FORGED_TIMELINES, {"forged_from": FORGED_FROM})
+            await connection.execute(DROP_FORGED_TIMELINES, {"forged_from": 2**52})
             await begin_timeline(connection)
             await skip_stream_ids(connection)
             detail = {

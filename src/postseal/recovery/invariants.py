@@ -6,10 +6,7 @@ A service role can store any value that fits a column, so casts are guarded, and
 """
 
 from enum import StrEnum
-from typing import Final, LiteralString, cast
-
-FORGED_FROM: Final = 2**52
-"""No counter gets this far, so a higher number is forged. Continuing from it could overflow."""
+from typing import LiteralString
 
 
 class Invariant(StrEnum):
@@ -78,9 +75,9 @@ _SEQUENCES_BEHIND: LiteralString = """string_agg(format($$
     FROM %1$s, (SELECT max(%2$I) AS used FROM %3$I WHERE %4$s) AS t WHERE last_value + is_called::int <= used
 $$, generator, attname, relname, CASE generator
     WHEN 'stream_ids'::regclass THEN 'stream >> 40 = (SELECT last_value >> 40 FROM stream_ids)'
-    ELSE format('%I < {forged_from}', attname)
+    ELSE 'true'
 END), 'UNION ALL') FROM columns WHERE generator IS NOT NULL
-""".replace("{forged_from}", cast("LiteralString", str(FORGED_FROM)))
+"""
 _NUMBERS_BEHIND: LiteralString = """'numbers_behind', NULL, NULL, NULL, NULL, NULL,
     concat('the next value of ', %1$L, ' is ', last_value + is_called::int, ', but ', used, ' is in use')
 """

@@ -35,7 +35,6 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
 from postseal.recovery.cells import CELL_BITS, Cell, conflict, wait_for_standbys
-from postseal.recovery.invariants import FORGED_FROM
 from postseal.recovery.watchdog import reporting_slow_commit
 from postseal.registry.operation import record_event
 from postseal.registry.retention import is_on_hold
@@ -292,7 +291,7 @@ class Move:
                 await _change_rows(target, table, MAP_TIMELINE, old=old_timeline, new=new_timeline)
             for table, column, sequence in await target.query(IDENTITY_COLUMNS, tables=tables):
                 advance = sql.SQL(ADVANCE_SEQUENCE).format(sql.Identifier(column), sql.Identifier(table))
-                await target.query(advance, sequence=sequence, forged_from=FORGED_FROM)
+                await target.query(advance, sequence=sequence)
 
 
 async def delete_tenant(cell: Cell, account: str, reason: str, *, is_forced: bool = False) -> list[str]:
@@ -370,7 +369,7 @@ WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND
 # Other tenants can call nextval between our nextval and setval. The margin keeps setval from moving the sequence back.
 ADVANCE_SEQUENCE: LiteralString = """
 SELECT setval(%(sequence)s::regclass, used + 1000000)
-FROM (SELECT max({0}) AS used FROM {1} WHERE tenant = %(tenant)s AND {0} < %(forged_from)s) AS t
+FROM (SELECT max({0}) AS used FROM {1} WHERE tenant = %(tenant)s) AS t
 WHERE nextval(%(sequence)s::regclass) < used
 """
 

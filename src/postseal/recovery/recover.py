@@ -77,7 +77,7 @@ class Recovery:
 _FREE: LiteralString = "(q.mode <> 'pull' AND q.attempt < 5000)"
 _RETRIED: LiteralString = f"(q.attempt < q.attempt_limit OR {_FREE})"
 
-# Both lists limit their times, because a service role can store a time that Python cannot represent.
+# The query limits `due_at`, because a service role can store a time that Python cannot represent.
 LEASES: LiteralString = """
 SELECT q.tenant, d.project, d.destination,
        count(*) FILTER (WHERE q.due_at > now()), max(least(q.due_at, '9999-01-01Z')) FILTER (WHERE q.due_at > now()),
@@ -87,7 +87,7 @@ WHERE q.stage = 'leased' GROUP BY 1, 2, 3
 """.replace("{retried}", _RETRIED)
 
 DEAD_LETTERS: LiteralString = """
-SELECT s.tenant, s.project, d.destination, s.code, count(*), least(greatest(max(s.settled_at), 'epoch'), '9999-01-01Z')
+SELECT s.tenant, s.project, d.destination, s.code, count(*), max(s.settled_at)
 FROM settlements s JOIN destinations d USING (tenant, stream)
 WHERE s.state = 'dead' GROUP BY 1, 2, 3, 4
 """

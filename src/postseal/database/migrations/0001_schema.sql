@@ -6,6 +6,7 @@
 -- * Some primary keys are added after the other indexes. When two indexes cost the same, as in a table that was never
 --   analysed, the planner takes the newer one.
 -- * `postseal verify` compares the database with the GRANT and CREATE POLICY statements of the migrations.
+-- * No role may write an identity column, because a restore and a move continue from its highest value.
 -- * Only `intents` may have row-level security. See ROW_SECURITY in transaction.py.
 --
 -- Roles: `ingest` accepts and reads events, `delivery` signs, claims and settles deliveries, `admin` runs operations and
@@ -540,7 +541,7 @@ CREATE TABLE timelines (
     ticks    bigint NOT NULL DEFAULT 0
 );
 GRANT SELECT ON timelines TO {prefix}_admin;
-GRANT SELECT, INSERT, UPDATE (seen_at, ticks) ON timelines TO {prefix}_delivery;
+GRANT SELECT, INSERT (timeline, server, seen_at), UPDATE (seen_at, ticks) ON timelines TO {prefix}_delivery;
 
 -- A destination is an outbound stream. A deleted destination keeps its row, so a new one with the same name continues
 -- after its last sequence.
@@ -708,7 +709,8 @@ CREATE TABLE broadcasts (
 CREATE INDEX broadcasts_unfinished ON broadcasts (tenant, number) WHERE request IS NOT NULL;
 GRANT SELECT (tenant, project, broadcast, number, idempotency_key, devices, unknown, created_at)
     ON broadcasts TO {prefix}_admin;
-GRANT SELECT, INSERT, UPDATE (request, devices, unknown) ON broadcasts TO {prefix}_delivery;
+GRANT SELECT, INSERT (tenant, project, broadcast, idempotency_key, content_hash, account, request),
+    UPDATE (request, devices, unknown) ON broadcasts TO {prefix}_delivery;
 
 -- Each device of a broadcast has a row here until its command is signed or refused, and then in `broadcast_results`.
 CREATE TABLE broadcast_queue (
@@ -904,8 +906,9 @@ CREATE INDEX settlements_dead_by_stream_and_code ON settlements (tenant, stream,
     WHERE length(project) > 0;
 ALTER TABLE settlements ADD PRIMARY KEY (tenant, stream, sequence);
 CREATE INDEX settlements_without_expiry ON settlements (settled_at) WHERE NOT has_expiry;
-GRANT SELECT, INSERT, UPDATE (state, code, project, has_expiry), DELETE ON settlements TO {prefix}_admin;
-GRANT SELECT, INSERT ON settlements TO {prefix}_delivery;
+GRANT SELECT, INSERT (tenant, stream, sequence, state, code, project, attempt, attempt_limit)
+    ON settlements TO {prefix}_admin, {prefix}_delivery;
+GRANT UPDATE (state, code, project, has_expiry), DELETE ON settlements TO {prefix}_admin;
 
 
 -- Alerts
