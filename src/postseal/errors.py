@@ -17,6 +17,8 @@ RETRIES: Final = "The device retries automatically. If this persists,"
 NEXT_RUN_RETRIES: Final = "The next run retries. If this persists,"  # Replaces RETRIES if the process exits.
 UNKNOWN_PATH: Final = "there is no such path: see /docs"  # Clients recognise this detail of `not_found`.
 INVALID_JSON: Final = "is not valid JSON"  # Clients recognise this end of a detail of `request_invalid`.
+# Clients recognise this detail of `unavailable`.
+TENANT_FENCED: Final = "the tenant is moving, has moved to another cell, or was deleted"
 REPEATED_PAGE: Final = "the service returned an earlier page: check whether a proxy changes the query"
 
 
@@ -142,11 +144,13 @@ class Unavailable(PostsealError):
     """The outcome is unknown. The same request can be retried.
 
     `for_log` replaces the message in the log, where advice for the caller does not help.
+    `is_fenced` says that the tenant is not active in the cell that responded.
     """
 
-    def __init__(self, *args: object, for_log: str | None = None) -> None:
+    def __init__(self, *args: object, for_log: str | None = None, is_fenced: bool = False) -> None:
         super().__init__(*args)
         self.for_log = for_log
+        self.is_fenced = is_fenced
 
 
 class DatabaseBusy(Unavailable):
@@ -157,7 +161,7 @@ class TenantFenced(Unavailable):
     """The tenant is not active in this cell. Nothing was changed."""
 
     def __init__(self) -> None:
-        super().__init__("the tenant is moving, has moved to another cell, or was deleted")
+        super().__init__(TENANT_FENCED, is_fenced=True)
 
 
 class WritesRefused(Unavailable):

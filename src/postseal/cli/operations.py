@@ -30,7 +30,7 @@ from postseal.cli.output import (
 )
 from postseal.database.access import Access, WriteGate
 from postseal.database.pool import Part
-from postseal.errors import REPEATED_PAGE, AdminError, PostsealError, Refused, TenantFenced, Unavailable
+from postseal.errors import REPEATED_PAGE, TENANT_FENCED, AdminError, PostsealError, Refused, Unavailable
 from postseal.process import explaining_interruption, run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
@@ -502,13 +502,13 @@ class RemoteService:
         except Refused as error:
             raise AdminError(error.reason, error.detail or error.reason) from None
         except Unavailable as error:
-            if (fenced := str(TenantFenced())) not in str(error):
+            if not error.is_fenced:
                 raise RemoteUnavailable(str(error)) from None
             advice = "after a move, use the URL of the tenant's new cell"
             # The key matters if the move began between two transactions of the operation.
             if (document := arguments.get("document")) and (key := document.get("idempotencyKey")):
                 advice += f". Repeat the command only with --idempotency-key {key}"
-            raise RemoteUnavailable(f"{fenced}: {advice}") from None
+            raise RemoteUnavailable(f"{TENANT_FENCED}: {advice}") from None
         except KeyboardInterrupt:
             if advice := arguments.get("if_unknown"):
                 say(advice)

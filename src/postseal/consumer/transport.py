@@ -26,6 +26,7 @@ from postseal.device.responses import Response
 from postseal.errors import (
     INVALID_JSON,
     RETRIES,
+    TENANT_FENCED,
     Reason,
     Refused,
     RequestLost,
@@ -168,7 +169,7 @@ class Transport:
             scaled |= {"wait": math.ceil(poll_s)} if wait_s else {}
             parameters = urlencode({name: value for name, value in (query or {}).items() if value is not None} | scaled)
             target = self._prefix + quote(path) + (parameters and f"?{parameters}")
-            reason, started_s = "", time.monotonic()
+            reason, detail, started_s = "", "", time.monotonic()
             left_s = max(deadline_s - started_s, 0.0) if deadline_s else self._retry_for_s
             self._client.max_extra_s = left_s if retries else 0.0  # An outage must not hold a caller for long.
             try:
@@ -200,7 +201,7 @@ class Transport:
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
                     advice = f"{advice} {doubt}" if doubt else f"Try again. {advice}"
-                    raise Unavailable(f"{error.problem}. {advice}") from None
+                    raise Unavailable(f"{error.problem}. {advice}", is_fenced=TENANT_FENCED in detail) from None
                 log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
             finally:
