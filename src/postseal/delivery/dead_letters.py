@@ -536,7 +536,14 @@ async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
     """
     budget = request.budget or operator.settings.attempt_limit
     change = partial(redrive_some, budget=budget)
-    return Redriven(*await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget))
+    redriven, scans = await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget)
+    return Redriven(
+        redriven,
+        skipped=sum(scan.wanted for scan in scans) - redriven,
+        expired=sum(scan.expired for scan in scans),
+        rejected=sum(scan.rejected for scan in scans),
+        disabled=sum(scan.disabled for scan in scans),
+    )
 
 
 # A dismissed dead letter counts as cancelled, and its payload keeps its expiry. `coalesce` keeps the planner from using
@@ -607,7 +614,7 @@ class Dismissed(Result):
 )
 async def dismiss_all(operator: Operator, request: DeadFilter) -> Dismissed:
     """Cancel all matching dead letters, up to 100,000 per project."""
-    dismissed, *_ = await _change_all(operator, request, dismiss_some, "dead-letter.dismiss", "dismissed")
+    dismissed, _ = await _change_all(operator, request, dismiss_some, "dead-letter.dismiss", "dismissed")
     return Dismissed(dismissed)
 
 
@@ -618,8 +625,8 @@ async def _change_all(
     action: str,
     count_name: str,
     **detail: Any,
-) -> tuple[int, int, int, int, int]:
-    """Apply `change` in audited batches, and return the counts in the order of `Redriven`.
+) -> tuple[int, list[Scan]]:
+    """Apply `change` in audited batches, and return the number of changes and each project's scan.
 
     After a failure, earlier batches stay committed.
     """
@@ -634,7 +641,7 @@ async def _change_all(
             await operator.audit(action, project, **detail, **{count_name: changed})
         return changed
 
-    total = wanted = expired = rejected = disabled = 0
+    total, scans = 0, list[Scan]()
     for tenant, project in await operator.transact(_find_projects, filters):
         scan, left = Scan(), MAX_COUNTED
         with operator.skip_if_fenced(tenant):
@@ -642,11 +649,8 @@ async def _change_all(
                 changed = await operator.for_tenant(tenant).transact(run_batch, project, scan, left)
                 total += changed
                 left -= changed
-        wanted += scan.wanted
-        expired += scan.expired
-        rejected += scan.rejected
-        disabled += scan.disabled
-    return total, wanted - total, expired, rejected, disabled
+        scans.append(scan)
+    return total, scans
 
 
 async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminError:
