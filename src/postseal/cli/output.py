@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Any, NoReturn, cast
 from uuid import UUID
 
-from postseal.errors import PostsealError, TenantFenced, Unavailable, WritesRefused
+from postseal.errors import PORT_IN_USE, PostsealError, TenantFenced, Unavailable, WritesRefused
 
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
@@ -133,7 +133,7 @@ def one_line_errors(if_unknown: str = OUTCOME_UNKNOWN) -> Generator[None]:
             raise
         advice = {
             errno.ENOSPC: ". Free some space, or write to another disk.",
-            errno.EADDRINUSE: ". Stop the other program, or choose another port with --port.",
+            errno.EADDRINUSE: ". " + PORT_IN_USE.format(option="--port"),
         }.get(error.errno or 0, "")
         fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}{advice}")
     except Exception as error:

@@ -30,7 +30,7 @@ from uvicorn.protocols.http.auto import AutoHTTPProtocol
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import UNKNOWN_TENANT
 from postseal.delivery.destinations import MAX_TESTS
-from postseal.errors import Reason, Refusal, Refused, StartupError
+from postseal.errors import PORT_IN_USE, Reason, Refusal, Refused, StartupError
 from postseal.http import responses
 from postseal.http.app import App
 from postseal.http.nats import NatsConsumer
@@ -91,7 +91,7 @@ def bind(host: str, port: int, option: str = "--port") -> socket.socket:
     except OSError as error:
         # Python's message repeats the address, and resolver errors have no system error number.
         cause = os.strerror(code) if (code := error.errno or 0) >= 0 else "the host name cannot be resolved"
-        advice = f". Stop the other program, or choose another port with {option}." if code == errno.EADDRINUSE else ""
+        advice = ". " + PORT_IN_USE.format(option=option) if code == errno.EADDRINUSE else ""
         raise StartupError(f"cannot listen on {host} port {port}: {cause}{advice}") from None
 
 
