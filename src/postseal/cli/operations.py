@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AsyncExitStack, closing, contextmanager, nullcontext
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from inspect import Parameter, Signature
@@ -347,13 +347,13 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
             return pager.result
 
     may_be_first = operation.command.startswith("tenant create")
-    with session.access(migrates=may_be_first, creates=may_be_first) as access:
+    with session.access(migrates=may_be_first, creates=may_be_first) as access, ExitStack() as advice:
         access.check(needs_durability=False)
-        with (
-            one_line_errors(if_unknown) if "idempotency_key" in operation.fields and if_unknown else nullcontext(),
-            explaining_interruption(partial(say, if_unknown)) if if_unknown else nullcontext(),
-        ):
-            return run_until_signal(run(access))
+        if if_unknown:
+            if "idempotency_key" in operation.fields:
+                advice.enter_context(one_line_errors(if_unknown))
+            advice.enter_context(explaining_interruption(partial(say, if_unknown)))
+        return run_until_signal(run(access))
 
 
 def _prepare_repeat(operation: AnyOperation, request: Any) -> tuple[Request, str]:
