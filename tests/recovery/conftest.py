@@ -5,10 +5,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from moving import Cells
 
 from databases import copied, empty_database
 from healthy import Healthy, populate
 from postseal.database.access import Access
+from postseal.recovery.cells import number_cell
+from postseal.settings import Settings
 
 
 @pytest.fixture
@@ -41,3 +44,10 @@ def copy(healthy: Healthy) -> Iterator[Access]:
     """A copy of the healthy database."""
     with copied(healthy.access) as access:
         yield access
+
+
+@pytest.fixture
+async def cells(copy: Access, access: Access, signing: Path) -> Cells:
+    """A healthy source and an empty target."""
+    await number_cell(access, 1)
+    return Cells(copy, access, Settings(signing_keys_dir=str(signing), deployment_key_file=str(signing / "key")))

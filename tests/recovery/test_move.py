@@ -7,17 +7,15 @@ import signal
 import struct
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
-from dataclasses import dataclass, replace
+from contextlib import closing
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import LiteralString
 from uuid import uuid4
 
 import psycopg
 import pytest
-from inspection import contents
+from moving import Cells, delete, execute, rows_of, run_command
 from msgspec import structs
 from structlog.testing import capture_logs
 
@@ -38,18 +36,17 @@ from postseal.feed.events import FeedReader
 from postseal.ingest import commit, receive
 from postseal.recovery import move
 from postseal.recovery.backup import back_up, restore
-from postseal.recovery.cells import Cell, number_cell, open_cell, wait_for_standbys
+from postseal.recovery.cells import number_cell, open_cell, wait_for_standbys
 from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.authentication import TokenVerifier
-from postseal.registry.enrolment import find_proven_key, recover_credential
+from postseal.registry.enrolment import recover_credential
 from postseal.registry.feed import FeedKey
 from postseal.registry.tenants import NewProject, create_project
 from postseal.service.compose import running_service
 from postseal.service.worker import composed_worker
-from postseal.settings import Settings
 from postseal.wire import ed25519
-from until import until, until_async, waits_for_lock
+from until import until, until_async
 
 pytestmark = [pytest.mark.anyio, pytest.mark.system]
 
@@ -61,62 +58,6 @@ step = sys.argv.pop(1)
 tenant.say = lambda done: done == step and os.kill(os.getpid(), 9)
 main()
 """
-
-
-class Crash(Exception):
-    """Interrupts a move."""
-
-
-@dataclass(frozen=True)
-class Cells:
-    """The two ends of a move of acme."""
-
-    source: Access
-    target: Access
-    settings: Settings
-    is_forced: bool = False
-    is_source_outdated: bool = False
-
-    async def move(self, on_step: Callable[[str], None] = lambda _: None, *, abort: bool = False) -> None:
-        """Run or abort the move."""
-        async with open_cell(self.source, "acme") as source, open_cell(self.target, "acme") as target:
-            moving = move.Move(source, target, self.settings, "os:ada", on_step=on_step)
-            moving = replace(moving, is_forced=self.is_forced, is_source_outdated=self.is_source_outdated)
-            await (moving.abort() if abort else moving.run())
-
-    async def stop_at(self, last: str, *, abort: bool = False) -> None:
-        """Crash after a step."""
-
-        def crash(step: str) -> None:
-            if step == last:
-                raise Crash
-
-        with pytest.raises(Crash):
-            await self.move(crash, abort=abort)
-
-    def active(self) -> list[Access]:
-        """Return the cells that serve acme."""
-        query = "SELECT tenant FROM tenants WHERE tenant = 'acme' EXCEPT SELECT tenant FROM fences"
-        return [cell for cell in (self.source, self.target) if execute(cell, query)]
-
-    def reverse(self) -> "Cells":
-        """Return the way back."""
-        return replace(self, source=self.target, target=self.source)
-
-
-def execute(access: Access, statement: str, *values: object) -> int:
-    with as_owner(access) as owner:
-        return owner.execute(statement.encode(), values).rowcount
-
-
-def rows_of(access: Access, tenant: str = "acme") -> dict[str, list[str]]:
-    tables = contents(access)
-    del tables["fences"], tables["platform_audit_events"]
-    found = {name: [row for row in rows if tenant in row[1:].split(",")] for name, rows in tables.items()}
-    # The last column, the timeline, belongs to the cell.
-    for name in ("credentials", "destinations"):
-        found[name] = [row.rpartition(",")[0] for row in found[name]]
-    return {name: rows for name, rows in found.items() if rows}
 
 
 async def recovers(access: Access, device: Device) -> bool:
@@ -140,19 +81,6 @@ def target_options(cells: Cells, folder: Path) -> list[str]:
     values = {"database_url": cells.target.owner, "signing_keys_dir": cells.settings.signing_keys_dir}
     file.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in values.items()))
     return ["--to", str(file)]
-
-
-async def run_command(access: Access, verb: str, *options: str) -> subprocess.CompletedProcess[str]:
-    command = [Path(sys.executable).with_name("postseal"), "tenant", verb, "acme", "--database-url", access.owner]
-    return await asyncio.to_thread(
-        lambda: subprocess.run([*command, *options], input="y\n", capture_output=True, text=True, check=False)
-    )
-
-
-@pytest.fixture
-async def cells(copy: Access, access: Access, signing: Path) -> Cells:
-    await number_cell(access, 1)
-    return Cells(copy, access, Settings(signing_keys_dir=str(signing), deployment_key_file=str(signing / "key")))
 
 
 async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(
@@ -713,194 +641,3 @@ def test_a_backup_keeps_the_number_of_its_cell(access: Access, target: Access, a
     back_up(access, archive)
     restore(target, archive, "os:ada")
     assert enrol(target).stream >> 40 == 4095
-
-
-async def delete(access: Access, *, is_forced: bool = False) -> None:
-    async with open_cell(access, "acme") as cell:
-        await move.delete_tenant(cell, "os:ada", "contract ended", is_forced=is_forced)
-
-
-def audited_deletion(access: Access) -> list[tuple[str, str | None]]:
-    query = "SELECT detail->>'state', detail->>'reason' FROM platform_audit_events WHERE action = 'tenant.delete'"
-    with as_owner(access) as owner:
-        return owner.execute(query + " ORDER BY id").fetchall()
-
-
-async def test_a_deleted_tenant_leaves_only_its_name_and_cannot_move(cells: Cells, copy: Access) -> None:
-    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
-    device, neighbour = enrol(copy, "late"), rows_of(copy, "umbra")
-    (await run_command(copy, "delete", "--reason", "contract ended")).check_returncode()
-    await delete(copy)
-    assert rows_of(copy).keys() == {"tenants"}
-    assert rows_of(copy, "umbra") == neighbour
-    assert audited_deletion(copy) == [("deleting", "contract ended"), *[("deleted", "contract ended")] * 2]
-    assert (await verify(copy.owner)).violations == []
-    async with running_service(cells.settings, copy) as service:
-        with pytest.raises(Unavailable, match="was deleted"):
-            await service.inbox.receive(device.inbound(device.envelope(1)))
-    async with Database(copy.of(Part.ADMIN), prepare=True) as database:  # A recovery gets a refusal, not "retry".
-        key = await find_proven_key(database, tenant="acme", device="late", public_key=bytes(32), proof=b"", code="")
-    assert key is None
-    for abort in (False, True):
-        with pytest.raises(AdminError, match="in state deleted"):
-            await cells.move(abort=abort)
-    async with open_cell(copy, "acme") as cell:
-        with pytest.raises(AdminError, match="was deleted"):
-            await move.resume(cell, "os:ada")
-    assert rows_of(copy).keys() == {"tenants"}
-
-
-async def test_an_interrupted_deletion_can_be_aborted(copy: Access, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(move, "DRAIN_S", 0.0)
-    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
-    before = rows_of(copy)
-    with psycopg.connect(copy.of(Part.ADMIN)) as operator:
-        operator.execute("SELECT")
-        with pytest.raises(AdminError, match="still open"):
-            await delete(copy)
-    async with open_cell(copy, "acme") as cell:
-        await move.resume(cell, "os:ada")
-    assert audited_deletion(copy) == [("deleting", "contract ended"), ("aborted", None)]
-    assert execute(copy, "SELECT FROM fences") == 0
-    assert rows_of(copy) == before
-
-
-async def test_a_legal_hold_that_is_placed_during_the_pause_stops_the_deletion(copy: Access) -> None:
-    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
-    before = rows_of(copy)
-    with psycopg.connect(copy.of(Part.ADMIN)) as operator:
-        operator.execute("INSERT INTO postseal.holds (tenant, hold, reason, account) VALUES ('acme', 'h', 'r', 'a')")
-        deleting = asyncio.create_task(delete(copy))
-        await until_async(lambda: execute(copy, "SELECT FROM fences") == 1)
-    with pytest.raises(AdminError, match="legal hold"):
-        await deleting
-    assert execute(copy, "SELECT FROM fences") == 0
-    assert execute(copy, "DELETE FROM holds WHERE tenant = 'acme'") == 1
-    assert rows_of(copy) == before
-
-
-async def test_a_tenant_is_deleted_in_each_cell_once_its_move_has_finished(cells: Cells) -> None:
-    execute(cells.source, "DELETE FROM holds")
-    for step, unfinished in (("verified", [cells.source, cells.target]), ("activated", [cells.source])):
-        await cells.stop_at(step)
-        for cell in unfinished:
-            with pytest.raises(AdminError, match=r"in a move.*--force"):
-                await delete(cell)
-    await delete(cells.target)
-    with pytest.raises(AdminError, match="has or had its own tenant"):
-        await replace(cells, is_forced=True).move()
-    for abort in (True, False):  # The refused command must not have undone the switch.
-        with pytest.raises(AdminError, match="has since deleted it"):
-            await cells.move(abort=abort)
-    await replace(cells, is_source_outdated=True).move()
-    await delete(cells.source)
-    assert rows_of(cells.source).keys() == rows_of(cells.target).keys() == {"tenants"}
-    assert cells.active() == []
-
-
-async def test_a_tenant_cannot_return_to_a_cell_that_deleted_it(cells: Cells) -> None:
-    await cells.move()
-    await delete(cells.source)
-    with pytest.raises(AdminError, match="has or had its own tenant"):
-        await cells.reverse().move()
-    assert cells.active() == [cells.target]
-
-
-async def test_a_deletion_locks_no_console_session_that_a_sign_in_would_clean_up(
-    copy: Access, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
-    async with Database(copy.of(Part.ADMIN), prepare=True) as admin:
-        await create_link(local_operator(admin, "acme"), NewLink())
-        execute(copy, "UPDATE console_sessions SET expires_at = now()")
-        delete_rows = move._delete_rows
-
-        async def sign_in_meanwhile(cell: Cell, keep: tuple[str, ...]) -> None:
-            await delete_rows(cell, keep)
-            await create_link(local_operator(admin, "umbra"), NewLink())
-
-        monkeypatch.setattr(move, "_delete_rows", sign_in_meanwhile)
-        await delete(copy)
-    assert execute(copy, "SELECT FROM console_sessions") == 1
-
-
-# The table locks that conflict with a request's locks.
-STRONG_LOCKS = """
-SELECT FROM pg_locks WHERE pid = %s AND locktype = 'relation' AND mode NOT IN (
-    'AccessShareLock', 'RowShareLock', 'RowExclusiveLock'
-)"""
-HAS_DELETED = """
-SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation = 'queue'::regclass AND mode = 'RowExclusiveLock'
-"""
-
-
-@pytest.mark.parametrize("verb", ["move", "delete"])
-async def test_a_command_that_stops_before_a_commit_blocks_no_other_tenant(
-    cells: Cells, healthy: Healthy, monkeypatch: pytest.MonkeyPatch, verb: str
-) -> None:
-    """A transaction has the most locks at its end."""
-    monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 30.0)
-    execute(cells.source, "DELETE FROM holds WHERE tenant = 'acme'")
-    execute(cells.source, "UPDATE payloads SET expires_at = now() WHERE delivery IS NULL")
-    neighbours = [(cells.source, healthy.foreign), (cells.target, enrol(cells.target, tenant="other"))]
-    transaction, sequences = Cell.transaction, count(4)
-
-    async def serve_neighbour(cell: Cell) -> None:
-        access, device = neighbours[cell.number]
-        assert not execute(access, STRONG_LOCKS, cell.connection.info.backend_pid)
-        for table in contents(access):
-            others = f"SELECT FROM {table} t WHERE to_jsonb(t)->>'tenant' IS DISTINCT FROM 'acme'"  # noqa: S608
-            execute(access, f"{others} FOR UPDATE NOWAIT")
-        async with running_service(cells.settings, access) as service:
-            await service.readiness.require()
-            assert isinstance(await service.inbox.receive(device.inbound(device.envelope(next(sequences)))), Receipt)
-            await service.evaluator.once()
-            if access is cells.source:  # Work that spans tenants skips the tenant.
-                service.presence.on_seen(healthy.whole.inbound(b"").caller)
-                await counters.save(service.delivery, counters.Outcomes([("acme", "apollo", "accepted")]))
-        async with composed_sweep(cells.settings, access) as sweeper:
-            await sweeper.once()
-        async with composed_worker(cells.settings, access) as delivery:
-            await delivery.once()
-
-    @asynccontextmanager
-    async def stop_before_commit(cell: Cell, *begin: LiteralString) -> AsyncIterator[None]:
-        async with transaction(cell, *begin):
-            yield
-            if (await cell.connection.execute(HAS_DELETED)).rowcount:
-                stops.append(cell.number)
-                await serve_neighbour(cell)
-
-    stops = list[int]()
-    monkeypatch.setattr(Cell, "transaction", stop_before_commit)
-    with capture_logs() as logged:
-        await (cells.move() if verb == "move" else delete(cells.source))
-    assert stops == ([1, 0] if verb == "move" else [0])
-    assert "55P03" not in str(logged)
-
-
-async def test_a_deletion_uses_short_statements_in_one_transaction(copy: Access, monkeypatch: pytest.MonkeyPatch):
-    """Regression: a frozen command kept its locks until one DELETE had removed all of a table's rows."""
-    monkeypatch.setattr(move, "BATCH_ROWS", 2)
-    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
-    count_rows = "BEGIN INSERT INTO public.sizes SELECT count(*), txid_current() FROM gone; RETURN NULL; END"
-    for statement in (
-        "CREATE TABLE public.sizes (size bigint, transaction bigint)",
-        f"CREATE FUNCTION public.note() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS '{count_rows}'",
-        "CREATE TRIGGER note AFTER DELETE ON audit_events REFERENCING OLD TABLE gone EXECUTE FUNCTION public.note()",
-    ):
-        execute(copy, statement)
-    await delete(copy)
-    with as_owner(copy) as owner:
-        assert owner.execute("SELECT max(size), count(DISTINCT transaction) FROM public.sizes").fetchall() == [(2, 1)]
-    assert rows_of(copy).keys() == {"tenants"}
-
-
-async def test_a_deletion_includes_a_row_that_is_updated_meanwhile(copy: Access):
-    execute(copy, "DELETE FROM holds WHERE tenant = 'acme'")
-    with as_owner(copy) as owner, owner.transaction():
-        owner.execute("UPDATE audit_events SET occurrences = 2 WHERE tenant = 'acme'")
-        deleting = asyncio.create_task(delete(copy))
-        await until_async(lambda: waits_for_lock(copy))
-    await deleting
-    assert rows_of(copy).keys() == {"tenants"}

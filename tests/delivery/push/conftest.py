@@ -1,11 +1,20 @@
-"""The service's event loop, DNS for the domain `example`, and a certificate authority."""
+"""The service's event loop, DNS for the domain `example`, a certificate authority, and a project."""
 
 import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
+from pushing import Project
 
 from certificates import Authority, make_authority
+from fleet import enrol
+from postseal.database.access import Access
 from postseal.delivery.push import addresses
+from postseal.feed import pusher
+from postseal.service.compose import running_service
+from postseal.service.worker import composed_worker
+from postseal.settings import Settings
 
 
 @pytest.fixture
@@ -38,3 +47,15 @@ def no_system_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return make_authority(tmp_path_factory.mktemp("authority"))
+
+
+@pytest.fixture
+async def project(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Project]:
+    """A project whose feed has three events."""
+    monkeypatch.setattr(pusher, "QUICK_S", 3600.0)  # A busy machine must not make a push count as slow.
+    local = {"allowed_cidrs": ("127.0.0.0/8",), "allow_http": True}
+    settings = Settings(data_dir=str(tmp_path), send_timeout_s=100, stop_grace_s=0, poll_s=0.05, **local)
+    async with running_service(settings, access) as service, composed_worker(settings, access) as delivery:
+        project = Project(access, service, delivery.pusher, enrol(access))
+        await project.send(1, 2, 3)
+        yield project

@@ -2,113 +2,42 @@
 
 import asyncio
 import itertools
-import json
 import math
 import os
 import re
 import sys
 import time
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
 from msgspec.structs import replace
-from receivers import NO_CONTENT, Receiver, Script, close_after, delayed, hang, receiving, response
+from pushing import Project, ids, positions
+from receivers import NO_CONTENT, Receiver, delayed, hang, receiving, response
 from standardwebhooks import Webhook
 from structlog.testing import capture_logs
 
-from fleet import Device, as_owner, enrol
+from fleet import as_owner, enrol
 from outgoing import audited
-from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.delivery.schedule import MIN_SCAN_GAP_S
 from postseal.errors import AdminError, Refused, Unavailable
 from postseal.feed import pusher, subscriptions, webhooks
-from postseal.feed.events import PAGE_BYTES
-from postseal.feed.pusher import DueWebhook, Pusher, choose
+from postseal.feed.pusher import Pusher
 from postseal.fleet import alerts
-from postseal.registry.operation import Operation, Operator
+from postseal.registry.operation import Operator
 from postseal.rules.delivery import AttemptResult, Code
-from postseal.service.compose import Service, running_service
 from postseal.service.status import read_backlog
 from postseal.service.worker import composed_worker, running_worker
-from postseal.settings import Settings
 from turns import record_turns
 from until import LoopClock, until_async
 
 pytestmark = pytest.mark.anyio
 
-PASS_TIME = """
-UPDATE webhooks SET retry_at = retry_at - d, leased_until = leased_until - d, claimed_at = claimed_at - d,
-                    failing_since = failing_since - d, too_large_at = too_large_at - d
-FROM make_interval(secs => %s) AS d
-"""
 WAITS_FOR_LOCK = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
-
-
-@dataclass
-class Project:
-    """A service and a pusher, with one device and the subscription billing."""
-
-    access: Access
-    service: Service
-    pusher: Pusher
-    device: Device
-
-    async def send(self, *sequences: int) -> None:
-        """Ingest events."""
-        for sequence in sequences:
-            await self.service.inbox.receive(self.device.inbound(self.device.envelope(sequence)))
-
-    async def run(self, operation: Operation[Any, Any], **fields: Any) -> Any:
-        """Run an operation on the subscription."""
-        operator = Operator(self.service.admin, self.service.settings, "ada", self.device.tenant)
-        name = {"subscription": "billing"} if "subscription" in operation.fields else {}
-        return await operation(operator, operation.request_type("apollo", **name, **fields))
-
-    async def create(self, receiver: Receiver, **fields: Any) -> str:
-        """Create the webhook and return its secret."""
-        return (await self.run(webhooks.create_webhook, url=receiver.url, **fields)).secrets[0].receiver
-
-    async def status(self) -> webhooks.Webhook:
-        """Return the webhook's lag and health."""
-        return (await self.run(webhooks.list_webhooks)).items[0]
-
-    async def drain(self) -> None:
-        """Push until nothing is due."""
-        while await self.pusher.once():
-            pass
-
-    def pass_time(self, seconds: float) -> None:
-        """Move the stored times as if the database's clock had advanced."""
-        with as_owner(self.access) as owner:
-            owner.execute(PASS_TIME, [seconds])
-
-
-@pytest.fixture
-async def project(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Project]:
-    """A project whose feed has three events."""
-    monkeypatch.setattr(pusher, "QUICK_S", 3600.0)  # A busy machine must not make a push count as slow.
-    local = {"allowed_cidrs": ("127.0.0.0/8",), "allow_http": True}
-    settings = Settings(data_dir=str(tmp_path), send_timeout_s=100, stop_grace_s=0, poll_s=0.05, **local)
-    async with running_service(settings, access) as service, composed_worker(settings, access) as delivery:
-        project = Project(access, service, delivery.pusher, enrol(access))
-        await project.send(1, 2, 3)
-        yield project
-
-
-def positions(receiver: Receiver) -> list[list[int]]:
-    return [[item["position"] for item in json.loads(request.body)["items"]] for request in receiver.requests]
-
-
-def ids(receiver: Receiver) -> set[str]:
-    return {request.headers["webhook-id"] for request in receiver.requests}
 
 
 async def test_the_documented_receiver_gets_ordered_batches_under_both_secrets(project: Project):
@@ -293,29 +222,6 @@ async def test_send_now_and_a_new_url_restart_the_backoff(project: Project, has_
         assert await project.pusher.once() == 1
 
 
-async def test_413_with_retry_after_shrinks_the_batch_and_waits(project: Project):
-    async with receiving(response(413, "Retry-After: 600")) as receiver:
-        await project.create(receiver)
-        for _ in range(2):
-            assert await project.pusher.once() == 1
-            project.pass_time(300)
-            assert await project.pusher.once() == 0
-            project.pass_time(300)
-    assert positions(receiver) == [[1, 2, 3], [1]]
-
-
-async def test_413_shrinks_the_batch_but_skips_no_item(project: Project):
-    await project.send(4)
-    async with receiving(*[response(413)] * 3, NO_CONTENT) as receiver:
-        await project.create(receiver)
-        assert [await project.pusher.once() for _ in range(3)] == [1, 1, 1]
-        assert (await project.status()).failures == 1
-        project.pass_time(1)
-        await project.drain()
-    assert positions(receiver) == [[1, 2, 3, 4], [1, 2], [1], [1], [2, 3], [4]]
-    assert len(ids(receiver)) == 5
-
-
 @pytest.mark.parametrize("start", ["now", "start", 2])
 async def test_an_existing_subscription_refuses_a_start_position(project: Project, start: object):
     """The position was ignored, so `--after now` pushed the backlog of a deleted webhook."""
@@ -327,111 +233,6 @@ async def test_an_existing_subscription_refuses_a_start_position(project: Projec
         await project.create(receiver)
         await project.drain()
     assert positions(receiver) == [[2, 3]]
-
-
-async def push_sizes(project: Project, receiver: Receiver, count: int) -> list[int]:
-    """Push `count` batches, skipping the backoffs, and return their sizes."""
-    for _ in range(count):
-        with as_owner(project.access) as owner:
-            owner.execute("UPDATE webhooks SET retry_at = NULL")
-        assert await project.pusher.once() == 1
-    return [len(batch) for batch in positions(receiver)[-count:]]
-
-
-async def test_the_batch_grows_at_once_after_one_large_event(project: Project):
-    """The 413s for one large event reduced a busy webhook to single items for ten minutes."""
-    await project.send(*range(4, 11))
-    async with receiving(*[response(413)] * 3, NO_CONTENT) as receiver:
-        await project.create(receiver, max_items=8)
-        assert await push_sizes(project, receiver, 7) == [8, 4, 2, 1, 2, 3, 4]
-
-
-@pytest.mark.parametrize("refusal", [*map(response, (400, 403, 422, 500, 504)), close_after()])
-async def test_the_third_failure_halves_the_batch_for_ten_minutes(project: Project, refusal: Script):
-    """The service repeated a refused batch forever. Without the ten minutes, the batch regrew within a few requests."""
-    await project.send(*range(4, 16))
-    async with receiving(*[refusal] * 3, NO_CONTENT) as receiver:
-        await project.create(receiver, max_items=4)
-        assert await push_sizes(project, receiver, 6) == [4, 4, 4, 2, 2, 2]
-        assert len(ids(receiver)) == 4  # The first retries repeat the id.
-        project.pass_time(600)
-        assert await push_sizes(project, receiver, 3) == [2, 3, 4]
-
-
-async def test_a_new_url_lets_a_halved_batch_grow_at_once(project: Project):
-    await project.send(*range(4, 12))
-    async with receiving(*[response(504)] * 3, NO_CONTENT) as receiver:
-        await project.create(receiver, max_items=4)
-        assert await push_sizes(project, receiver, 4) == [4, 4, 4, 2]
-        await project.run(webhooks.change_webhook, url=receiver.url + "new")
-        assert await push_sizes(project, receiver, 3) == [2, 3, 4]
-
-
-async def test_batches_grow_again_if_the_halved_size_also_times_out(project: Project):
-    """Regression: each short stall halved the batch and renewed the ten minutes, until the batch had one item."""
-    await project.send(*range(4, 16))
-    async with receiving(*[*[response(504)] * 3, NO_CONTENT] * 2) as receiver:
-        await project.create(receiver, max_items=8)
-        assert await push_sizes(project, receiver, 10) == [8, 8, 8, 4, 4, 4, 4, 2, 3, 4]
-
-
-@pytest.mark.parametrize(
-    ("events", "sizes"), [(8, [8, 8, 8, 4, 2, 1, 2, 3]), (3, [3, 3, 3, 1, 2])], ids=["long", "not_full"]
-)
-async def test_batches_grow_at_once_after_an_outage(project: Project, events: int, sizes: list[int]):
-    await project.send(*range(4, events + 1))
-    async with receiving(*[response(504)] * sizes.index(1), NO_CONTENT) as receiver:
-        await project.create(receiver, max_items=8)
-        assert await push_sizes(project, receiver, len(sizes)) == sizes
-
-
-@pytest.mark.parametrize("refusal", [*map(response, (429, 502, 503)), response(403, "Retry-After: 1")])
-async def test_a_short_outage_or_rate_limit_keeps_the_batch_and_its_id(project: Project, refusal: bytes):
-    async with receiving(*[refusal] * 7, NO_CONTENT) as receiver:
-        await project.create(receiver)
-        assert await push_sizes(project, receiver, 8) == [3] * 8
-    assert len(ids(receiver)) == 1
-
-
-@pytest.mark.parametrize(
-    ("status", "quick_s", "sizes"),
-    [
-        (429, 3600.0, [4] * 8 + [2, 1, 4]),
-        (502, 3600.0, [4] * 8 + [2, 1, 4]),
-        (502, 0.0, [4, 4, 4, 2, 1, 1]),  # A gateway reports the receiver's timeout.
-        (500, 3600.0, [4, 4, 4, 2, 1, 1]),
-        (413, 3600.0, [4, 2, 1, 1, 1, 1]),
-    ],
-)
-async def test_only_an_unavailable_receiver_gets_the_full_batch_again(
-    project: Project, monkeypatch: pytest.MonkeyPatch, status: int, quick_s: float, sizes: list[int]
-):
-    """A receiver that refused a single item as too large got the full batch again."""
-    monkeypatch.setattr(pusher, "QUICK_S", quick_s)
-    await project.send(4)
-    async with receiving(response(status)) as receiver:
-        await project.create(receiver)
-        assert await push_sizes(project, receiver, len(sizes)) == sizes
-
-
-@pytest.mark.parametrize("refusal", [*map(response, (429, 500, 503)), response(429, "Retry-After: 0")])
-async def test_a_halved_batch_waits_for_the_backoff(project: Project, refusal: bytes):
-    """A receiver that asked for fewer requests got all the halves in one burst."""
-    async with receiving(refusal) as receiver:
-        await project.create(receiver)
-        with as_owner(project.access) as owner:
-            owner.execute("UPDATE webhooks SET failures = 20")
-        await project.drain()
-    status = await project.status()
-    assert (positions(receiver), status.batch_items, status.failures) == ([[1, 2, 3]], 1, 21)
-
-
-async def test_an_unreachable_receiver_keeps_the_batch_size(project: Project):
-    await project.create(Receiver(url="http://127.0.0.1:1/"))
-    for _ in range(3):
-        project.pass_time(10)
-        assert await project.pusher.once() == 1
-    assert (await project.status()).batch_items == 100
 
 
 async def test_a_receiver_that_only_throttles_is_failing_after_eight_attempts(project: Project):
@@ -519,76 +320,6 @@ async def test_addresses_are_vetted(project: Project):
     assert (receiver.connections, (await project.status()).last_code) == (0, "address_refused")
 
 
-async def test_a_hanging_receiver_does_not_delay_another_tenant(project: Project):
-    async with receiving(hang) as stuck, receiving(NO_CONTENT) as healthy:
-        await project.create(stuck)
-        async with running_worker(project.service.settings, project.access):
-            await until_async(lambda: bool(stuck.requests))
-            project.device = enrol(project.access, tenant="beta")
-            await project.create(healthy)
-            await project.send(1)
-            await until_async(lambda: bool(healthy.requests))
-    assert (positions(stuck), positions(healthy)) == ([[1, 2, 3]], [[1]])
-
-
-@pytest.mark.parametrize(
-    ("state", "counts"), [("healthy", [64, 4]), ("failing", [32, 2]), ("slow", [64, 10]), ("hanging", [32, 10])]
-)
-def test_each_state_has_its_own_limits(state: Any, counts: list[int]):
-    busy = [DueWebhook(f"tenant-{n // 10}", n, state) for n in range(200)]
-    assert [len(choose(due, [])) for due in (busy, busy[:10])] == counts
-    other = DueWebhook("tenant-0", 999, "failing" if state == "healthy" else "healthy")
-    assert choose([other], choose(busy, [])) == [other]
-
-
-async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(
-    project: Project, monkeypatch: pytest.MonkeyPatch
-):
-    """A small request that waited for its response counted as a full batch."""
-    monkeypatch.setattr(pusher, "MAX_BATCHES", 2 * pusher.MAX_TENANT_PUSHES)
-    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
-    async with receiving(hang) as stuck, receiving(NO_CONTENT) as healthy:
-        for n in range(pusher.MAX_TENANT_PUSHES):
-            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"stuck-{n}", stuck.url))
-        async with running_worker(project.service.settings, project.access):
-            await until_async(lambda: len(stuck.requests) == pusher.MAX_TENANT_PUSHES)
-            await project.create(healthy)
-            await until_async(lambda: bool(healthy.requests))
-
-
-async def test_a_new_pusher_retries_a_webhook_beside_those_that_hang(project: Project, monkeypatch: pytest.MonkeyPatch):
-    """All failing webhooks shared one limit, which the hanging ones used up."""
-    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
-    monkeypatch.setattr("postseal.service.worker.MAX_IN_FLIGHT", 16)
-    monkeypatch.setattr(pusher, "QUICK_S", 0.0)  # every push is slow
-    async with receiving(*[response(504)] * 3, hang) as stuck, receiving(response(503), NO_CONTENT) as recovered:
-        for n in range(3):
-            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"stuck-{n}", stuck.url))
-        assert await project.pusher.once() == 3
-        monkeypatch.setattr(pusher, "QUICK_S", 3600.0)
-        with as_owner(project.access) as owner:
-            owner.execute("UPDATE webhooks SET retry_at = now() + interval '1 hour'")
-        await project.create(recovered)
-        await project.pusher.once()
-        project.pass_time(3600)
-        async with running_worker(project.service.settings, project.access):
-            await until_async(lambda: len(recovered.requests) == 2 and len(stuck.requests) == 5)
-
-
-async def test_a_slow_webhook_that_succeeds_does_not_wait_behind_those_that_hang(project: Project):
-    """All slow webhooks shared one limit and one line."""
-    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
-    for n in range(6):
-        await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"hook-{n}", "http://127.0.0.1:1/"))
-    with as_owner(project.access) as owner:
-        owner.execute("UPDATE webhooks SET slowness = 5, failing_since = now()")
-        recover = "UPDATE webhooks SET failing_since = NULL, claimed_at = now() WHERE subscription = 'hook-0'"
-        [(healthy,)] = owner.execute(recover + " RETURNING stream")
-    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
-    hanging = choose([each for each in due if each.stream != healthy], [], limit=16)
-    assert [each.stream for each in choose(due, hanging, limit=16)] == [healthy]
-
-
 async def test_a_retry_that_was_scheduled_during_a_clock_jump_is_due(project: Project):
     await project.create(Receiver(url="http://127.0.0.1:1/"))
     assert await project.pusher.once() == 1
@@ -596,90 +327,6 @@ async def test_a_retry_that_was_scheduled_during_a_clock_jump_is_due(project: Pr
         with as_owner(project.access) as owner:
             owner.execute("UPDATE webhooks SET retry_at = now() + %s::interval", [wait])
         assert await project.pusher.once() == due
-
-
-async def test_tenants_alternate_within_each_state(project: Project):
-    receiver = Receiver(url="http://127.0.0.1:1/")
-    await project.create(receiver)
-    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
-    await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", "busy", receiver.url))
-    project.device = enrol(project.access, tenant="beta")
-    await project.create(receiver)
-    await project.send(1)
-    with as_owner(project.access) as owner:
-        owner.execute("UPDATE webhooks SET slowness = 1 WHERE subscription = 'billing'")
-        owner.execute("UPDATE webhooks SET claimed_at = now() WHERE tenant = 'beta'")
-        owner.execute("UPDATE webhooks SET claimed_at = now() WHERE subscription = 'busy'")
-    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
-    assert [each.tenant for each in due if each.state == "slow"] == ["acme", "beta"]
-    with as_owner(project.access) as owner:
-        owner.execute("UPDATE webhooks SET slowness = 0, claimed_at = '-infinity' WHERE tenant = 'acme'")
-        owner.execute("UPDATE webhooks SET slowness = 0")
-    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
-    assert [each.tenant for each in due] == ["acme", "beta", "acme"]
-
-
-async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_tenant(
-    project: Project, monkeypatch: pytest.MonkeyPatch
-):
-    """Slow webhooks used the tenant's whole concurrency limit, and delayed its quick webhook at every event."""
-    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
-    monkeypatch.setattr(pusher, "QUICK_S", 0.0, raising=False)  # every push is slow
-    async with receiving(NO_CONTENT) as slow, receiving(NO_CONTENT) as healthy:
-        for n in range(pusher.MAX_TENANT_PUSHES):
-            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"slow-{n}", slow.url))
-        await project.drain()
-        monkeypatch.setattr(pusher, "QUICK_S", 3600.0)
-        await project.create(healthy)
-        await project.drain()
-        await project.send(4)
-        await project.pusher.once()
-        assert positions(healthy) == [[1, 2, 3], [4]]
-        await project.drain()
-        for sequence in range(5, 9):  # One quick request is not enough: the receiver may hang on every other one.
-            await project.send(sequence)
-            due = await project.service.delivery.transact(pusher.find_due, tenant=None)
-            assert {each.state for each in due} == {"healthy", "slow"}
-            await project.drain()
-        await project.send(9)
-    due = await project.service.delivery.transact(pusher.find_due, tenant=None)
-    assert {each.state for each in due} == {"healthy"}  # The webhooks are quick again.
-
-
-def test_hanging_retries_leave_room_for_other_retries_and_for_healthy_webhooks():
-    """Two hanging receivers stopped all retries of their tenant."""
-    slow = dict.fromkeys(range(1000), PAGE_BYTES)
-    failing = [DueWebhook("one", n, "slow") for n in range(100)]
-    assert [len(choose(failing[count:], failing[:count], slow)) for count in (20, 31, 32)] == [12, 1, 0]
-    healthy = DueWebhook("one", 999, "healthy")
-    assert choose([*failing, healthy], failing[:32], slow) == [healthy]
-
-
-def test_slow_receivers_are_bounded_and_leave_the_last_push_to_another_tenant():
-    slow = dict.fromkeys(range(1000), PAGE_BYTES)
-    one = [DueWebhook("one", n, "healthy") for n in range(100)]
-    assert [len(choose(one[count:], one[:count], slow)) for count in (10, 63, 64)] == [4, 1, 0]
-    *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, "healthy") for n in range(pusher.MAX_BATCHES - 1))
-    assert choose([one[1], quiet], [one[0], *many], slow) == [quiet]
-    assert choose(one, [*many, quiet, DueWebhook("last", 999, "healthy")], slow) == []
-
-
-@pytest.mark.parametrize("body_bytes", [100, PAGE_BYTES])
-def test_other_tenants_leave_room_for_a_webhook_in_each_state(body_bytes: int):
-    states: list[Any] = ["healthy", "failing", "slow", "hanging"]
-    waiting, streams = dict.fromkeys(range(10_000), body_bytes), itertools.count()
-    for order in itertools.permutations(states):
-        running: list[DueWebhook] = []
-        for state, tenant in itertools.product(order, ["one", "two"]):
-            while started := choose([DueWebhook(tenant, next(streams), state) for _ in range(4)], running, waiting, 64):
-                running += started
-        assert all(choose([DueWebhook("other", -1, state)], running, waiting, 64) for state in states)
-
-
-def test_small_requests_are_bounded_by_connections():
-    small = dict.fromkeys(range(1000), 100)
-    one = [DueWebhook("one", n, "healthy") for n in range(1000)]
-    assert [len(choose(one[count:], one[:count], small)) for count in (64, 511, 512)] == [4, 1, 0]
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
@@ -773,68 +420,6 @@ async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatc
             await until_async(lambda: bool(receiver.requests))
         await project.drain()
     assert (positions(receiver), len(ids(receiver))) == ([[1, 2, 3]] * 2, 1)
-
-
-async def test_a_pusher_with_a_local_fault_lets_the_others_go_first(project: Project, monkeypatch: pytest.MonkeyPatch):
-    """Regression: a worker with wrong settings took most retries, and doubled the backoff for all."""
-    clock, stop = SimpleNamespace(time=time.time, monotonic=lambda: 0.0), asyncio.Event()
-    monkeypatch.setattr(pusher, "choose", rounds := Mock(wraps=choose))
-    async with (
-        receiving(NO_CONTENT) as receiver,
-        composed_worker(replace(project.service.settings, allowed_cidrs=()), project.access) as broken,
-    ):
-        await project.create(receiver)
-        monkeypatch.setattr(pusher, "time", clock)
-        await broken.pusher.once()
-        project.pass_time(10)
-        running = asyncio.create_task(broken.pusher.run(stop))
-        try:
-            await until_async(lambda: rounds.call_count > 3)
-            assert [call.args[0] for call in rounds.call_args_list[1:4]] == [[]] * 3
-            clock.monotonic = lambda: 1.0  # No other process has taken the webhook.
-            await until_async(lambda: broken.pusher.totals["failed"] > 1)
-        finally:
-            stop.set()
-            await running
-
-
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
-@pytest.mark.parametrize(("scan_s", "pause_s"), [(0.001, 0.004), (1.0, MIN_SCAN_GAP_S)])
-async def test_the_pause_after_a_scan_depends_on_its_duration(
-    project: Project, monkeypatch: pytest.MonkeyPatch, scan_s: float, pause_s: float
-):
-    """Without a pause, scans ran all the time. A fixed pause let a tenant start only 80 pushes a second."""
-    clock, sleep, stop = Mock(return_value=0.0), AsyncMock(), asyncio.Event()
-
-    async def scan(*_: object, **__: object) -> list[DueWebhook]:
-        clock.return_value = scan_s
-        project.pusher._wake.set()
-        stop.set()
-        return []
-
-    monkeypatch.setattr(project.pusher, "_database", SimpleNamespace(transact=scan))
-    monkeypatch.setattr(pusher, "time", SimpleNamespace(monotonic=clock))
-    monkeypatch.setattr(pusher, "asyncio", SimpleNamespace(sleep=sleep))
-    await project.pusher._schedule(stop)
-    sleep.assert_awaited_once_with(pytest.approx(pause_s))
-
-
-async def test_webhooks_left_to_other_processes_do_not_hide_the_rest(project: Project, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(pusher, "MAX_TENANT_PUSHES", 1)
-    monkeypatch.setattr(pusher, "time", SimpleNamespace(time=time.time, monotonic=lambda: 0.0))
-    stop, operator = asyncio.Event(), Operator(project.service.admin, project.service.settings, "ada", "acme")
-    async with receiving(NO_CONTENT) as receiver:
-        for name in ("first", "second"):
-            await webhooks.create_webhook(operator, webhooks.create_webhook.request_type("apollo", name, receiver.url))
-        [due] = await project.pusher._database.transact(pusher.find_due, tenant=None)
-        project.pusher._note_fault(due.stream, is_local=True)
-        running = asyncio.create_task(project.pusher.run(stop))
-        try:
-            await until_async(lambda: receiver.requests)
-        finally:
-            stop.set()
-            await running
-    assert positions(receiver) == [[1, 2, 3]]
 
 
 async def test_failure_and_recovery_are_logged_once_and_throttling_is_no_failure(project: Project):
