@@ -201,7 +201,19 @@ def test_a_repair_after_a_shrink_restores_no_dropped_event_and_loses_none(
     assert wal != "intact" or 30 not in rejected
 
 
-def test_the_old_copy_of_a_moved_page_does_not_replace_newer_rows(home: Path, tmp_path: Path):
+def damage_first_page(wal: Path) -> None:
+    """Damage the frames of the database's header, so that a repair gets an outdated version of it."""
+    content = bytearray(wal.read_bytes())
+    for end, header in repair.read_frame_headers(wal).items():
+        if int.from_bytes(header[:4]) == 1:
+            content[end - 1] ^= 1
+    wal.write_bytes(content)
+
+
+@pytest.mark.parametrize("damage", [lambda wal: scribble(wal, 1, b"damage"), damage_first_page], ids=["any", "header"])
+def test_the_old_copy_of_a_moved_page_does_not_replace_newer_rows(
+    home: Path, tmp_path: Path, damage: Callable[[Path], None]
+):
     """Regression: the old copy began with a row that was deleted later, so the repair read that copy first."""
     with Device(home) as device:
         device.send_all([Event("acme.unknown", {"text": "x" * 1_000})] * 60)
@@ -214,11 +226,27 @@ def test_the_old_copy_of_a_moved_page_does_not_replace_newer_rows(home: Path, tm
         device.outbox.drop(59)
         retried = device.outbox.retry(60)
         shutil.copytree(home, file.parent)
-    scribble(Path(f"{file}-wal"), 1, b"damage")
+    damage(Path(f"{file}-wal"))
     repair.rebuild(file, create, keeps_acknowledged=True)
     with closing(sqlite3.connect(file)) as database:
         waiting = database.execute("SELECT sequence FROM events WHERE state = 'pending'").fetchall()
     assert waiting == [(retried.sequence,)]
+
+
+def test_an_outdated_list_of_free_pages_hides_no_rows(home: Path, tmp_path: Path):
+    """Regression: the header still named a page as free, so the repair skipped the intact events on that page."""
+    events = [Event("acme.unknown", {"text": "x" * 1_000})] * 30
+    with Device(home) as device:
+        device.send_all(events)
+        device._store.write("DELETE FROM events")
+    file = tmp_path / "crashed" / "device.db"
+    with Device(home) as device:
+        device.send_all(events * 2)
+        shutil.copytree(home, file.parent)
+    damage_first_page(Path(f"{file}-wal"))
+    repair.rebuild(file, create, keeps_acknowledged=True)
+    with closing(sqlite3.connect(file)) as database:
+        assert database.execute("SELECT count(*) FROM events").fetchone() == (60,)
 
 
 @pytest.mark.parametrize("cause", ["was damaged", "a write failed", "a condition"])

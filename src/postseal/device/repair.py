@@ -228,7 +228,7 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
             paths = (damaged, Path(f"{damaged}-wal"), Path(f"{file}-copy"))
             pages, wal, snapshot = (stack.enter_context(closing(_Pages(path))) for path in paths)
             _wait_until_readable(file, folder, [pages, wal, snapshot])
-            _apply_wal(pages, wal.read_all())
+            page_count = _apply_wal(pages, wal.read_all())
             delete_unfinished(file)
             create_empty(rebuilt)
             database = stack.enter_context(closing(sqlite3.connect(rebuilt, isolation_level=None)))
@@ -238,7 +238,7 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
                 PRAGMA temp_store = MEMORY;
                 CREATE TEMP TABLE omitted (project, sequence, PRIMARY KEY (project, sequence)) WITHOUT ROWID;
                 BEGIN""")
-            _copy_rows(database, pages, keeps_acknowledged=keeps_acknowledged)
+            _copy_rows(database, pages, page_count, keeps_acknowledged=keeps_acknowledged)
             saved = _drop_older_identity(database, _decode_snapshot(snapshot.read_all()) or {})
             _apply_snapshot(database, saved)
             report = _reconcile(database, has_snapshot=bool(saved))
@@ -271,8 +271,8 @@ def replace(file: Path, copy: Path) -> None:
 
 def has_gap(wal: Path) -> bool:
     """Whether a committed frame is damaged. Raises OSError."""
-    pages, page_count = _committed_pages(read_file(wal)[0], 0)
-    return bool(pages) and page_count is None
+    pages, _, is_complete = _committed_pages(read_file(wal)[0], 0)
+    return bool(pages) and not is_complete
 
 
 def _move_aside(file: Path, damaged: Path) -> None:
@@ -307,19 +307,21 @@ def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
     end_wait(folder)  # If this repair fails, the next fault gets a wait of its own.
 
 
-def _apply_wal(pages: _Pages, wal: bytes) -> None:
+def _apply_wal(pages: _Pages, wal: bytes) -> float:
     """Replace pages with their committed versions, and discard the old copies of the pages that a shrink has moved.
 
     An old copy may hold rows that were deleted later. Ignoring the file's end would lose rows if the WAL is cut short.
+    Return the database's size in pages. The size in the first page is outdated if that page's last frame is damaged.
     """
-    committed, page_count = _committed_pages(wal, len(pages.list_numbers()))
+    committed, page_count, is_complete = _committed_pages(wal, len(pages.list_numbers()))
     pages.changed.update(committed)
-    if page_count is None:  # An old copy may be the only one.
-        return
+    if not is_complete:  # An old copy may be the only one.
+        return page_count or int.from_bytes(pages.read(1)[28:32]) or math.inf
     logged = {_identify_rows(content) for _, content in committed}
     for number in {*pages.list_numbers(), *pages.changed}:
         if number > page_count and (rows := _identify_rows(page := pages.read(number))) and rows in logged:
             pages.changed[number] = b"\0" + page[1:]  # The page is no longer a leaf.
+    return page_count
 
 
 def _identify_rows(page: bytes) -> tuple[bytes, ...]:
@@ -334,8 +336,8 @@ def read_frame_headers(wal: Path) -> dict[int, bytes]:
         return {frame + FRAME_HEADER + PAGE: read_at(opened.fileno(), frame, FRAME_HEADER) for frame in frames}
 
 
-def _committed_pages(wal: bytes, file_pages: int) -> tuple[list[tuple[int, bytes]], int | None]:
-    """Return the intact pages of committed transactions and, if none is damaged, the database's last size in pages.
+def _committed_pages(wal: bytes, file_pages: int) -> tuple[list[tuple[int, bytes]], int, bool]:
+    """Return the intact committed pages, the database's last size in pages or 0, and whether all commits are intact.
 
     Each checksum depends on the previous one, so the frame after a damaged frame may fail its check too.
     That frame counts as intact if its page number is plausible.
@@ -363,7 +365,7 @@ def _committed_pages(wal: bytes, file_pages: int) -> tuple[list[tuple[int, bytes
         if is_intact:
             intact.append((page, wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]))
         follows_damage = not is_intact
-    return intact, headers[commits[-1]][1] if commits and len(intact) == len(committed) else None
+    return (intact, headers[commits[-1]][1], len(intact) == len(committed)) if commits else ([], 0, False)
 
 
 def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
@@ -374,11 +376,11 @@ def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
     return struct.pack(">II", first, second)
 
 
-def _copy_rows(database: sqlite3.Connection, pages: _Pages, *, keeps_acknowledged: bool) -> None:
+def _copy_rows(database: sqlite3.Connection, pages: _Pages, page_count: float, *, keeps_acknowledged: bool) -> None:
     names = ("device", "streams", "events", "received")
     tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
     conflicting: list[Row] = []
-    for rowid, values in _read_records(pages):
+    for rowid, values in _read_records(pages, page_count):
         for table, columns in tables.items():
             if (row := _match_row(columns, rowid, values)) and (table != "events" or _is_intact(row)):
                 if row.get("state") == "acknowledged" and not keeps_acknowledged:
@@ -502,7 +504,7 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool) -> _Report:
     return _Report(saved, int(lost) if has_snapshot else None)
 
 
-def _read_records(pages: _Pages) -> Iterator[tuple[int, list[Any]]]:
+def _read_records(pages: _Pages, page_count: float) -> Iterator[tuple[int, list[Any]]]:
     """Yield the rows, roughly by id. Another order would leave the new database's pages half empty.
 
     The pages beyond the database's size come last, because a shrink leaves old copies there and the first copy wins.
@@ -515,7 +517,6 @@ def _read_records(pages: _Pages) -> Iterator[tuple[int, list[Any]]]:
         return 0
 
     used = {*pages.list_numbers(), *pages.changed} - _free_pages(pages)  # A free page's rows were deleted or moved.
-    page_count = int.from_bytes(pages.read(1)[28:32]) or math.inf
     for number in sorted(used, key=lambda number: (number > page_count, read_first_id(number), number)):
         for offset in _find_cells(page := pages.read(number)):
             with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
@@ -533,7 +534,8 @@ def _find_cells(page: bytes) -> tuple[int, ...]:
 def _free_pages(pages: _Pages) -> set[int]:
     free, header = set[int](), pages.read(1)
     trunk = int.from_bytes(header[32:36]) if header.startswith(b"SQLite") else 0
-    while trunk and trunk not in free and len(page := pages.read(trunk)) == PAGE:
+    # An outdated header may name a page that has rows again. Such a page starts with its type, and a trunk with 0.
+    while trunk and trunk not in free and len(page := pages.read(trunk)) == PAGE and page[0] == 0:
         free.add(trunk)
         trunk, count = struct.unpack_from(">II", page)
         free.update(struct.unpack_from(f">{min(count, PAGE // 4 - 2)}I", page, 8))
