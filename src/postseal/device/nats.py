@@ -81,10 +81,11 @@ class NatsClient(HttpClient):
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
         if path == BATCH_PATH and body and not (self.connection.is_closed or self._fallback.is_active):
-            key = None
+            is_fetching_key = self._service_key is None
             try:
                 if self._service_key is None:
                     key = super()._exchange("GET", url, KEY_PATH, None, headers, 0.0).read(NatsKey)
+                    is_fetching_key = False
                     if key.public_key is None:
                         raise Unreachable("the service does not use NATS")
                     self._service_key, self._subject = from_base64url(key.public_key), key.subject
@@ -97,11 +98,11 @@ class NatsClient(HttpClient):
                 if self.connection.aborted.is_set():
                     raise Unreachable("the request was aborted") from None
                 cause = error.problem if isinstance(error, DeviceError) else broker.describe(error)
-                if key or self._service_key:
-                    self._fallback.on_failure(cause.replace("nats_url", "the NATS URL"))
-                else:  # An outage of HTTP has its own condition, and must not keep the device from NATS for long.
+                if is_fetching_key:  # HTTP has failed, not NATS. So NATS gets no condition, and no longer period.
                     self._fallback.until_s = max(self._fallback.until_s, time.monotonic() + FALLBACK_S)
                     log.warning("the request for the service's NATS key failed, so events use HTTP: %s", cause)
+                else:
+                    self._fallback.on_failure(cause.replace("nats_url", "the NATS URL"))
                 self._service_key = None  # The service may have a new key.
         return super()._exchange(method, url, path, body, headers, wait_s)
 

@@ -776,9 +776,11 @@ class Store:
     def _repair(self) -> None:
         if not repair.can_repair(self._file):
             raise HomeUnusable(f"{self._file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
-        self._was_intact, self._damaged_inode = False, self.inode if self._should_postpone_repair() else None
-        if self._damaged_inode:
+        self._was_intact = False
+        if self._should_postpone_repair():
+            self._damaged_inode = self.inode
             raise NoRoomForRepair(*self._explain_no_room())
+        self._damaged_inode = None
         self._release_files()
         try:
             with self._translate_repair_errors():

@@ -225,7 +225,8 @@ class Syncer:
         except DeviceError as unreadable:
             problem = unreadable.problem if isinstance(unreadable, Unrepairable) else problem
         for sender in self._senders.values():
-            if sender.unrecorded_error and sender.unrecorded_error.problem == error.problem:  # Both met the damage.
+            # The upload can fail on the same damaged page as the sync. The message must state that problem only once.
+            if sender.unrecorded_error and sender.unrecorded_error.problem == error.problem:
                 sender.unrecorded_error = None
         if report.acknowledged:
             problem = f"the service received {report.acknowledged} events, but they stay pending here: {problem}"
@@ -359,7 +360,8 @@ class Syncer:
                 conditions.report("device", Reason.STREAM_RETIRED, *BLOCKED[Reason.STREAM_RETIRED])
         elif any(each.compared_ms for each in self._senders.values()):  # Only a restore undoes a retirement.
             conditions.clear("device")
-        lacks_key = (failure := conditions.get("outbox")) and failure.code == KeyUnusable.code  # An upload needs none.
+        # Pending events are already signed, so their upload does not show that the private key is usable again.
+        lacks_key = (failure := conditions.get("outbox")) and failure.code == KeyUnusable.code
         if report.settled and not lacks_key and not self._outbox.is_full():
             conditions.clear("outbox")  # The database is writable and has room.
 
