@@ -262,7 +262,7 @@ def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine,
     assert (synced.code, synced.out) == (1, "sent 2; pending 0\n")
     assert synced.err == "postseal: rejected events: 1. See `postseal device outbox list`.\n"
     assert synced.err.removeprefix("postseal: ") in device("status").text
-    [_, line] = device("outbox", "list").text.splitlines()
+    [_, line] = device("outbox", "list").out.splitlines()
     assert re.split(" {2,}", line) == [
         *("1", "apollo", "kind_unknown", "acme.reading"),
         '{"celsius":21,"kind":"acme.reading"}',
@@ -654,8 +654,7 @@ def test_a_url_with_the_api_version_is_explained(machine: Machine, service: Serv
     assert "adds /v1 itself" in machine("init", "acme", "d1", "--url", f"{service.url}/v1/", "--code", "c").why
 
 
-def test_an_oversized_event_is_listed_briefly_with_the_payload_limit(device: Machine, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(own_device, "_is_interactive", lambda: True)
+def test_an_oversized_event_is_listed_briefly_with_the_payload_limit(device: Machine):
     assert device("outbox", "list").err == ""
     device("send", "acme.note", json.dumps({"log": "x" * 100_000}))
     device("sync")
@@ -663,7 +662,8 @@ def test_an_oversized_event_is_listed_briefly_with_the_payload_limit(device: Mac
     assert len(listed.out) < 500
     assert "payload may have at most 65536 bytes" in listed.out
     assert re.search("outbox retry.*outbox drop", listed.err)
-    assert len(device("outbox", "list", "--json").document["events"][0]["data"]["log"]) == 100_000
+    as_json = device("outbox", "list", "--json")
+    assert (len(as_json.document["events"][0]["data"]["log"]), as_json.err) == (100_000, "")
 
 
 def lock_out(device: Machine, operator: Cli, tenant: str, faults: str) -> None:

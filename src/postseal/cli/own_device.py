@@ -669,7 +669,7 @@ def _list(args: Namespace) -> None:
         if len(data := json.dumps(row["data"], separators=(",", ":"))) > MAX_LISTED_CHARACTERS:
             row["data"] = f"{data[:MAX_LISTED_CHARACTERS]}... (see --json)"
     print_table(rows, ("number", "project", *details, "data"))
-    if rows and args.state == "rejected" and _is_interactive():
+    if rows and args.state == "rejected":
         say("fix the cause and run `postseal device outbox retry NUMBER`, or delete an event with `outbox drop NUMBER`")
     if cursor is not None:
         say(f"there may be more: --after {cursor}")
