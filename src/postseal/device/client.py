@@ -415,7 +415,7 @@ class Device:
         conditions = [*status.conditions, *_find_backlog(self._home, status, ages_s)]
         if full:
             conditions.append(full_of_results_condition(full))
-        if self._store.is_using_reserve() and not any(SPACE_ADVICE in each.advice for each in conditions):
+        if self._store.is_using_reserve() and not any(each.code == "disk_full" for each in conditions):
             text = f"the disk under {self._home.root} is nearly full, so the device uses its reserve"
             conditions.append(Condition("disk", "disk_low", text, SPACE_ADVICE))
         return replace(status, conditions=conditions)

@@ -26,7 +26,6 @@ from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty
-from traceback import walk_tb
 from typing import Any, Final, cast
 
 from postseal import tracing
@@ -124,6 +123,7 @@ class _Call:
     report: ReceiveReport = field(default_factory=ReceiveReport)
     has_threads: bool = False
     is_running: bool = False
+    has_ended_in_handler: bool = False  # An exception such as SystemExit has left a handler, and ends the call.
     upload: Callable[[], object] | None = None  # Sends the stored results.
     waited_s: float = 0.0  # With `on_slow`, the total duration of the handlers so far.
     thread_error: Exception | None = None  # With `on_slow`, an unexpected error that the call raises at its end.
@@ -218,8 +218,7 @@ class Receiver:
                     self._claim_and_handle(wait_s)
                     self._settle_at_next_address()
                 except BaseException as error:
-                    is_in_handler = run_handler.__code__ in (frame.f_code for frame, _ in walk_tb(error.__traceback__))
-                    if is_interruption(error) and not is_in_handler and uptime_s() >= poll_ends_s:
+                    if is_interruption(error) and not self._call.has_ended_in_handler and uptime_s() >= poll_ends_s:
                         self.report_interruption("a call was stopped")
                     raise
                 finally:
@@ -774,6 +773,9 @@ class Receiver:
                 self._report_failure(delivery, "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"
+        except BaseException:
+            self._call.has_ended_in_handler = True
+            raise
         verdict = self._record(delivery, result)
         report.rejected += result.is_rejected
         report.handled += not result.is_rejected
