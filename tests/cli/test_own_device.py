@@ -38,6 +38,7 @@ from postseal.device.outbox import Stream
 from postseal.device.repair import NO_CHECKSUM
 from postseal.device.results import Result, Results, write_waiting
 from postseal.device.sender import SyncReport
+from postseal.device.status import _derived_conditions
 from postseal.errors import RETRIES, OutboxFull
 from postseal.wire.identity import generate_credential
 from until import until
@@ -822,7 +823,7 @@ def status_text(**changes: Any) -> str:
     mine = {name: value for name, value in changes.items() if hasattr(me, name)}
     its = {name: value for name, value in changes.items() if hasattr(stream, name)}
     me, rejected = replace(me, **mine), changes.get("rejected", 0)
-    status = Status(me, [replace(stream, **its)], rejected, list(client._derived_conditions(me, rejected)))
+    status = Status(me, [replace(stream, **its)], rejected, list(_derived_conditions(me, rejected)))
     with redirect_stdout(StringIO()) as output:
         own_device._print_status(status)
     return output.getvalue()

@@ -17,7 +17,7 @@ from fleet import as_owner
 from postseal.consumer import Commands
 from postseal.database.access import Access
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Device, background, batches, claims, client, http, sender, sync, system
+from postseal.device import Device, background, batches, claims, client, http, sender, status, sync, system
 from postseal.http import device as web_device
 from postseal.limits import Rate
 from postseal.registry import enrolment
@@ -51,7 +51,7 @@ def plane(service: Plane, projects: tuple[str, ...]) -> Plane:
 @pytest.fixture(autouse=True)
 def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make devices retry immediately after a failure, and keep a slow machine from changing their behaviour."""
-    monkeypatch.setattr(client, "MAX_SKEW_S", 600)
+    monkeypatch.setattr(status, "MAX_SKEW_S", 600)
     monkeypatch.setattr(background, "FIRST_CLAIM_WAIT_S", 0.0)
     monkeypatch.setattr(client, "UPLOAD_POLL_S", 600.0)
     monkeypatch.setattr(batches, "FAST_BATCH_S", 600.0)

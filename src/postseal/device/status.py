@@ -1,0 +1,237 @@
+"""The status of a device: the stored conditions that still apply, and the conditions that follow from its state."""
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from postseal.device import system
+from postseal.device.database import disk_full
+from postseal.device.handling import check_handlers
+from postseal.device.home import (
+    INODE_ADVICE,
+    SPACE_ADVICE,
+    UPKEEP_SUBJECTS,
+    Condition,
+    FileLock,
+    Home,
+)
+from postseal.device.http import NEW_CODE
+from postseal.device.identity import KEY_PROBLEMS, Identity, KeyStore, read_identity
+from postseal.device.outbox import Outbox, Stream
+from postseal.device.receive import full_of_results_condition
+from postseal.device.repair import past_repairs
+from postseal.device.report import read_saved_state
+from postseal.device.results import WAITING
+from postseal.device.sender import rejected_condition
+from postseal.device.store import RESERVE_BYTES, Store
+from postseal.device.sync import name_projects
+from postseal.errors import (
+    NEXT_RUN_RETRIES,
+    RETRIES,
+    DeviceError,
+    HomeUnusable,
+    OutboxFull,
+    Reason,
+    Repaired,
+)
+
+UNATTENDED_S: Final = 3_600.0
+BACKLOG_S: Final = 900.0  # The status shows a backlog whose first event is older than this.
+INTERRUPTED_ADVICE: Final = (
+    "The next sync sends them. If this persists, call `sync()` or run `postseal device sync`, and allow it two minutes."
+)
+ROOM_ADVICE: Final = "The disk has room again. Check the status after the next `sync` or `receive`."
+RECENT_S: Final = 120  # If an exited process reported a failure longer ago than this, the status shows its age.
+MAX_SKEW_S: Final = 10
+REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The locally known state of a device. `identity` has an empty `credential`, and is None if it is unreadable."""
+
+    identity: Identity | None
+    streams: Sequence[Stream]
+    rejected: int
+    conditions: Sequence[Condition]
+
+
+def read_status(home: Home, store: Store, outbox: Outbox) -> Status:
+    """Return the state and all current problems. Raises NotEnrolled."""
+    try:
+        # On a read-only or full disk, the stored conditions may not show that damage stops a sync.
+        if home.is_read_only() or any(each.code == "disk_full" for each in home.conditions.current()):
+            with suppress(Repaired):
+                store.require_intact()
+        identity, streams = read_identity(store), outbox.streams()
+        ages_s = {stream.project: outbox.pending_age_s(stream.project) for stream in streams}
+        full = outbox.projects_full_of_results()
+    except (HomeUnusable, OutboxFull) as error:
+        return read_saved_status(home, error)
+    try:
+        if all(condition.subject != "database" for condition in home.find_stuck()):
+            store.require_writable()
+    except (HomeUnusable, OutboxFull) as error:
+        return _status(home, identity, streams, error)
+    has_room = store.spare_bytes() > RESERVE_BYTES and home.can_store_file()
+    status = _status(home, identity, streams, None, max(ages_s.values(), default=0), has_room=has_room)
+    conditions = [*status.conditions, *_find_backlog(home, status, ages_s)]
+    if full:
+        conditions.append(full_of_results_condition(full))
+    if store.is_using_reserve() and not any(each.code == "disk_full" for each in conditions):
+        text = f"the disk under {home.root} is nearly full, so the device uses its reserve"
+        conditions.append(Condition("disk", "disk_low", text, SPACE_ADVICE))
+    return replace(status, conditions=conditions)
+
+
+def read_saved_status(home: Home, failure: DeviceError) -> Status:
+    """Return the status from the snapshot, because `failure` keeps the database from being read."""
+    return _status(home, *read_saved_state(home), failure)
+
+
+def _is_current(condition: Condition, home: Home, streams: list[Stream], *, has_room: bool) -> bool:
+    """Check a stored condition where that is possible offline. Its cause may have ended since the last attempt."""
+    prefix, _, project = condition.subject.rpartition(" ")
+    if prefix == "project":  # Dropping events can end a block.
+        return any(stream.blocked for stream in streams if stream.project == project)
+    if condition.subject == "recovery":
+        return any(stream.blocked == Reason.SEQUENCE_CONFLICT for stream in streams)
+    if condition.subject == "renaming":
+        return os.path.exists(home.enrolling)  # noqa: PTH110 - an I/O error must not end the status
+    if prefix == "program in":
+        return FileLock(home.program_lock(project)).is_held()
+    if (condition.subject, condition.code) == ("outbox", "outbox_full"):  # Only the application knows its limit.
+        return any(stream.pending or stream.rejected for stream in streams)
+    if condition.code == "disk_full" and condition.subject != "results":  # Results wait until the next sync.
+        return not has_room
+    return condition.code not in {"stuck", "handler_hangs"}  # `Home.find_stuck` and `check_handlers` check the locks.
+
+
+def _correct_advice(condition: Condition, home: Home, *, has_room: bool) -> Condition:
+    """Replace outdated advice. The disk may have room again, and a process that has exited does not retry."""
+    if has_room and condition.advice in (SPACE_ADVICE, INODE_ADVICE):
+        text = WAITING if condition.subject == "results" else condition.text
+        return msgspec.structs.replace(condition, text=text, advice=ROOM_ADVICE)
+    if condition.pid and not system.is_running(condition.pid):
+        retries = NEXT_RUN_RETRIES
+        if (age_s := int(home.conditions.read_age_s(condition.subject))) > RECENT_S:
+            retries = f"A run last reported this {_format_duration(age_s)} ago. {retries}"
+        return msgspec.structs.replace(condition, advice=condition.advice.replace(RETRIES, retries))
+    return condition
+
+
+def _is_shown_by(condition: Condition, failure: DeviceError, home: Home) -> bool:
+    """Whether a condition already states a failure. The code is not enough: `disk_full` can also mean damage."""
+    is_only_full = failure.problem == disk_full(home.database).problem
+    return condition.code == failure.code and (is_only_full or failure.problem in condition.text)
+
+
+def _status(
+    home: Home,
+    identity: Identity | None,
+    streams: list[Stream],
+    failure: DeviceError | None,
+    pending_age_s: float = 0,
+    *,
+    has_room: bool = False,
+) -> Status:
+    hangs, rejected = check_handlers(home), sum(stream.rejected for stream in streams)
+    stored = [_correct_advice(each, home, has_room=has_room) for each in home.conditions.current()]
+    conditions = [each for each in stored if _is_current(each, home, streams, has_room=has_room)]
+    sending = next((each for each in conditions if each.subject == "sending"), None)
+    conditions += [*hangs, *home.find_stuck(pending_age_s)]
+    refused = {each.subject for each in conditions if each.code in REFUSALS}
+    if refused - {"reporting"} or (sending and not refused):  # An outage or a refusal needs only one line.
+        conditions = [condition for condition in conditions if condition.subject != "reporting"]
+    stopped = UPKEEP_SUBJECTS if refused else ()  # A refusal stops the upkeep, which then cannot clear an outage.
+    conditions = [each for each in conditions if each.subject not in stopped or each.code in REFUSALS]
+    if refusal := next((each for each in conditions if each.subject == "recovery" or each.code in REFUSALS), None):
+        advise = partial(msgspec.structs.replace, advice=refusal.advice)  # The service would refuse `init --recover`.
+        conditions = [advise(each) if each.code == Reason.SEQUENCE_CONFLICT else each for each in conditions]
+    if sending:
+        conditions = [each for each in conditions if each.subject not in UPKEEP_SUBJECTS or each.code != sending.code]
+    if receiving := next((each for each in conditions if each.subject == "receiving"), None):
+        # A failed settlement also fails the `receive` call. Show that error only once.
+        conditions = [c for c in conditions if not c.subject.startswith("settling") or c.code != receiving.code]
+    if failure and home.is_read_only():
+        text = (
+            f"{failure.problem}. If the device runs on another, writable mount of its home, check the status there."
+            " Otherwise it stores no new events and runs no commands, but still tries to upload."
+            " This status may be outdated, and further problems appear only in the log"
+        )
+        conditions.append(Condition("database", failure.code, text, failure.advice))
+    elif failure and not any(_is_shown_by(each, failure, home) for each in conditions):
+        conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
+    if identity:
+        conditions += _derived_conditions(identity, rejected)
+        if os.path.exists(home.enrolling):  # noqa: PTH110 - an I/O error must not end the status
+            text = "an enrolment did not finish, so the device may lose its access within a week"
+            advice = (
+                "Run `postseal device init` again, with the same code or one from `postseal device invite --add-key`."
+                " Add --restored if the tenant was created again after a restore."
+                f" If the service refused every attempt, you can delete {home.enrolling} instead."
+            )
+            conditions.append(Condition("enrolment", "enrolment_unfinished", text, advice))
+        try:
+            KeyStore(home).find(identity.keyid)  # Bypass the cache: the next process must be able to load the key.
+        except HomeUnusable as error:
+            conditions = [each for each in conditions if (each.subject, each.code) != ("outbox", error.code)]
+            conditions.append(Condition("key", error.code, error.problem, error.advice))
+    silence_s = ((identity and identity.since_contact_ms()) or 0) / 1_000
+    if (idle_s := min(pending_age_s, home.idle_s("syncing"))) > UNATTENDED_S:
+        text = (
+            f"by this machine's clock, no process has tried to send the pending events for {idle_s // 3_600:.0f} hours"
+        )
+        advice = "Start the application that stays connected, or run `postseal device sync`."
+        conditions.append(Condition("sending", "unattended", text, advice))
+    elif min(pending_age_s, silence_s) > UNATTENDED_S and not (sending or home.is_locked("syncing")):
+        # A sync that is killed leaves no condition.
+        text = "by this machine's clock, no sync has had a response for over an hour, although events are pending"
+        conditions.append(Condition("sending", "interrupted", text, INTERRUPTED_ADVICE))
+    identity = identity and replace(identity, credential="")  # Applications log the status, or send it elsewhere.
+    return Status(identity, streams, rejected, [*conditions, *past_repairs(home.database)])
+
+
+def _find_backlog(home: Home, status: Status, ages_s: Mapping[str, float]) -> Iterator[Condition]:
+    """Describe the projects whose events are old, although a sync runs without a fault and the service responds."""
+    late = [each.project for each in status.streams if ages_s[each.project] > BACKLOG_S and not each.blocked]
+    is_silent = ((status.identity and status.identity.since_contact_ms()) or 0) > RECENT_S * 1_000
+    has_fault = any(each.subject == "sending" for each in status.conditions)
+    if late and not (is_silent or has_fault) and home.is_locked("syncing"):
+        age = _format_duration(int(max(ages_s[project] for project in late)))
+        text = f"by this machine's clock, the upload of {name_projects(late)} is {age} behind"
+        advice = (
+            "If the number of pending events does not fall, the application stores events faster than the link carries"
+            " them. Send fewer events, combine small events, or use a faster link."
+        )
+        yield Condition("backlog", "backlog", text, advice)
+
+
+def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition]:
+    service_now_ms = (identity.contact_ms or 0) + (identity.since_contact_ms() or 0)
+    remaining_s = (identity.credential_expires_ms - service_now_ms) // 1_000
+    if remaining_s <= 0:
+        text = "by this machine's clock, the credential has expired"
+        yield Condition("credential", "credential_may_have_ended", text, f"Sync. If the service refuses it: {NEW_CODE}")
+    elif 0 < identity.credential_renews_ms < service_now_ms:  # A value <= 0 only asks for an early renewal.
+        text = f"by this machine's clock, the credential expires in {_format_duration(remaining_s)}"
+        yield Condition("credential", "credential_ends", text, "Sync before that, or the device may need a new code.")
+    if rejected:
+        yield rejected_condition(rejected)
+    if abs(skew_s := round((identity.skew_ms or 0) / 1_000)) >= MAX_SKEW_S:
+        offset = f"{_format_duration(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'}"
+        text = f"at the last contact, this machine's clock was {offset} the service's"
+        advice = "Check this clock, and that of any proxy. A wrong clock misdates events and can stop HTTPS uploads."
+        yield Condition("clock", "clock_off", text, advice)
+
+
+def _format_duration(seconds: int) -> str:
+    for unit, length in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length} {unit}"
+    return f"{seconds} s"
