@@ -5,6 +5,7 @@ import errno
 import io
 import logging
 import os
+import re
 import signal
 import sys
 import threading
@@ -609,6 +610,34 @@ def test_a_blocked_project_or_a_silent_service_is_no_backlog(
     device._store.write(change)
     with device._home.lock("syncing"):
         assert problems(device) == {}
+
+
+@pytest.mark.parametrize("call", ["sync", "receive"])
+def test_conditions_that_no_call_reports_are_logged_once(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, call: str
+):
+    """Regression: only the status showed them."""
+    run = device.sync if call == "sync" else partial(device.receive, print)
+    monkeypatch.setattr("postseal.device.status.LOG_INTERVAL_S", 0.0)
+    monkeypatch.setattr(store.Store, "is_using_reserve", lambda _: True)
+    (home / "enrolling").touch()
+    device._home.conditions.report("other", "fault", "a call has reported this")
+    for _ in range(2):
+        run()
+    assert [caplog.messages.count(str(each)) for each in device.status().conditions] == [1, 1, 1]
+
+
+def test_a_backlog_is_logged_again_only_after_it_has_ended(
+    device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    device.sync()
+    send(device, 1)
+    monkeypatch.setattr("postseal.device.status.LOG_INTERVAL_S", 0.0)
+    with device._home.lock("syncing"):
+        for age_s in (1_200, 1_800, 0, 2_400):
+            monkeypatch.setattr(device.outbox, "pending_age_s", Mock(return_value=age_s))
+            device._workers.report_after_receive()
+    assert re.findall(r"is (\d+) minutes behind\. If", caplog.text) == ["20", "40"]
 
 
 def test_a_disk_with_only_the_reserve_left_is_a_condition(device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -1,6 +1,8 @@
 """The status of a device: the stored conditions that still apply, and the conditions that follow from its state."""
 
+import math
 import os
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -19,6 +21,7 @@ from postseal.device.home import (
     Condition,
     FileLock,
     Home,
+    condition_log,
 )
 from postseal.device.http import NEW_CODE
 from postseal.device.identity import KEY_PROBLEMS, Identity, KeyStore, read_identity
@@ -49,6 +52,9 @@ ROOM_ADVICE: Final = "The disk has room again. Check the status after the next `
 RECENT_S: Final = 120  # If an exited process reported a failure longer ago than this, the status shows its age.
 MAX_SKEW_S: Final = 10
 REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}
+LOG_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an idle device.
+# The sender, the repair and the receiver log these when they arise. Each later process would repeat the line.
+LOGGED_CODES: Final = ("events_rejected", "database_repaired", OutboxFull.code)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,25 +67,55 @@ class Status:
     conditions: Sequence[Condition]
 
 
-def read_status(home: Home, store: Store, outbox: Outbox) -> Status:
-    """Return the state and all current problems. Raises NotEnrolled."""
+class StatusLog:
+    """Logs the conditions that only the status finds. `Conditions.report` logs the stored ones."""
+
+    def __init__(self, home: Home, store: Store, outbox: Outbox) -> None:
+        self._home, self._store, self._outbox = home, store, outbox
+        self._checked_s = -math.inf
+        self._logged = set[tuple[str, str]]()  # Subjects and codes. A text may contain an age, which keeps changing.
+
+    def write_if_due(self) -> None:
+        """Log each condition that is new since the last check. Raises DeviceError."""
+        if time.monotonic() - self._checked_s < LOG_INTERVAL_S:
+            return
+        self._checked_s, conditions = time.monotonic(), self._home.conditions
+        status = read_status(self._home, self._store, self._outbox, is_routine=True)
+        known = {*LOGGED_CODES, *(each.code for each in conditions.logged.copy().values())}
+        found = {(c.subject, c.code): c for c in status.conditions if c.since_ms is None and c.code not in known}
+        earlier, self._logged = self._logged, set(found)
+        for key, condition in found.items():
+            if key not in earlier and not conditions.is_closed:
+                condition_log.warning("%s", str(condition), extra={"subject": condition.subject})
+
+
+def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = False) -> Status:
+    """Return the state and all current problems. Raises NotEnrolled.
+
+    A routine check accompanies a sync or a receiver, which reports the database's faults itself. So that check does not
+    test the database, and raises its errors. It also leaves out a keyring, which may prompt the user each time.
+    """
     try:
         # On a read-only or full disk, the stored conditions may not show that damage stops a sync.
-        if home.is_read_only() or any(each.code == "disk_full" for each in home.conditions.current()):
+        if not is_routine and (home.is_read_only() or any(c.code == "disk_full" for c in home.conditions.current())):
             with suppress(Repaired):
                 store.require_intact()
         identity, streams = read_identity(store), outbox.streams()
         ages_s = {stream.project: outbox.pending_age_s(stream.project) for stream in streams}
         full = outbox.projects_full_of_results()
     except (HomeUnusable, OutboxFull) as error:
+        if is_routine:
+            raise
         return read_saved_status(home, error)
     try:
-        if all(condition.subject != "database" for condition in home.find_stuck()):
+        if not is_routine and all(condition.subject != "database" for condition in home.find_stuck()):
             store.require_writable()
     except (HomeUnusable, OutboxFull) as error:
         return _status(home, identity, streams, error)
     has_room = store.spare_bytes() > RESERVE_BYTES and home.can_store_file()
-    status = _status(home, identity, streams, None, max(ages_s.values(), default=0), has_room=has_room)
+    checks_key = not (is_routine and os.path.exists(home.keyring))  # noqa: PTH110 - an I/O error must not raise
+    age_s = max(ages_s.values(), default=0)
+    status = _status(home, identity, streams, None, age_s, has_room=has_room, checks_key=checks_key)
     conditions = [*status.conditions, *_find_backlog(home, status, ages_s)]
     if full:
         conditions.append(full_of_results_condition(full))
@@ -139,6 +175,7 @@ def _status(
     pending_age_s: float = 0,
     *,
     has_room: bool = False,
+    checks_key: bool = True,
 ) -> Status:
     hangs, rejected = check_handlers(home), sum(stream.rejected for stream in streams)
     stored = [_correct_advice(each, home, has_room=has_room) for each in home.conditions.current()]
@@ -177,11 +214,8 @@ def _status(
                 f" If the service refused every attempt, you can delete {home.enrolling} instead."
             )
             conditions.append(Condition("enrolment", "enrolment_unfinished", text, advice))
-        try:
-            KeyStore(home).find(identity.keyid)  # Bypass the cache: the next process must be able to load the key.
-        except HomeUnusable as error:
-            conditions = [each for each in conditions if (each.subject, each.code) != ("outbox", error.code)]
-            conditions.append(Condition("key", error.code, error.problem, error.advice))
+        if checks_key and (fault := _check_key(home, identity)):
+            conditions = [each for each in conditions if (each.subject, each.code) != ("outbox", fault.code)] + [fault]
     silence_s = ((identity and identity.since_contact_ms()) or 0) / 1_000
     if (idle_s := min(pending_age_s, home.idle_s("syncing"))) > UNATTENDED_S:
         text = (
@@ -195,6 +229,14 @@ def _status(
         conditions.append(Condition("sending", "interrupted", text, INTERRUPTED_ADVICE))
     identity = identity and replace(identity, credential="")  # Applications log the status, or send it elsewhere.
     return Status(identity, streams, rejected, [*conditions, *past_repairs(home.database)])
+
+
+def _check_key(home: Home, identity: Identity) -> Condition | None:
+    try:
+        KeyStore(home).find(identity.keyid)  # Bypass the cache: the next process must be able to load the key.
+    except HomeUnusable as error:
+        return Condition("key", error.code, error.problem, error.advice)
+    return None
 
 
 def _find_backlog(home: Home, status: Status, ages_s: Mapping[str, float]) -> Iterator[Condition]:

@@ -17,6 +17,7 @@ from postseal.device.receive import Receiver
 from postseal.device.report import Reporter
 from postseal.device.results import Results
 from postseal.device.sender import SyncReport
+from postseal.device.status import StatusLog
 from postseal.device.store import Store
 from postseal.device.sync import Syncer
 from postseal.device.system import is_running, start_timer
@@ -63,6 +64,7 @@ class Workers:
         # A slow report after `receive` must not make a sync skip its upkeep, or stop waiting for it.
         self._reporting, self._closed = _Upkeep(http), threading.Event()
         self._reporter = Reporter(home, store, outbox, http, self.renewer)
+        self._status_log = StatusLog(home, store, outbox)
         self._conditions, self._trusted = home.conditions, TrustedKeys(store, http, home.conditions)
         # The upkeep fetches built-in commands itself, because many applications never receive.
         self._built_ins = Receiver(home, store, outbox, http, self.renewer, results)
@@ -88,6 +90,7 @@ class Workers:
             partial(syncer.retry_known_kinds, upkeep.http, stop),
             partial(self._report, stop),
             partial(self._check_streams, stop),
+            self._status_log.write_if_due,
         ]
         start_upkeep = partial(upkeep.start, steps, stop)
         stop_sending, follower = stop, None
@@ -113,7 +116,8 @@ class Workers:
 
     def report_after_receive(self) -> None:
         """Send a report if one is due. The process may exit next, so this waits, but only once for a slow report."""
-        self._reporting.start([partial(self._send_report, self._closed)], self._closed, waits=True)
+        steps = [partial(self._send_report, self._closed), self._status_log.write_if_due]
+        self._reporting.start(steps, self._closed, waits=True)
 
     def _send_report(self, stop: threading.Event) -> ReportReceipt | None:
         """Send a report if one is due, and follow the rotations and revocations that its response announces."""
