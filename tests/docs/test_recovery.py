@@ -19,6 +19,11 @@ PAGE = (tables.DOCS / "recovery.md").read_text()
 STAGED = staged(PAGE, "recovery.md")
 BLOCKS = blocks_of(STAGED)
 LOST_SERVER = blocks_of(STAGED.partition("\n## To a point in time\n")[0])
+POINT_IN_TIME = STAGED.partition("\n## To a point in time\n")[2]
+SERVE = [("beside", "$ postseal serve\npostseal listens on http://127.0.0.1:8080\n"), ("run", "$ SERVICE=$!\n")]
+RECOVERY_SETTINGS = (
+    "SELECT name FROM pg_file_settings WHERE name ~ '^recovery_' OR name IN ('restore_command', 'hot_standby')"
+)
 PLACES = ("srv", "backup", "elsewhere")
 """Folders of the page, which are in one of this test's."""
 COUNTS = re.compile(r"(sizeBytes|schemaVersion|rows|sha256) \w+")
@@ -52,10 +57,10 @@ def typed(folder: Path) -> Iterator[Typed]:
 
 def walk(typed: Typed, blocks: list[tuple[str, str]], folder: Path) -> None:
     """Assert that each command prints the documented output, ignoring ids, times, counts and column widths."""
-    for number, (kind, block) in enumerate(blocks):
+    for kind, block in blocks:
         for command, expected in commands(block):
             if kind == "beside":
-                typed.begin(command, expected.strip(), folder / f"beside-{number}.log")
+                typed.begin(command, expected.strip(), Path(tempfile.mkdtemp(dir=folder), "log"))
             else:
                 theirs, ours = (COUNTS.sub(r"\1 N", text) for text in typed.run(command, expected))
                 assert ours == theirs, command
@@ -68,10 +73,16 @@ def test_a_lost_server_is_restored_from_backup(typed: Typed, folder: Path):
 
 
 @pytest.mark.soak
-def test_point_in_time_recovery_undoes_a_mistake(typed: Typed, folder: Path):
-    """Uses streamed WAL with full and incremental backups."""
+def test_point_in_time_recovery_undoes_a_mistake_and_can_be_repeated(typed: Typed, folder: Path):
+    """Regression: a standby inherited the recovery target and promoted itself, and the WAL stream did not resume."""
     assert len(BLOCKS) > len(LOST_SERVER)
-    walk(typed, BLOCKS, folder)
+    walk(typed, BLOCKS + SERVE, folder)
+    walk(typed, [("run", f'$ $BIN/psql --tuples-only -c "{RECOVERY_SETTINGS}"\n')], folder)
+    # The second recovery must use the current passwords, and events that only the new timeline has.
+    walk(typed, [("run", "$ postseal migrate --new-passwords > /dev/null\n$ kill $SERVICE; wait $SERVICE\n")], folder)
+    later = re.sub(r"(seal|send|highest +) ?([45])\b", lambda found: f"{found[1]} {int(found[2]) + 2}", POINT_IN_TIME)
+    # The first recovery abandoned a whole segment. This recovery ends in a partial segment.
+    walk(typed, SERVE + blocks_of(later.replace("pg_switch_wal()", "1")), folder)
 
 
 def test_every_block_is_run():
