@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from importlib.resources import files
 from pathlib import Path
+from typing import Any
 
 import pytest
 from console_site import NOTE, ConsoleSite, Tenant
@@ -135,6 +136,21 @@ def test_an_intent_says_why_it_waits(site: ConsoleSite, tenant: Tenant):
     visitor = site.sign_in()
     [path] = visitor.get(tenant.base + "deliveries?state=unsigned").find(r'href="([^"]+/deliveries/[^"]+)"')
     assert "Waiting for a worker to sign it." in visitor.get(path).text
+
+
+def test_an_event_that_is_archived_during_the_read_is_left_out(
+    site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    read_stored = events.read_stored
+
+    async def archive_first(*arguments: Any) -> Any:
+        for table in ("payloads", "identities"):
+            tenant.sql(f"DELETE FROM {table} WHERE tenant = %s AND sequence = 2")  # noqa: S608
+        return await read_stored(*arguments)
+
+    monkeypatch.setattr(events, "PAGE_ROWS", 2)
+    monkeypatch.setattr(events, "read_stored", archive_first)
+    assert site.sign_in().walk(f"{tenant.base}events?device=pump", EVENT) == ["5", "1"]
 
 
 def test_events_are_filtered_and_paged(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):

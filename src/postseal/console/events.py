@@ -108,11 +108,12 @@ async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
             before = await find_time(connection, query.until_ms)
         places = await scan(connection, before, max_scanned)
         stored = await read_stored(connection, tenant, [place[2:4] for place in places])
-        events = list(map(_decode, places, stored))
+        # An event without an identity was archived between the two statements.
+        events = [_decode(place, row) for place, row in zip(places, stored, strict=False) if row.identity]
         matches = [event for event in events if query.kind in (None, event.kind)][:limit]
         if len(matches) == limit:
             return matches, matches[-1].cursor
-        return matches, None if len(events) == len(places) < max_scanned else events[-1].cursor
+        return matches, None if len(stored) == len(places) < max_scanned else places[len(stored) - 1][0]
 
     return await visit.read_payloads(read_events)
 

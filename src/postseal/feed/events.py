@@ -17,7 +17,7 @@ from postseal.database import arrays, clock
 from postseal.database.exchange import Call, Statement
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import first_round_trip, in_one_exchange
-from postseal.errors import Reason, Refused
+from postseal.errors import Reason, Refused, Unavailable
 from postseal.registry.authentication import BYTES_PER_PERMIT
 from postseal.registry.feed import FeedKey
 from postseal.registry.operation import DEFAULT_LIMIT, EPOCH, Result, doc
@@ -291,6 +291,11 @@ class FeedReader:
             event_id, identity, accepted_at_ms, keyid, payload, signature, traceparent = row
             if item.type == "closed":
                 continue
+            if identity is None:  # The ranges were read in an earlier transaction, possibly on another server.
+                raise Unavailable(
+                    f"the event at position {item.position} vanished during the read, as in a failover: "
+                    "retry, and run `postseal verify` if this persists"
+                )
             item.event_id, item.event_identity, item.accepted_at_ms = event_id, identity.hex(), accepted_at_ms
             if payload is None:
                 item.type = "expired"

@@ -26,6 +26,7 @@ from outgoing import audited
 from postseal.database.pool import Database
 from postseal.errors import AdminError, Refused, Unavailable
 from postseal.feed import pusher, subscriptions, webhooks
+from postseal.feed.events import FeedReader
 from postseal.feed.pusher import Pusher
 from postseal.fleet import alerts
 from postseal.registry.operation import Operator
@@ -117,6 +118,36 @@ async def test_signing_that_uses_up_the_lease_is_a_failure_and_shrinks_the_batch
             project.pass_time(10)
         await project.pusher.once()
     assert (positions(receiver), (await project.status()).failing_since_ms) == ([[1]], None)
+
+
+async def test_an_event_that_a_failover_loses_during_the_read_is_neither_skipped_nor_a_failure(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: the ranges came from the old primary, the events from the new one, and AttributeError followed."""
+    load_events = FeedReader._load_events
+
+    async def load_after_failover(self: FeedReader, wanted: list[Any]) -> Any:
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE identities SET sequence = 9 WHERE sequence = 3")
+            try:
+                return await load_events(self, wanted)
+            finally:
+                owner.execute("UPDATE identities SET sequence = 3 WHERE sequence = 9")
+
+    async with receiving(NO_CONTENT) as receiver:
+        await project.create(receiver)
+        with monkeypatch.context() as patch, capture_logs() as logs:
+            patch.setattr(FeedReader, "_load_events", load_after_failover)
+            await project.pusher.once()
+        status = await project.status()
+        assert ([line["error"] for line in logs], status.failures, status.failing_since_ms) == (
+            ["Unavailable"],
+            0,
+            None,
+        )
+        project.pass_time(1000)
+        await project.pusher.once()
+    assert positions(receiver) == [[1, 2, 3]]
 
 
 @pytest.mark.parametrize("step", ["FeedReader.read", "Targets.get"])
