@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, LiteralString
+from unittest.mock import AsyncMock, Mock
 
 import psycopg
 import pytest
@@ -642,6 +643,22 @@ async def test_readiness_names_only_the_connection_failure_that_delays_it(
     slow, unconnected = (line["connection"] for line in logged if line["event"] == "not_ready")
     assert slow is None
     assert unconnected.startswith("connection failed")
+
+
+@pytest.mark.anyio
+async def test_a_changed_cause_is_logged_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the public text stayed the same, so the log kept only the first cause of an outage."""
+    database, now_s = Mock(), 0.0
+    database.transact = AsyncMock(side_effect=TimeoutError)
+    readiness = status.Readiness([database], Mock(), WriteGate(None), lambda: now_s)
+    monkeypatch.setattr(status, "PROBE_CACHE_S", 0.0)
+    steps = [(0, "starting"), (0.5, "slow"), (0.4, "password"), (0.2, "password"), (5, "password"), (1, "mode")]
+    with capture_logs() as logged:
+        for pauses, database.connect_failure in steps:
+            now_s += pauses * pool.LOG_EVERY_S
+            with pytest.raises(Unavailable, match="see `not_ready`"):
+                await readiness.require()
+    assert [line["connection"] for line in logged] == ["starting", "password", "mode"]
 
 
 @pytest.mark.anyio

@@ -24,7 +24,7 @@ from postseal.database.migrate import (
     find_wrong_owner,
     has_current_schema,
 )
-from postseal.database.pool import CANNOT_CONNECT, OPTIONAL, VOLUME_FULL, Database, describe_error
+from postseal.database.pool import CANNOT_CONNECT, LOG_EVERY_S, OPTIONAL, VOLUME_FULL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, WRITE_AHEAD, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
@@ -474,6 +474,8 @@ class Readiness:
         self._valid_until_s: float = -math.inf
         self._had_space_s: float = -math.inf
         self._fault: str | None = None
+        self._logged_cause: str | None = None
+        self._logged_s: float = -math.inf
 
     def watch(self, database: Database) -> None:
         """Also report a worker pool's repeated failures.
@@ -493,8 +495,11 @@ class Readiness:
         began_s, unconnected = self._clock(), set[Database]()
         with contending():  # Otherwise each round trip would wait for a step of a busy tenant.
             before, self._fault = self._fault, await self._probe(unconnected)
-        if self._fault not in (None, before):
-            _log.warning("not_ready", why=self._fault, connection=_find_connect_failure(unconnected))
+        cause = _find_connect_failure(unconnected)
+        has_new_cause = cause not in (None, self._logged_cause) and began_s - self._logged_s >= LOG_EVERY_S
+        if self._fault and (self._fault != before or has_new_cause):
+            self._logged_cause, self._logged_s = cause, began_s
+            _log.warning("not_ready", why=self._fault, connection=cause)
         elif before and not self._fault:
             _log.info("ready_again")
         # A slow probe's result is not cached, because the database may have recovered since the probe began.
@@ -541,7 +546,7 @@ class Readiness:
 
 
 def _find_connect_failure(databases: set[Database]) -> str | None:
-    return next(filter(None, (each.connect_failure for each in databases)), None)
+    return min(filter(None, (each.connect_failure for each in databases)), default=None)  # Sets have no fixed order.
 
 
 async def _run_block(connection: Connection, block: LiteralString) -> None:
