@@ -6,6 +6,7 @@ import struct
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
@@ -184,10 +185,36 @@ def test_a_used_up_connection_limit_is_reported_with_a_remedy(empty: Access):
 
 @pytest.mark.parametrize(
     ("refusal", "advice"),
-    [("SASL authentication failed", "roles file"), ("no more connections allowed (max_client_conn)", "raise the")],
+    [
+        ("SASL authentication failed", "`auth_file`"),
+        ("password authentication failed", "`auth_file`"),
+        ("no more connections allowed (max_client_conn)", "raise the"),
+    ],
 )
 def test_the_refusals_of_pgbouncer_get_advice(shared_access: Access, refusal: str, advice: str):
     assert advice in explain_connect_error(shared_access.of(Part.ADMIN), psycopg.OperationalError(refusal))
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("mode", [0o640, 0o604])
+async def test_a_roles_file_that_libpq_ignores_is_named_as_the_cause(
+    shared_access: Access, tmp_path: Path, capfd: pytest.CaptureFixture[str], mode: int
+):
+    """Regression: the advice was to copy the file again, and libpq printed a warning for each attempt."""
+    copy = replace(shared_access, passfile=tmp_path / "roles.pgpass")
+    copy.passfile.write_bytes(shared_access.passfile.read_bytes())
+    copy.passfile.chmod(mode)
+    with pytest.raises(psycopg.OperationalError, match=rf"roles\.pgpass has mode {mode:o}.* chmod 600"):
+        await connect(copy.of(Part.ADMIN), prepare=False)
+    assert "password file" not in capfd.readouterr().err
+    copy.passfile.chmod(0o600)
+    await (await connect(copy.of(Part.ADMIN), prepare=False)).close()
+
+
+def test_an_unreadable_roles_file_is_named_as_the_cause(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(os, "access", lambda *_: False)  # The tests may run as root, which reads every file.
+    refusal = psycopg.OperationalError("fe_sendauth: no password supplied")
+    assert "Change its owner" in explain_connect_error(shared_access.of(Part.ADMIN), refusal)
 
 
 @pytest.mark.parametrize("hosts", ["127.0.0.1", "127.0.0.1,127.0.0.1"])

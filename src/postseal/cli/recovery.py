@@ -32,7 +32,6 @@ from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, restore_grants
 from postseal.database.pool import Part
-from postseal.database.session import RENEW_PASSWORDS
 from postseal.errors import StartupError
 from postseal.process import explaining_interruption, run_until_signal
 
@@ -385,7 +384,7 @@ def _check_passwords(access: Access) -> None:
             with connect_at_startup(access.of(part)):
                 pass
     except (StartupError, psycopg.Error) as error:
-        if RENEW_PASSWORDS in str(error):
+        if "roles file" in str(error):
             say(f"warning: with the passwords in {access.passfile}, the service {error}")
 
 

@@ -13,6 +13,7 @@ import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar, Final, LiteralString, NamedTuple, Self, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -80,7 +81,8 @@ CONNECT_ADVICE: Final = {
 """By a pattern in the message, because libpq reports a failed login without an SQLSTATE."""
 WRONG_PASSWORD = "password retrieved from file|no password supplied|(password|SASL) authentication failed"  # noqa: S105
 """The first two texts are libpq's, so the server's language does not matter. The last text is PgBouncer's."""
-RENEW_PASSWORDS = "copy the current roles file here, or run `postseal migrate --new-passwords`"
+REFUSED_BY_POOLER = "authentication failed(?! for user)"
+"""PostgreSQL names the user, and PgBouncer does not."""
 OWNER_TIMEOUTS: Final = {"tcp_user_timeout": "60000", "keepalives_count": "60"}
 """How long a client waits for a silent server, unless its connection string says otherwise.
 
@@ -121,11 +123,28 @@ def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str
         return problem
     if not (uses_roles_file and re.search(WRONG_PASSWORD, str(error))):
         return ". ".join([problem, *(advice for text, advice in CONNECT_ADVICE.items() if re.search(text, problem))])
+    if fault := _find_roles_file_fault(conninfo):
+        return f"{problem}. {fault}"
+    if re.search(REFUSED_BY_POOLER, problem):
+        problem += ". If the passwords have changed, update PgBouncer's `auth_file` and reload PgBouncer"
     return (
         f"{problem}. If PostgreSQL's log says that the password has expired, run "
         f"`ALTER ROLE {parameters.get('user')} VALID UNTIL 'infinity'`. "
-        f"Otherwise {RENEW_PASSWORDS}"
+        "Otherwise copy the current roles file here, or run `postseal migrate --new-passwords`"
     )
+
+
+def _find_roles_file_fault(conninfo: str) -> str | None:
+    """Return why libpq would ignore the login's existing roles file, and the remedy."""
+    parameters = conninfo_to_dict(conninfo)
+    if parameters.get("password") != "" or not (file := parameters.get("passfile")):
+        return None
+    with suppress(OSError):
+        if (mode := Path(str(file)).stat().st_mode & 0o777) & 0o077:
+            return f"The roles file {file} has mode {mode:o}, so it is ignored. Run chmod 600 on it"
+        if not os.access(str(file), os.R_OK):
+            return f"The roles file {file} is not readable. Change its owner to the user that runs postseal"
+    return None
 
 
 @contextmanager
@@ -461,6 +480,8 @@ def _conninfo_of(endpoint: Endpoint, conninfo: str) -> str:
     chosen = {name: value for name, value in zip(("host", "port", "hostaddr"), endpoint, strict=True) if value}
     if chosen and _target_of(conninfo) in TARGETS:  # Without an endpoint, libpq must choose among a service's hosts.
         chosen["target_session_attrs"] = "any"
+    if _find_roles_file_fault(conninfo):  # libpq would print a warning for each attempt. It skips a missing file.
+        chosen["passfile"] = f"{os.devnull}/none"
     defaults = {name: value for name, value in OWNER_TIMEOUTS.items() if name not in conninfo_to_dict(conninfo)}
     return make_conninfo(conninfo, **chosen, **defaults)
 
