@@ -532,6 +532,20 @@ def test_failing_destinations_are_listed_across_tenants(outbound: Cli, access: A
     assert outbound("destination", "list", "acme", "--state", "failing", "--json").document["items"] == []
 
 
+def test_a_login_of_another_tenant_is_allowed_only_as_shared(outbound: Cli, access: Access) -> None:
+    """A new role with the name of a dropped role silently inherited its tenant."""
+    new_tenant(access, "beta", "apollo")
+    outbound("login", "allow", "acme", "billing", "--project", "apollo")
+    allow = ("login", "allow", "beta", "billing", "--project", "apollo")
+    assert "other tenants (acme)" in outbound(*allow).why
+    assert outbound("login", "list", "beta", "--json").document["items"] == []
+    shared = outbound(*allow, "--shared")
+    assert "of tenant beta" in shared.out
+    assert "other tenants (acme)" in shared.err
+    outbound("login", "disallow", "acme", "billing")
+    assert "of tenant beta" in outbound(*allow).text
+
+
 def test_logins_are_allowed_listed_and_disallowed(outbound: Cli, access: Access) -> None:
     """Allowing a login again replaces its projects."""
     assert "no project 'nowhere'" in outbound("login", "allow", "acme", "billing", "--project", "nowhere").why

@@ -133,6 +133,7 @@ class NewLogin(LoginName):
     """A login to allow."""
 
     projects: ProjectIds
+    shared: Annotated[bool, doc("Allow a login that also serves other tenants.")] = False
 
 
 class Login(Result):
@@ -150,6 +151,7 @@ class LoginList(Result):
 
 LIST_LOGINS: LiteralString = "SELECT login, projects FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login"
 DELETE_LOGIN: LiteralString = "DELETE FROM enqueue_logins WHERE tenant = %(tenant)s AND login = %(login)s"
+OTHER_TENANTS: LiteralString = "SELECT tenant FROM enqueue_logins WHERE login = %s AND tenant <> %s ORDER BY tenant"
 INSERT_LOGIN: LiteralString = """
 INSERT INTO enqueue_logins (login, tenant, projects) VALUES (%(login)s, %(tenant)s, %(projects)s)
 ON CONFLICT DO NOTHING
@@ -163,6 +165,14 @@ def _show_login(login: Document) -> str:
 @operation("POST", command="login allow TENANT LOGIN", show=_show_login)
 async def allow_login(operator: Operator, request: NewLogin) -> Login:
     """Allow a login to insert intents. These projects replace its earlier ones in the tenant."""
+    # Logins are matched by name, so a new role inherits the tenants of a dropped role that had its name.
+    cursor = await operator.connection.execute(OTHER_TENANTS, [request.login, operator.tenant])
+    if others := ", ".join([tenant async for (tenant,) in cursor]):
+        sharing = f"login {request.login!r} may insert intents for other tenants ({others})"
+        if not request.shared:
+            advice = "run `postseal login disallow` for them, or add --shared if one application serves them all"
+            raise AdminError(Reason.CONFLICT, f"{sharing}: {advice}")
+        operator.warnings.add(sharing)
     projects = sorted(set(request.projects))
     await operator.execute(DELETE_LOGIN, request)
     if not await operator.execute(INSERT_LOGIN, request, projects=projects):
