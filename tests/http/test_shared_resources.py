@@ -171,6 +171,40 @@ async def call(app: App, path: str, credential: str) -> int:
 
 
 @pytest.mark.anyio
+async def test_a_disconnect_neither_refunds_nor_hides_a_failed_authentication(access: Access) -> None:
+    async with running_service(Settings(peer_burst=1, peer_permits_per_s=0.4), access) as service:
+        app, limiter = App(service), service.authenticator.limiter
+        limiter._clock = lambda: 0.0
+        app.refusals.note = note = Mock()
+        assert await call(app, "/v1/keys", "first guess") == 401
+        waiting = asyncio.create_task(call(app, "/v1/keys", "second guess"))
+        while limiter.remaining("192.0.2.1") == 0 and not waiting.done():
+            await asyncio.sleep(0)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        assert limiter.remaining("192.0.2.1") == -1
+        assert [each.args[0].reason for each in note.call_args_list] == ["unauthenticated", "peer_rate_limited"]
+
+
+@pytest.mark.anyio
+async def test_strangers_that_disconnect_queue_before_their_handlers(access: Access) -> None:
+    """A known credential from the same address does not queue, and a new one is not refused."""
+    enrol(access)
+    known, new = (issue(access, "acme", None, ["apollo"], "consumer").reveal() for _ in range(2))
+    path = "/v1/projects/apollo/streams"
+    async with running_service(Settings(peer_burst=1, peer_permits_per_s=0.001), access) as service:
+        app, authenticator = App(service), service.authenticator
+        assert await call(app, path, known) == 200
+        for _ in range(2):
+            app.on_disconnect(Mock(caller=None, peer="192.0.2.1"))
+        authenticator.identify = identify = Mock(wraps=authenticator.identify)
+        calls = [asyncio.create_task(call(app, path, each)) for each in [*map(str, range(50)), new, known]]
+        await asyncio.sleep(0)
+        assert [each.args[1] for each in identify.call_args_list] == [known]
+        assert (await asyncio.gather(*calls))[-2:] == [200, 200]
+
+
+@pytest.mark.anyio
 @pytest.mark.parametrize("is_busy", [False, True], ids=["connections", "event loop"])
 async def test_a_flood_does_not_keep_out_other_callers_of_its_tenant(
     access: Access, monkeypatch: pytest.MonkeyPatch, is_busy: bool

@@ -33,7 +33,7 @@ from postseal.http.request import BodyBudget, InvalidRequest, Request, TrustedPr
 from postseal.http.responses import LIMITED_DELAY_S, NO_STORE, Refusals, Response, from_content
 from postseal.http.routing import JSON, Content, Handler, Route, Router, json_response, operation_routes, public_route
 from postseal.http.streams import StreamEndpoints
-from postseal.limits import metered, parse_address, peer_key, wait_in_line
+from postseal.limits import RateLimiter, metered, parse_address, peer_key, wait_in_line
 from postseal.logs import cause_of
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.service.compose import Service
@@ -66,6 +66,16 @@ def _api_routes(service: Service, refusals: Refusals) -> list[Route]:
     return routes + reference_routes(routes, service.kinds)
 
 
+async def _wait_as_anonymous(request: Request) -> None:
+    if request.scope["raw_path"] in PROBE_PATHS:
+        # A slow health check can get the process restarted, so checks from private addresses have their own queue.
+        address = parse_address(request.peer)
+        line = "public probes" if address and address.is_global else "private probes"
+        await wait_in_line(f"probes of {peer_key(request.peer)}", line)
+    else:
+        await wait_in_line(f"peer {peer_key(request.peer)}", "all anonymous")
+
+
 class App:
     """Serves the HTTP API, or else the console's `routes`. Raises StartupError for an invalid setting."""
 
@@ -74,6 +84,8 @@ class App:
         self.proxies = TrustedProxies(service.settings.trusted_proxies)
         self.budget = BodyBudget(service.settings.max_pending_body_bytes)
         self._authenticator, self._is_console = service.authenticator, bool(routes)
+        # Separate from the peer's permits, so that one revoked device does not make its neighbours queue.
+        self._anonymous_disconnects = RateLimiter(service.authenticator.limiter.rate, time.monotonic)
         self._on_seen = service.presence.on_seen
         paths: dict[str, dict[str, Handler]] = {}
         for route in routes or _api_routes(service, refusals):
@@ -106,18 +118,16 @@ class App:
         return response
 
     async def _respond(self, request: Request) -> Response:
-        def get_tenant() -> str | None:
-            return request.caller.tenant if request.caller else self._authenticator.recall_tenant(request.credential)
-
         if request.scope["method"] == "POST":  # A device whose gateway passes only GET can neither send nor receive.
             request.on_authenticated.append(self._on_seen)
         delay_s = 0.0
         try:
+            await self._wait_after_disconnects(request)
             if self._is_console and request.nonce:  # API clients send a nonce, and browsers do not.
                 raise Refused(Reason.METHOD_NOT_ALLOWED, "this is the console's URL: use the API's URL")
             handlers = self._exact.get(request.scope["raw_path"]) or self._match(request)
             if handle := handlers.get(request.scope["method"]):
-                response = await metered(handle(request), get_tenant)
+                response = await metered(handle(request), partial(self._find_tenant, request))
             else:
                 refused = Refused(Reason.METHOD_NOT_ALLOWED, f"use {' or '.join(handlers)}")
                 response = self.refuse(request, refused, (b"allow", ", ".join(handlers).encode()))
@@ -125,24 +135,40 @@ class App:
             response, delay_s = self.refuse(request, error), min(error.quota.retry_after_s, LIMITED_DELAY_S)
         except Exception as error:  # noqa: BLE001 - every error gets a response
             response = self.refuse(request, error)
+        except asyncio.CancelledError:
+            self._refuse_if_delayed(request)
+            raise
         finally:
             request.release()
         if delay_s:
             await asyncio.sleep(delay_s)
         # Anonymous and refused requests can bypass the tenants' shares of the event loop. Queueing their responses
         # limits them too, because a connection's next request starts only after the previous response.
-        if request.caller is None and request.scope["raw_path"] in PROBE_PATHS:
-            # A slow health check can get the process restarted, so checks from private addresses have their own queue.
-            address = parse_address(request.peer)
-            line = "public probes" if address and address.is_global else "private probes"
-            await wait_in_line(f"probes of {peer_key(request.peer)}", line)
-        elif request.caller is None:
-            await wait_in_line(f"peer {peer_key(request.peer)}", "all anonymous")
+        if request.caller is None:
+            await _wait_as_anonymous(request)
         elif response.status >= HTTPStatus.BAD_REQUEST:
             await wait_in_line(request.caller.tenant)
         if request.nonce:  # The nonce lets the client recognise a cached response or a dropped query.
             return Response(response.status, (*response.headers, (b"postseal-nonce", request.nonce)), response.body)
         return response
+
+    def _find_tenant(self, request: Request) -> str | None:
+        return request.caller.tenant if request.caller else self._authenticator.recall_tenant(request.credential)
+
+    def _is_anonymous(self, request: Request) -> bool:
+        """Whether the request has neither a caller nor an API credential that was valid recently."""
+        return not request.caller and (self._is_console or not self._authenticator.recall_tenant(request.credential))
+
+    async def _wait_after_disconnects(self, request: Request) -> None:
+        """A disconnect skips the queue after the handler, so a peer with too many of them also queues before it."""
+        if self._is_anonymous(request) and self._anonymous_disconnects.remaining(peer_key(request.peer)) < 0:
+            await _wait_as_anonymous(request)
+
+    def _refuse_if_delayed(self, request: Request) -> None:
+        """Count and log a cancelled request that its peer's limits delayed. A disconnect must not hide a refusal."""
+        limiters = self._authenticator.limiter, self._anonymous_disconnects
+        if self._is_anonymous(request) and any(each.remaining(peer_key(request.peer)) < 0 for each in limiters):
+            self.refuse(request, Refused(Reason.PEER_RATE_LIMITED))
 
     async def respond_invalid(self, request: Request, error: InvalidRequest) -> Response:
         """Refuse a request with valid headers and invalid chunks. The audit event needs its caller and project."""
@@ -157,9 +183,11 @@ class App:
         return self.refuse(request, error)
 
     def on_disconnect(self, request: Request) -> None:
-        """Charge the caller for a handler that was cancelled."""
+        """Charge the caller, or else the peer, for a handler that was cancelled."""
         if request.caller:
             self._authenticator.charge_caller(request.caller, DISCONNECT_PERMITS)
+        else:
+            self._anonymous_disconnects.charge(peer_key(request.peer), 1)
 
     def refuse(self, request: Request, error: Exception, *headers: responses.Header) -> Response:
         """Count and log an error, audit it if the caller is authenticated, and build the response."""

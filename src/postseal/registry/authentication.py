@@ -172,11 +172,7 @@ class Authenticator:
         if not quota.granted:
             raise RateLimited(Reason.PEER_RATE_LIMITED, quota, new_correlation_id())
         if quota.retry_after_s:
-            try:
-                await asyncio.sleep(quota.retry_after_s)
-            except asyncio.CancelledError:
-                self.limiter.refund(key)
-                raise
+            await asyncio.sleep(quota.retry_after_s)  # A disconnect gets no refund, or it would avoid the limit.
         return key
 
     def take_permits(self, caller: VerifiedIdentity, permits: int) -> None:
