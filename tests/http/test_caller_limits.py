@@ -125,6 +125,11 @@ def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:
     assert {publisher.send(repeated, key="order:0001").status for _ in range(11)} == {201, 200, 429}
 
 
+def test_replacements_are_not_refunded(publisher: Publisher) -> None:
+    """`max_pending` does not limit their rate."""
+    assert {publisher.send(delivery(replaceKey="state")).status for _ in range(12)} == {201, 429}
+
+
 def test_a_large_request_costs_more(publisher: Publisher) -> None:
     """The request is refused before its body is read, and leaves the permits for a small request."""
     large = {"deliveries": [delivery() | {"idempotencyKey": "order:0001"}] * 1200}

@@ -372,9 +372,13 @@ class SenderEndpoints:
     async def _enqueue(
         self, caller: VerifiedIdentity, project: str, requests: list[DeliveryRequest]
     ) -> list[Enqueued | NotEnqueued]:
-        """Enqueue, and refund the fixed cost of new deliveries: `max_pending` and group commit limit their rate."""
+        """Enqueue, and refund the fixed cost of new deliveries: `max_pending` and group commit limit their rate.
+
+        A delivery with a replace key gets no refund, because it can free the place that it takes.
+        """
         results = await self._outbox.enqueue(caller.tenant, project, requests, caller.account)
-        if new := sum(isinstance(result, Enqueued) and result.new for result in results):
+        bounded = (result for result, request in zip(results, requests, strict=True) if not request.replace_key)
+        if new := sum(isinstance(result, Enqueued) and result.new for result in bounded):
             self._service.authenticator.refund_caller(caller, CALL_PERMITS + new)
         return results
 
