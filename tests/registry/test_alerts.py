@@ -214,6 +214,39 @@ async def test_an_incident_fires_and_ends_although_the_clock_was_set_back(watche
     assert await watched.evaluate(RETURN, set_back) == ["firing", "resolved"]
 
 
+OUTAGE = "UPDATE alert_feeds SET evaluated_at = now() - interval '4 minutes'"
+FIVE_MINUTES_PASS = """
+    UPDATE incidents SET changed_at = changed_at - interval '5 minutes';
+    UPDATE alert_feeds SET resumed_at = resumed_at - interval '5 minutes'"""
+
+
+@pytest.mark.parametrize(
+    ("limit", "first", "later", "steps"),
+    [
+        pytest.param("15 minutes", "SELECT", "SELECT", 1, id="no outage"),
+        pytest.param("15 minutes", OUTAGE, "SELECT", 4, id="one outage"),
+        pytest.param("15 minutes", OUTAGE, OUTAGE, 4, id="repeated outages"),
+        pytest.param("3 days", OUTAGE, "SELECT", 13, id="long limit"),
+    ],
+)
+async def test_devices_get_a_bounded_time_to_return_after_an_outage(
+    watched: Watched, limit: str, first: str, later: str, steps: int
+):
+    """Regression: a device whose timer had fired during the outage was reported before its next run."""
+    await watched.evaluate(f"UPDATE projects SET max_silence = '{limit}'")  # noqa: S608 - the test's value
+    silence = "UPDATE presence SET last_seen_at = now() - interval '4 days'"
+    step = f"{FIVE_MINUTES_PASS}; {later}"
+    assert await watched.evaluate(f"{silence}; {first}", *[step] * (steps - 1)) == []
+    assert await watched.evaluate(step) == ["firing"]
+
+
+async def test_an_outage_delays_no_other_alert_and_no_later_silence(watched: Watched):
+    await watched.evaluate("SELECT", f"{OUTAGE}; {CLONE}")
+    assert await watched.firing() == {"device_cloned device/sensor"}
+    await watched.evaluate(*[FIVE_MINUTES_PASS] * 3, SILENCE, FIVE_MINUTES_PASS)
+    assert "device_silent device/sensor" in await watched.firing()
+
+
 async def test_future_times_hide_no_problem(watched: Watched, access: Access):
     idle = new_destination(access, "idle")
     await watched.outbox.enqueue("acme", "apollo", [delivery_request("idle")], "test")

@@ -264,7 +264,7 @@ SILENCE: Final = (
     "is silent: check its power, network, process and disk space, and that its gateway allows POST /v1/device/report"
 )
 RULES: Final = (
-    # The delay lets devices return after an outage of the service.
+    # The delay lets devices return after a short outage of the service. ANNOUNCE adds time after a longer one.
     Rule(AlertKind.DEVICE_SILENT, [_about_devices(SILENCE, health.SILENT)], delay_s=180),
     Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", health.CLONED)]),
     Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("is blocked", *health.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
@@ -339,8 +339,12 @@ INSERT INTO alert_feeds (tenant)
 ON CONFLICT DO NOTHING
 """
 # A claim only spreads tenants over processes, and is not a lock. The second comparison handles a clock set back.
+# A tenant is evaluated every minute, so a gap of two minutes counts as an outage of the service.
 CLAIM_TENANT: LiteralString = """
-UPDATE alert_feeds SET evaluated_at = now()
+UPDATE alert_feeds
+SET evaluated_at = now(),
+    resumed_at = CASE WHEN isfinite(evaluated_at) AND evaluated_at < now() - interval '2 minutes' THEN now()
+                      ELSE resumed_at END
 WHERE tenant = (
     SELECT tenant FROM alert_feeds
     WHERE tenant > %(after)s AND (evaluated_at <= now() - make_interval(secs => %(every_s)s)
@@ -376,11 +380,20 @@ OBSERVE_UNCLAIMED: LiteralString = OBSERVE.replace(
     "{query}", "SELECT project, destination, '' FROM ({unclaimed} ORDER BY d.stream LIMIT %(max_devices)s) AS u"
 ).replace("{unclaimed}", UNCLAIMED)
 DELETE_ABSENT: LiteralString = "DELETE FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present"
+# A device's timer may have fired during an outage. So after an outage, a silent device gets its project's limit again,
+# but at most an hour. That time starts no later than the incident, so further outages cannot postpone the alert.
 ANNOUNCE: LiteralString = """
 WITH fired AS (
-    UPDATE incidents SET fired_at = now()
+    UPDATE incidents i SET fired_at = now()
     WHERE tenant = %(tenant)s AND kind = %(kind)s AND is_present AND fired_at IS NULL
-      AND (changed_at <= now() - make_interval(secs => %(delay_s)s) OR changed_at > clock_timestamp())
+      AND (changed_at > clock_timestamp() OR now() - make_interval(secs => %(delay_s)s) >= greatest(
+          changed_at,
+          CASE WHEN kind = 'device_silent' THEN
+              least(changed_at, (SELECT resumed_at FROM alert_feeds WHERE tenant = %(tenant)s))
+              + least(interval '1 hour', (SELECT max_silence FROM projects j
+                                          WHERE j.tenant = i.tenant AND j.project = i.project))
+          END
+      ))
     RETURNING *, NULL::timestamptz AS resolved_at
 ), ended AS (
     DELETE FROM incidents

@@ -918,6 +918,8 @@ CREATE TABLE alert_feeds (
     tenant       text COLLATE "C" PRIMARY KEY REFERENCES tenants,
     head         bigint NOT NULL DEFAULT 0,
     evaluated_at timestamptz NOT NULL DEFAULT '-infinity',
+    -- When the evaluations last resumed after an outage of the service.
+    resumed_at   timestamptz NOT NULL DEFAULT '-infinity',
     -- The destination that receives the alerts. `pushed` is the last position that was enqueued for it.
     project      text COLLATE "C",
     destination  text COLLATE "C",
@@ -925,7 +927,7 @@ CREATE TABLE alert_feeds (
     -- The alert kinds whose rules could not be evaluated the last time.
     failed_kinds text[] NOT NULL DEFAULT ARRAY[]::text[]
 ) WITH (fillfactor = 50);
-GRANT SELECT, INSERT, UPDATE (head, evaluated_at, project, destination, pushed, failed_kinds)
+GRANT SELECT, INSERT, UPDATE (head, evaluated_at, resumed_at, project, destination, pushed, failed_kinds)
     ON alert_feeds TO {prefix}_admin;
 
 -- Problems from their first observation until they are resolved. An empty project stands for the whole tenant.
