@@ -131,7 +131,7 @@ def test_a_handler_that_freezes_its_process_is_a_condition(
 def test_a_handler_that_drops_the_locks_leaves_no_crash_after_its_success(plane: Plane, home: Path, device: Device):
     def read_lock_file(_command: Command) -> None:
         (home / "receiving").read_bytes()
-        run_program(home, "Device(home).status()")
+        run_program(home, "Device(home).receive(print)")
 
     plane.deliver("sensor")
     assert (device.receive(read_lock_file).handled, problems(device)) == (1, {})
@@ -325,14 +325,29 @@ def test_a_crash_in_the_handler_is_a_condition_at_once(plane: Plane, home: Path,
     assert list(problems(device).values()) == ["handler_died"]
 
 
-def test_the_status_of_a_closed_device_does_not_lose_a_crash(plane: Plane, home: Path, device: Device):
-    """Regression: the status removed the crash's marker, but stored no condition."""
+def test_the_status_leaves_each_crash_to_the_log_of_the_next_receiver(
+    plane: Plane, home: Path, device: Device, caplog: pytest.LogCaptureFixture
+):
+    """Regression: the status removed the crash's marker."""
     plane.deliver("sensor")
-    run_program(home, "Device(home).receive(lambda _: os._exit(9))", exit_code=9)
-    with Device(home) as closed:
-        pass
-    closed.status()
+    for attempt in ("attempt 1", "attempt 2"):
+        plane.make_due()
+        run_program(home, "Device(home).receive(lambda _: os._exit(9))", exit_code=9)
+        [crash] = device.status().conditions
+        assert (crash.code, attempt in crash.text, attempt in caplog.text) == ("handler_died", True, False)
+        device.receive(print)
+        assert str(crash) in caplog.messages
+
+
+def test_an_old_crash_leaves_the_status_of_a_device_that_no_longer_receives(
+    home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    (home / f"handling.1.{'0' * 32}.apollo").touch()
+    (device := opened(home)).sync()
     assert list(problems(device).values()) == ["handler_died"]
+    monkeypatch.setattr("postseal.device.report.ABANDONED_S", -1)
+    opened(home).sync()
+    assert problems(device) == {}
 
 
 @pytest.mark.parametrize("ending", ["received", "postponed"])

@@ -12,6 +12,7 @@ attempt it is, because a time limit may end every attempt.
 import os
 import re
 import threading
+import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -82,7 +83,8 @@ class Watcher:
             yield
         except BaseException as error:
             if not (isinstance(error, Exception) or (attempt.attempt == 1 and system.is_interruption(error))):
-                _report_crash(self._home, attempt, f"the application's handler raised {type(error).__name__}")
+                problem = f"the application's handler raised {type(error).__name__}"
+                _report_crash(self._home, _describe_crash(attempt, problem))
             raise
         finally:
             self._home.show_receiving()
@@ -104,7 +106,7 @@ class Watcher:
 
     def clear_crash(self, attempt: Attempt, *, is_ordered: bool) -> None:
         """Record that a command was handled without a crash. In an ordered project, all earlier commands have ended."""
-        self._conditions.clear(_crash_subject(attempt))  # If a handler released the lock, `status` has seen a crash.
+        self._conditions.clear(_crash_subject(attempt))  # If a handler released the lock, another receiver saw a crash.
         for subject, project in self._crashed.copy().items():
             if subject == _crash_subject(attempt) or (is_ordered and project == attempt.project):
                 self._crashed.pop(subject, None)
@@ -134,23 +136,38 @@ def end_overdue_orphan(file: Path, project: str, limit_s: int | None) -> bool:
 
 
 def check_handlers(home: Home) -> list[Condition]:
-    """Record the crashes of an ended receiver, or return the hangs of a running receiver, reported or not."""
+    """Return the unrecorded crashes of an ended receiver, or the hangs of a running receiver, reported or not.
+
+    The markers stay, so that the next receiver logs the crashes.
+    """
     hangs = {each.subject: each for each in home.conditions.current() if each.code == "handler_hangs"}
     lock = FileLock(home.root / "receiving")
     with suppress(OSError):
         if hangs or any(home.root.glob("handling.*")):
             with suppress(TimeoutError), lock.hold(timeout_s=0, poll_s=0):
-                _report_crashes(home)
-                return []
+                return [_describe_crash(attempt) for attempt in _find_markers(home).values() if attempt]
         advice = _advise_restart(lock.holder_pid)
         if lock.holder_pid:  # The receiver has reported the id that it has in its own PID namespace.
             hangs = {subject: msgspec.structs.replace(hang, advice=advice) for subject, hang in hangs.items()}
-        for marker in sorted(home.root.glob("handling.*")):
-            if (match := MARKER.fullmatch(marker.name)) and read_stamp_age_s(marker) > 0:
-                subject = f"handling in {match[3]}"
-                problem = f"commands wait for a handler of {match[3]}: it has not returned within its lease"
+        for marker, attempt in _find_markers(home).items():
+            if attempt and read_stamp_age_s(marker) > 0:
+                subject = f"handling in {attempt.project}"
+                problem = f"commands wait for a handler of {attempt.project}: it has not returned within its lease"
                 hangs.setdefault(subject, Condition(subject, "handler_hangs", problem, advice))
     return list(hangs.values())
+
+
+def expire_markers(home: Home, age_s: float) -> None:
+    """Forget the crashes that no receiver has recorded for `age_s` seconds."""
+    with suppress(OSError):
+        for marker in _find_markers(home):
+            if abs(time.time() - marker.stat().st_ctime) > age_s:  # The modification time stores the lease.
+                marker.unlink()
+
+
+def _find_markers(home: Home) -> dict[Path, Attempt | None]:
+    matches = {marker: MARKER.fullmatch(marker.name) for marker in sorted(home.root.glob("handling.*"))}
+    return {marker: match and Attempt(UUID(match[2]), match[3], int(match[1])) for marker, match in matches.items()}
 
 
 def _advise_restart(pid: int) -> str:
@@ -161,10 +178,9 @@ def _advise_restart(pid: int) -> str:
 def _report_crashes(home: Home) -> list[str]:
     """Return the subjects of all crashes. The caller holds the `receiving` lock, so no handler is running."""
     with suppress(OSError):
-        for marker in list(home.root.glob("handling.*")):
-            if match := MARKER.fullmatch(marker.name):
-                attempt = Attempt(UUID(match[2]), match[3], int(match[1]))
-                _report_crash(home, attempt, "a process ended while it handled a command")
+        for marker, attempt in _find_markers(home).items():
+            if attempt:
+                _report_crash(home, _describe_crash(attempt))
             _remove_marker(marker)
     conditions = home.conditions.current()
     for condition in conditions:
@@ -173,14 +189,17 @@ def _report_crashes(home: Home) -> list[str]:
     return [condition.subject for condition in conditions if condition.code == "handler_died"]
 
 
-def _report_crash(home: Home, attempt: Attempt, problem: str) -> None:
+def _report_crash(home: Home, crash: Condition) -> None:
+    home.conditions.report(crash.subject, crash.code, crash.text, crash.advice, attempt=crash.attempt)
+
+
+def _describe_crash(attempt: Attempt, problem: str = "a process ended while it handled a command") -> Condition:
     advice = (
         "Unless the command has ended since, the service retries it."
         " Meanwhile, this project's commands may wait for other projects' handlers, for up to one lease."
         f" If this repeats, see the application's log. {CANCEL_ADVICE}"
     )
-    text = f"{problem}: {attempt}"
-    home.conditions.report(_crash_subject(attempt), "handler_died", text, advice, attempt=attempt.attempt)
+    return Condition(_crash_subject(attempt), "handler_died", f"{problem}: {attempt}", advice, attempt=attempt.attempt)
 
 
 def _crash_subject(attempt: Attempt) -> str:

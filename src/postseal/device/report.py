@@ -16,9 +16,10 @@ from typing import Final
 import msgspec
 
 from postseal.device import system
+from postseal.device.handling import expire_markers
 from postseal.device.home import ABANDONED_S, KEY_CODES, Home
 from postseal.device.http import HttpClient, upkeep_pause_s
-from postseal.device.identity import Identity, KeyStore, Renewer, read_identity
+from postseal.device.identity import KEY_PROBLEMS, Identity, KeyStore, Renewer, read_identity
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.repair import list_losses, read_snapshot
 from postseal.device.store import Locked, Store
@@ -112,6 +113,8 @@ class Reporter:
                 is_about_claims = each.subject.startswith(("command", "failed command", "settling", "receiving"))
                 if is_about_claims and each.code not in KEY_CODES and not self._has_receiver():
                     home.conditions.expire(each.subject, ABANDONED_S)
+            if any(home.root.glob("handling.*")) and not self._has_receiver():
+                expire_markers(home, ABANDONED_S)
         elif not (self._has_receiver() or self._find_fault()):  # A fault also stops a running receiver.
             advice = "Start the application with a handler, or run `postseal device receive --follow --exec PROGRAM`."
             home.conditions.report("receiver", "not_receiving", "commands wait, and no process receives them", advice)

@@ -181,6 +181,7 @@ def _status(
     stored = [_correct_advice(each, home, has_room=has_room) for each in home.conditions.current()]
     conditions = [each for each in stored if _is_current(each, home, streams, has_room=has_room)]
     sending = next((each for each in conditions if each.subject == "sending"), None)
+    conditions = [each for each in conditions if all(each.subject != newer.subject for newer in hangs)]
     conditions += [*hangs, *home.find_stuck(pending_age_s)]
     refused = {each.subject for each in conditions if each.code in REFUSALS}
     if refused - {"reporting"} or (sending and not refused):  # An outage or a refusal needs only one line.
