@@ -505,6 +505,16 @@ def test_a_rewritten_path_is_a_condition_and_blocks_no_project(plane: Plane, dev
     assert device.sync().acknowledged == 1
 
 
+def test_an_outage_does_not_hide_that_an_idle_device_has_a_refused_credential(device: Device):
+    device.sync()
+    device._store.write("UPDATE device SET credential = credential || 'x'")
+    for _ in range(2):
+        device._workers._reporter._sent_s = -1e9
+        device.sync()
+        assert problems(device) == {"reporting": "credential_refused"}
+        set_url(device, "http://127.0.0.1:1")
+
+
 @pytest.mark.parametrize("recovery", ["sending", "receiving"])
 def test_the_end_of_an_outage_also_ends_its_failures_of_the_upkeep(plane: Plane, device: Device, recovery: str):
     """Regression: they stayed until their next attempts, and the status began to show them when sending worked."""

@@ -29,7 +29,6 @@ from postseal.errors import (
     KeyUnusable,
     NotEnrolled,
     OutboxFull,
-    Reason,
     Repaired,
     Unreachable,
 )
@@ -85,9 +84,9 @@ class Reporter:
                 conditions.report("reporting", error.code, error.problem, error.advice)
         except Unreachable as error:
             self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
-            is_revoked = (known := conditions.get("reporting")) and known.code == Reason.KEY_REVOKED
-            # This condition would outlast an outage that `sending` shows, and must not replace a revocation.
-            if not (stop.is_set() or is_revoked or conditions.get("sending")):
+            is_refused = (known := conditions.get("reporting")) and known.code in (*KEY_PROBLEMS, "credential_refused")
+            # This condition would outlast an outage that `sending` shows, and must not replace a refusal.
+            if not (stop.is_set() or is_refused or conditions.get("sending")):
                 text = f"the device's status report fails: {error.problem}"
                 conditions.report("reporting", "report_failed", text, error.advice)
         else:
