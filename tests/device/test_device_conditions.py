@@ -423,22 +423,30 @@ def test_a_failed_command_leaves_the_status_only_when_its_retry_is_overdue(
 
 def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device):
     """Its claims are empty, like those of a device without deliveries."""
-    plane.retire("sensor")
+    plane.query("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE tenant = %s")
     device.receive(print)
     assert problems(device) == {"destination": "destination_disabled"}
     assert "--add-key" in device.status().conditions[0].advice  # Nobody can enable a deleted destination.
 
 
-@pytest.mark.parametrize("has_events", [True, False])
-def test_a_retired_device_is_not_advised_to_enable_its_destination(plane: Plane, device: Device, *, has_events: bool):
+@pytest.mark.parametrize("is_disabled_first", [True, False])
+def test_a_retired_device_is_not_advised_to_enable_its_destination(
+    plane: Plane, device: Device, *, is_disabled_first: bool
+):
+    """Regression: a running receiver gave that advice until the next stream check, for up to ten minutes."""
+    if is_disabled_first:
+        plane.query("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE tenant = %s")
+        device.receive(print)
     plane.retire("sensor")
-    if has_events:
+    if is_disabled_first:
         send(device, 1)
-    device.sync()
-    device.receive(print)
-    [advice] = [each.advice for each in device.status().conditions if each.code == "destination_disabled"]
-    assert "new name" in advice
-    assert "enable" not in advice
+        device.sync()
+    for _ in range(2):
+        device.receive(print)
+        [condition] = [each for each in device.status().conditions if each.code == "destination_disabled"]
+        assert "was retired" in condition.text
+        assert "new name" in condition.advice
+        assert "enable" not in condition.advice
 
 
 def test_a_stop_costs_no_attempt_of_deliveries_not_begun(plane: Plane, device: Device):

@@ -39,7 +39,7 @@ from postseal.device.home import Condition, FileLock, Home, IdentityChanged
 from postseal.device.http import NEW_NAME, Backoff, HttpClient
 from postseal.device.identity import Renewer, read_identity
 from postseal.device.logs import log
-from postseal.device.outbox import Outbox
+from postseal.device.outbox import Outbox, Stream
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import Result, Results, ResultsUnreadable
 from postseal.device.sender import explain_blocked, fetch_stream
@@ -159,6 +159,7 @@ class Receiver:
         self._conditions, self._keys = home.conditions, TrustedKeys(store, http, home.conditions)
         self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._full_projects = set[str]()
+        self._disabled, self._is_retired = set[str](), False  # According to the latest claim.
         self._checked_projects, self._check_left_s = set[str](), CHECK_WAIT_S
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
@@ -438,23 +439,34 @@ class Receiver:
             self._http.max_timeout_s = math.inf
         if not claim:
             return None
-        if claim.disabled:
-            problem = f"deliveries to this device are disabled in {name_projects(claim.disabled)}"
-            advice = (
-                "Ask an operator to enable the destination. If it was deleted, enrol again with a code from"
-                " `postseal device invite --add-key`. A retired device needs a new name and code."
-            )
-            codes = [stream.blocked for stream in streams] + [each.code for each in self._conditions.current()]
-            advice = NEW_NAME if Reason.STREAM_RETIRED in codes else advice
-            self._conditions.report("destination", "destination_disabled", problem, advice)
-        else:
-            self._conditions.clear("destination")
+        self._report_disabled(claim, streams)
         if call.handler is not None:
             self._conditions.clear("receiver")
             self._conditions.expire("claiming", claim.lease_s)  # Until then, an abandoned lease may hide a command.
         if not claim.items:
             self._forget_ended_commands(skipped | set(claim.disabled))
         return claim
+
+    def _report_disabled(self, claim: Claim, streams: list[Stream]) -> None:
+        """Report the disabled destinations. A retirement disables them too, so each change costs a stream check."""
+        if set(claim.disabled) != self._disabled:
+            self._disabled, self._is_retired = set(claim.disabled), False
+            if claim.disabled and not claim.items:  # A retired device gets no commands.
+                with suppress(DeviceError):
+                    remote = fetch_stream(self._http, self._store, claim.disabled[0])
+                    self._is_retired = bool(remote and remote.retired)
+        if not claim.disabled:
+            self._conditions.clear("destination")
+            return
+        problem = f"deliveries to this device are disabled in {name_projects(claim.disabled)}"
+        advice = (
+            "Ask an operator to enable the destination. If it was deleted, enrol again with a code from"
+            " `postseal device invite --add-key`. A retired device needs a new name and code."
+        )
+        codes = [stream.blocked for stream in streams] + [each.code for each in self._conditions.current()]
+        if self._is_retired or Reason.STREAM_RETIRED in codes:
+            problem, advice = "this device was retired, so it gets no commands", NEW_NAME
+        self._conditions.report("destination", "destination_disabled", problem, advice)
 
     def _list_projects(self) -> set[str]:
         """Return the projects that may get commands. A restored service may serve one that the device has left."""
