@@ -269,6 +269,15 @@ async def test_a_wrong_clock_does_not_let_a_device_recover_after_a_revocation(ap
         await recover_after_expiry(applicant)
 
 
+@pytest.mark.parametrize("is_newest", [False, True])
+async def test_revoking_an_old_credential_warns_that_it_ends_recovery(applicant: Applicant, is_newest: bool) -> None:
+    await applicant.send(await invited(applicant))
+    await recover_after_expiry(applicant)
+    listed = (await list_credentials(applicant.operator, CredentialQuery())).items
+    await revoke_credential(applicant.operator, CredentialName(listed[is_newest].credential_id))
+    assert any("cannot recover" in each for each in applicant.operator.warnings) != is_newest
+
+
 async def test_bulk_revocation_finds_the_newest_credential_after_a_wrong_clock(applicant: Applicant) -> None:
     await applicant.send(await invited(applicant))
     set_clock_back(applicant.access)

@@ -257,6 +257,11 @@ WHERE tenant = %(tenant)s AND revoked_at IS NULL AND credential_id = ANY (%(cred
       AND (%(always_with_chain)s OR c.expires_at > statement_timestamp()) AND o.expires_at > statement_timestamp()
 ))
 """
+IS_NEWEST_SPARED: LiteralString = """
+SELECT FROM (SELECT revoked_at FROM credentials WHERE tenant = %(tenant)s AND device = %(device)s
+             ORDER BY generation DESC LIMIT 1) AS newest
+WHERE revoked_at IS NULL
+"""
 
 
 @operation(
@@ -267,7 +272,7 @@ WHERE tenant = %(tenant)s AND revoked_at IS NULL AND credential_id = ANY (%(cred
     show="credential revoked",
 )
 async def revoke_credential(operator: Operator, request: CredentialName) -> None:
-    """Revoke a credential. Running services refuse it within seconds."""
+    """Revoke a credential within seconds. Its device, if any, can no longer recover its other credentials."""
     await _revoke(operator, request, always_with_chain=False)
 
 
@@ -287,6 +292,11 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
             Reason.NOT_FOUND,
             f"tenant {operator.tenant!r} has no such credential, or it is revoked already: "
             "see `postseal credential list`",
+        )
+    if device and await operator.execute(IS_NEWEST_SPARED, device=device):
+        operator.warnings.add(
+            "a device has a newer credential, and now cannot recover it after its expiry: unless the device renews"
+            " that credential in time, enrol the device again with `postseal device invite --add-key`"
         )
     # An operator may revoke its own credential, so skip the check at commit. REVOKE has locked the row already.
     if request.credential == operator.credential_id:
