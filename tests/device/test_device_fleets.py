@@ -65,12 +65,12 @@ def service(lasting_access: Access, tmp_path_factory: pytest.TempPathFactory) ->
 
 @contextmanager
 def losing_responses(lost_path: str) -> Generator[None]:
-    """Let requests to a path take effect, and then fail."""
+    """Let POST requests to a path take effect, and then fail."""
     exchange = HttpClient._exchange
 
     def lose(client: HttpClient, method: str, url: str, path: str, *rest: Any) -> Response:
         response = exchange(client, method, url, path, *rest)
-        if path == lost_path:
+        if (method, path) == ("POST", lost_path):
             raise Unreachable("lost")
         return response
 
@@ -131,6 +131,53 @@ def test_an_installer_can_repeat_after_a_lost_response_and_after_success(plane: 
     assert plane.numbers(name) == [1, 2]
     with pytest.raises(NotEnrolled, match="used up"):
         enrol(Home(tmp_path / "other"), url=plane.url, tenant=plane.tenant, device="", code=code)
+
+
+def enrol_unnamed(plane: Plane, home: Path, code: str) -> str:
+    """Return the generated name."""
+    enrol(Home(home), url=plane.url, tenant=plane.tenant, device="", code=code)
+    return Device.inspect(home).identity.device
+
+
+def test_an_image_that_was_booted_offline_has_no_key_to_share(plane: Plane, tmp_path: Path):
+    image, code = tmp_path / "image", new_code(plane, 2)
+    with pytest.raises(Unreachable):
+        enrol(Home(image), url="http://127.0.0.1:1", tenant=plane.tenant, device="", code=code)
+    with pytest.raises(NotEnrolled, match=r"^there is no device"):
+        Device.inspect(image)
+    assert len({enrol_unnamed(plane, shutil.copytree(image, tmp_path / copy), code) for copy in "ab"}) == 2
+
+
+def test_a_copy_of_an_unfinished_enrolment_takes_another_name(
+    plane: Plane, tmp_path: Path, caplog: pytest.LogCaptureFixture
+):
+    image, code = tmp_path / "image", new_code(plane, 2)
+    with losing_responses("/v1/enrolments"), pytest.raises(Unreachable):
+        enrol_unnamed(plane, image, code)
+    with pytest.raises(NotEnrolled, match=r"did not finish.* Do not copy this home"):
+        Device.inspect(image)
+    first = enrol_unnamed(plane, shutil.copytree(image, tmp_path / "first"), code)
+    with Device(tmp_path / "first") as device:
+        device.sync()
+    assert enrol_unnamed(plane, shutil.copytree(image, tmp_path / "second"), code) != first
+    assert "copied" in caplog.text
+
+
+def test_a_home_that_keeps_failing_takes_only_two_names(plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Otherwise one boot script could use up the fleet code."""
+    monkeypatch.setattr("postseal.registry.enrolment.MAX_REPEATS", 0)
+    monkeypatch.setattr("postseal.device.enrolment._read_next_sequences", Mock(side_effect=Unreachable("blocked")))
+    code = new_code(plane, 9)
+    for failure in (Unreachable, Unreachable, NotEnrolled, NotEnrolled):
+        with pytest.raises(failure, match=r"blocked|tried it too often"):
+            enrol_unnamed(plane, tmp_path / "home", code)
+    assert usage(plane) == ("valid", 2)
+
+
+def test_a_machine_that_has_lost_its_home_is_told_how_to_keep_its_name(plane: Plane, tmp_path: Path):
+    plane.enrol(tmp_path / "lost", "kiosk")
+    with pytest.raises(NotEnrolled, match=f"device invite {plane.tenant} kiosk --project PROJECT --add-key"):
+        enrol(Home(tmp_path / "new"), url=plane.url, tenant=plane.tenant, device="kiosk", code=new_code(plane, 1))
 
 
 def boot_command(plane: Plane, home: Path) -> Callable[[], None]:
@@ -306,6 +353,24 @@ def test_recovery_survives_lost_responses(plane: Plane, device: Device, expires_
     assert (plane.numbers("sensor"), recoveries(plane)) == ([1, 2], 2 + expires_again)
 
 
+@pytest.mark.parametrize("is_own_tenant", [True, False])
+def test_an_unfinished_enrolment_allows_a_recovery_only_in_the_own_tenant(
+    plane: Plane, device: Device, home: Path, is_own_tenant: bool
+):
+    """Its key is the newest. A tenant that was created again has the same name, but not the device's current key."""
+    with losing_responses("/v1/enrolments"), pytest.raises(Unreachable):
+        plane.enrol(home, "sensor", adds_key=True)
+    if not is_own_tenant:
+        device._store.write("UPDATE device SET keyid = ?", device._keys.generate().keyid)
+    before = read_identity(device._store).credential
+    expire(plane)
+    send(device, 1)
+    with nullcontext() if is_own_tenant else pytest.raises(NotEnrolled):
+        device.sync()
+    assert (read_identity(device._store).credential != before) == is_own_tenant
+    assert plane.numbers("sensor") == [1] * is_own_tenant
+
+
 def revoke_oldest_credential(plane: Plane) -> None:
     [[oldest], _] = plane.query("SELECT credential_id::text FROM credentials WHERE tenant = %s ORDER BY created_at")
     plane.operate(revoke_credential, CredentialName(oldest))
@@ -414,7 +479,7 @@ def test_a_device_past_the_recovery_limit_is_told_that_its_credential_expired(pl
     expire(plane)
     device._store.write("UPDATE device SET credential_expires_ms = 1")
     plane.operate(set_recovery, NewRecovery(364))
-    with pytest.raises(NotEnrolled, match=r"credential has expired.* Ask an operator for a code"):
+    with pytest.raises(NotEnrolled, match=r"credential has expired.* revoked.* recovery period.* Ask an operator"):
         device.sync()
     assert [each.code for each in device.status().conditions if each.subject == "sending"] == ["credential_refused"]
 

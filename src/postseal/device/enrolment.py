@@ -17,7 +17,7 @@ import msgspec
 
 from postseal.device.database import create
 from postseal.device.events import readdress
-from postseal.device.home import Home, IdentityChanged, read_file, stamp, translate_disk_errors
+from postseal.device.home import Home, IdentityChanged, stamp, translate_disk_errors
 from postseal.device.http import NEW_NAME, Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     EARLIER_KEYS,
@@ -29,6 +29,7 @@ from postseal.device.identity import (
     SigningKey,
     StoredSession,
     earlier_keyids,
+    read_attempts,
     read_identity,
     renewal_time_ms,
 )
@@ -43,12 +44,22 @@ from postseal.device.store import Store, advise_on_copy, retry_repaired
 from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
 from postseal.device.trust import fetch_keyset
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason, Unreachable
+from postseal.errors import (
+    DeviceError,
+    HomeUnusable,
+    KeyUnusable,
+    NotEnrolled,
+    OutboxFull,
+    Reason,
+    RequestLost,
+    Unreachable,
+)
 from postseal.private_files import exists, replace_private
 from postseal.sensitive import hides_locals
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
+ENROLMENTS_PATH = "/v1/enrolments"
 RATE_LIMIT_WAIT_S = 300.0
 CHECK_WAIT_S = 10.0  # The longest wait for a request that only checks an enrolled home. A boot may wait for it.
 READ_REPEATS = 5
@@ -110,17 +121,41 @@ def enrol(
         # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
         with home.pause_syncing():
             try:
-                if not is_enrolled(is_brief=False):  # Another process may have been faster.
+                if code.startswith(FLEET_CODE_PREFIX) and not restored and _find_identity(store) is None:
+                    _join_fleet(home, store, url, tenant, device, code)
+                elif not is_enrolled(is_brief=False):  # Another process may have been faster.
                     _enrol(home, store, url, tenant, device, code, skip_sync=skip_sync, restored=restored)
             except NotEnrolled:
                 _dismiss_failed_attempts(home, store)
                 raise
 
 
+def _join_fleet(home: Home, store: Store, url: str, tenant: str, device: str, code: str) -> None:
+    """Enrol a new home with a fleet code. The home may become an image, or be a copy of one."""
+    attempts, code_hash = read_attempts(home), _hash_code(code)
+    if not attempts:  # A boot without a network must store no key, because all copies of the home would share it.
+        with closing(HttpClient(Session(url))) as http, suppress(RequestLost):  # A gateway may allow only POST.
+            http.probe(url, ENROLMENTS_PATH, None)
+    attempt = partial(_enrol, home, store, url, tenant, device, code, skip_sync=False, restored=False)
+    try:
+        attempt()
+    except CodeRefused:
+        # The home has no events yet, so a generated name can change. It changes once, or retries could use up the code.
+        if device or code_hash not in attempts or (refused := f"{code_hash} refused") in attempts:
+            raise
+        log.warning(
+            "the service refuses the name of an earlier attempt, so this device tries a new name and key."
+            " If this home was copied from an image, delete the home in that image."
+        )
+        attempts[refused] = attempts.pop(code_hash)
+        replace_private(home.attempts, msgspec.json.encode(attempts))
+        attempt()
+
+
 def _enrol(
     home: Home, store: Store, url: str, tenant: str, device: str, code: str, *, skip_sync: bool, restored: bool
 ) -> None:
-    keys, attempts = KeyStore(home), _read_attempts(home)
+    keys, attempts = KeyStore(home), read_attempts(home)
     # A fleet code can enrol many names, but a key belongs to only one.
     attempt = f"{code} {device}" if device and code.startswith(FLEET_CODE_PREFIX) else code
     with ExitStack() as held:
@@ -129,7 +164,7 @@ def _enrol(
             device = _require_own_name(previous, tenant, device)
         elif not device and code.startswith(FLEET_CODE_PREFIX):
             # The key stays the same after a lost response, so the name does too.
-            device = previous.device if previous else f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
+            device = previous.device if previous else _generate_name(_key_for_code(home, keys, code))
         is_renamed = previous is not None and (previous.tenant, previous.device) != (tenant, device)
         if previous and is_renamed:
             held.enter_context(_leaving_device(home, store, keys, skip_sync=skip_sync))
@@ -232,7 +267,7 @@ def _dismiss_failed_attempts(home: Home, store: Store) -> None:
         return
     with suppress(DeviceError), home.lock("renewing", waits=False):
         identity, keys = read_identity(store), KeyStore(home)
-        unused = set(_read_attempts(home).values()) - {identity.keyid, *earlier_keyids(store)}
+        unused = set(read_attempts(home).values()) - {identity.keyid, *earlier_keyids(store)}
         session = StoredSession(home, store, keys, identity)
         if not _ask_within(CHECK_WAIT_S, session, lambda http: any(_is_key_known(http, keys.find(k)) for k in unused)):
             store.finish_enrolment()  # An attempt may have failed after its commit.
@@ -405,20 +440,17 @@ def _require_empty_outbox(database: sqlite3.Connection) -> None:
         raise DeviceError(problem, "Choose another home.")
 
 
-def _read_attempts(home: Home) -> dict[str, str]:
-    """Return the key id for the hash of each code that was tried since the last enrolment."""
-    with suppress(FileNotFoundError, ValueError):  # A damaged file counts as missing.
-        content, bad_blocks = read_file(home.attempts)
-        if bad_blocks:
-            advice = "Check this disk: see `dmesg`. If the fault lasts, delete the file and use a new code."
-            raise HomeUnusable(f"{home.attempts} cannot be read", advice)
-        return msgspec.json.decode(content, type=dict[str, str])
-    return {}
+def _hash_code(code: str) -> str:
+    return hashlib.sha256(code.encode()).hexdigest()
+
+
+def _generate_name(key: SigningKey) -> str:
+    return f"device-{key.public_key[:6].hex()}"
 
 
 def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
     """Return the same key for each attempt with a code. After a lost response, the service accepts only that key."""
-    code_hash, attempts = hashlib.sha256(code.encode()).hexdigest(), _read_attempts(home)
+    code_hash, attempts = _hash_code(code), read_attempts(home)
     if code_hash in attempts:
         try:
             return keys.find(attempts[code_hash])
@@ -448,7 +480,7 @@ def _redeem(
         document = {"code": code, "device": device, **key.registration(tenant, device, code)}
         response = _post_enrolment(http, document)
         if response.reason in (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID):
-            raise _explain_refusal(tenant, device, code, is_own_name=is_own_name)
+            raise _explain_refusal(key, tenant, device, code, is_own_name=is_own_name)
         if response.reason == Reason.METHOD_NOT_ALLOWED:
             raise DeviceError(f"the service is not at {url}", "Use the API's URL, not the console's.")
         enrolment = response.read(
@@ -526,7 +558,7 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
     backoff, deadline_s = Backoff(), time.monotonic() + RATE_LIMIT_WAIT_S
     while True:
         try:
-            response = http.post("/v1/enrolments", document)
+            response = http.post(ENROLMENTS_PATH, document)
             pause_s = backoff.pause_s(response.retry_after_s)
             if response.reason != Reason.PEER_RATE_LIMITED or time.monotonic() + pause_s > deadline_s:
                 return response
@@ -541,7 +573,7 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
         time.sleep(pause_s)
 
 
-def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) -> CodeRefused:
+def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is_own_name: bool) -> CodeRefused:
     """List the possible causes, because the service does not say why it refuses a code."""
     if not code.startswith(FLEET_CODE_PREFIX):
         return CodeRefused(
@@ -549,17 +581,24 @@ def _explain_refusal(tenant: str, device: str, code: str, *, is_own_name: bool) 
             "Check the tenant and the name first, then ask an operator for a new code. If that fails too, the device"
             f" may be retired, or have too many keys: ask the operator to revoke old ones. {NEW_NAME}",
         )
+    invite = f"ask an operator to run `postseal device invite {tenant} {device} --project PROJECT --add-key`"
     if is_own_name:
         return CodeRefused(
             f"this home is already enrolled as {device}, and a fleet code cannot replace its credential",
             "If the service refuses the credential, check that no proxy changes the Authorization header. Otherwise"
-            f" ask an operator to run `postseal device invite {tenant} {device} --project PROJECT --add-key`, and use"
-            " that code. If the service should not know this device yet, check `postseal fleet-code list`."
-            f" {NEW_NAME}",
+            f" {invite}, and use that code. If the service should not know this device yet, check"
+            f" `postseal fleet-code list`. {NEW_NAME}",
+        )
+    if device == _generate_name(key):
+        return CodeRefused(
+            "the fleet code is wrong, expired, revoked or used up, or this home has tried it too often",
+            "Ask an operator to check `postseal fleet-code list`, and for a new code.",
         )
     return CodeRefused(
         f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",
-        "Choose a name that no device or destination has, or ask an operator to check `postseal fleet-code list`.",
+        f"If an earlier attempt or installation on this machine may have taken the name, {invite}, and use that code."
+        " Otherwise choose a name that no device or destination has, or ask an operator to check"
+        " `postseal fleet-code list`.",
     )
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error, reraise_interrupt, stamp
+from postseal.device.home import OWNER_ADVICE, Home, IdentityChanged, file_error, read_file, reraise_interrupt, stamp
 from postseal.device.http import FIRST_EXTENDED_STEP, NEW_CODE, HttpClient, Session
 from postseal.device.repair import Row, select_all
 from postseal.device.responses import ForeignResponse, HiddenRefusal, Response, advise_on_request, try_each
@@ -228,6 +228,17 @@ def earlier_keyids(store: Store) -> list[str]:
     return [keyid for [keyids] in store.query("SELECT keyid_before FROM device") for keyid in (keyids or "").split()]
 
 
+def read_attempts(home: Home) -> dict[str, str]:
+    """Return the key id for the hash of each code that was tried since the last enrolment."""
+    with suppress(FileNotFoundError, ValueError):  # A damaged file counts as missing.
+        content, bad_blocks = read_file(home.attempts)
+        if bad_blocks:
+            advice = "Check this disk: see `dmesg`. If the fault lasts, delete the file and use a new code."
+            raise HomeUnusable(f"{home.attempts} cannot be read", advice)
+        return msgspec.json.decode(content, type=dict[str, str])
+    return {}
+
+
 def renewal_time_ms(expires_ms: int, *times_ms: int | None) -> int:
     """Renew after two thirds of the lifetime. The rest is a margin for devices that are rarely online.
 
@@ -373,13 +384,18 @@ class StoredSession(Session):
 
         def recover(keyid: str) -> bool:
             with suppress(KeyUnusable):
-                return self._recover(http, identity, self._keys.find(keyid))
+                return self._recover(http, identity, self._keys.find(keyid), is_own=keyid in keyids)
             return False
 
         # A rotation's response may have been lost, and a restored service may know only an earlier key.
         keyids = [keyid for keyid in (identity.keyid, identity.rotating, *earlier_keyids(self._store)) if keyid]
+        # An unfinished enrolment may have registered the newest key, but perhaps in another tenant of the same name.
+        # So that key only creates the credential. The device adopts it if a repeat with the current key succeeds.
+        unfinished = list[str]()
+        with suppress(HomeUnusable, OSError):
+            unfinished = [keyid for keyid in read_attempts(self._home).values() if keyid not in keyids][-EARLIER_KEYS:]
         try:
-            if try_each(recover, keyids):
+            if try_each(recover, [*keyids, *unfinished, identity.keyid] if unfinished else keyids):
                 return
         except Repaired:
             raise
@@ -393,16 +409,22 @@ class StoredSession(Session):
         identity = self._read_own()  # Another thread or process may have recovered the credential meanwhile.
         if (identity.contact_ms or 0) >= identity.credential_expires_ms:
             problem = "this device's credential has expired, and it cannot get a new one with its key"
-            advice = f"This is expected if the home comes from an old backup. {NEW_CODE}"
+            advice = (
+                "This is expected if an operator has revoked the key or any of the device's credentials, even an"
+                " expired one. It also happens if the device has a newer key, the recovery period has ended, or the"
+                f" home comes from an old backup. {NEW_CODE}"
+            )
             raise NotEnrolled(problem, advice, code="credential_refused")
 
-    def _recover(self, http: HttpClient, identity: Identity, key: SigningKey) -> bool:
+    def _recover(self, http: HttpClient, identity: Identity, key: SigningKey, *, is_own: bool) -> bool:
         for _ in range(2):
             token = _next_credential(self._store)
             code = recovery_code(token.credential_id, token.secret_hash)
             document = {"tenant": identity.tenant, "device": identity.device, **_describe_credential(token)}
             document |= key.registration(identity.tenant, identity.device, code)
             response = http.post_anonymously(RECOVERY_PATH, document)
+            if response.problem is None and not is_own:
+                break
             if response.problem is None or response.problem.retryable:
                 _adopt_credential(self._store, token, response, identity.contact_ms)
                 return True

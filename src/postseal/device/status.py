@@ -38,6 +38,7 @@ from postseal.errors import (
     RETRIES,
     DeviceError,
     HomeUnusable,
+    NotEnrolled,
     OutboxFull,
     Reason,
     Repaired,
@@ -107,6 +108,11 @@ def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = 
         if is_routine:
             raise
         return read_saved_status(home, error)
+    except NotEnrolled:
+        if not os.path.exists(home.attempts):  # noqa: PTH110 - an I/O error must not end the status
+            raise
+        advice = "Run `postseal device init` again. Do not copy this home: all copies would share its key."
+        raise NotEnrolled("an enrolment did not finish, so there is no device here yet", advice) from None
     try:
         if not is_routine and all(condition.subject != "database" for condition in home.find_stuck()):
             store.require_writable()
