@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -109,6 +110,14 @@ def test_a_filter_warns_until_its_tenant_has_the_kind(project: Project):
     assert "'job.status' exists" in project.get("events?kind=job.status").document["warning"]
     project.sql("INSERT INTO kinds (tenant, kind, schema, account) VALUES (%s, 'job.status', '{}', 'test')")
     assert ["warning" in each.get("events?kind=job.status").document for each in (project, other)] == [False, True]
+
+
+def test_idle_polls_look_up_an_existing_kind_once(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Regression: each empty page cost another transaction."""
+    monkeypatch.setattr("postseal.http.feed.read_kind_names", lookup := AsyncMock(return_value=["job.status"]))
+    for _ in range(3):
+        assert "warning" not in project.get("events?kind=job.status").document
+    assert lookup.await_count == 1
 
 
 def test_a_filter_costs_what_it_examines(project: Project, monkeypatch: pytest.MonkeyPatch):

@@ -36,6 +36,7 @@ from postseal.http.routing import (
     json_body,
     json_response,
 )
+from postseal.limits import Cache
 from postseal.registry.authentication import CALL_PERMITS, RateLimited, Role
 from postseal.registry.feed import FeedKey
 from postseal.registry.kinds import read_kind_names
@@ -105,6 +106,8 @@ class FeedEndpoints:
 
     def __init__(self, service: Service) -> None:
         self._service = service
+        # Saves a query in each idle poll. A stale entry only delays the warning about a removed kind.
+        self._known_kinds = Cache[tuple[str, str], bool](entries=10_000, ttl_s=600, clock=time.monotonic)
 
     def routes(self, router: Router) -> list[Route]:
         """Return the routes."""
@@ -244,19 +247,22 @@ class FeedEndpoints:
                 waiter.after = page.next
         return page
 
-    async def _is_known_kind(self, request: ApiRequest[Any, Nothing], kind: str) -> bool:
-        if kind in BUILT_IN_KINDS or kind in self._service.kinds:
-            return True
-        return kind in await self._transact(request, partial(read_kind_names, tenant=request.caller.tenant))
+    async def _is_unknown_kind(self, request: ApiRequest[Any, Nothing], kind: str) -> bool:
+        tenant = request.caller.tenant
+        if kind in BUILT_IN_KINDS or kind in self._service.kinds or self._known_kinds.peek((tenant, kind)):
+            return False
+        with suppress(Unavailable):  # The page is valid without a warning.
+            if kind not in await self._transact(request, partial(read_kind_names, tenant=tenant)):
+                return True
+            self._known_kinds.put((tenant, kind), value=True)
+        return False
 
     async def _respond(self, request: ApiRequest[Any, Nothing], selection: Selection, page: FeedPage) -> Response:
         self._service.metrics.feed_items.inc(len(page.items))
         if CLOUDEVENTS not in request.headers.get("accept", "").lower():
-            # An unknown kind is no error, because it can be added later.
-            if (kind := selection.kind) and not page.items and page.next == page.head:
-                with suppress(Unavailable):
-                    if not await self._is_known_kind(request, kind):
-                        page.warning = f"no new event matches until the kind {kind!r} exists: see `postseal kind list`"
+            kind, is_idle = selection.kind, not page.items and page.next == page.head
+            if kind and is_idle and await self._is_unknown_kind(request, kind):  # No error: it can be added later.
+                page.warning = f"no new event matches until the kind {kind!r} exists: see `postseal kind list`"
             return json_response(page)
         cursor = (b"postseal-next", b"%d" % page.next), (b"postseal-check", page.check.encode())
         body = encode_cloudevents(_feed(request), page.items)
