@@ -158,6 +158,7 @@ FROM (
 # Time during which a receiver asked for a pause does not count.
 # A failing destination gets only rare probes, so its wait starts at the last one.
 # The head of a slow ordered destination is nearly always in flight, so the delivery behind the head counts too.
+# A failing destination is exempt from that rule, because a retry would show the whole backoff as a wait.
 READ_OVERDUE: LiteralString = (
     """
 WITH RECURSIVE streams AS ({streams})
