@@ -27,6 +27,7 @@ from postseal.http.app import App
 from postseal.http.request import Request
 from postseal.http.routing import decode_body
 from postseal.registry import audit, kind_schemas
+from postseal.registry.authentication import Authenticator
 from postseal.registry.credentials import NewCredential
 from postseal.service.compose import running_service
 from postseal.service.status import Readiness
@@ -163,27 +164,47 @@ async def test_anonymous_responses_take_turns_by_peer_and_probes_pass_a_flood(
     assert answered.index((last, last_path)) <= 2
 
 
-async def call(app: App, path: str, credential: str) -> int:
+def build_request(app: App, path: str, credential: str) -> Request:
     headers = [(b"authorization", f"Bearer {credential}".encode())]
     scope = {"method": "GET", "path": path, "raw_path": path.encode(), "query_string": b"", "headers": headers}
-    request = Request(scope | {"client": ("192.0.2.1", 0)}, asyncio.Queue[Message]().get, app.proxies, app.budget, None)
-    return (await app.respond(request)).status
+    return Request(scope | {"client": ("192.0.2.1", 0)}, asyncio.Queue[Message]().get, app.proxies, app.budget, None)
+
+
+async def call(app: App, path: str, credential: str) -> int:
+    return (await app.respond(build_request(app, path, credential))).status
 
 
 @pytest.mark.anyio
-async def test_a_disconnect_neither_refunds_nor_hides_a_failed_authentication(access: Access) -> None:
-    async with running_service(Settings(peer_burst=1, peer_permits_per_s=0.4), access) as service:
-        app, limiter = App(service), service.authenticator.limiter
-        limiter._clock = lambda: 0.0
+async def test_a_disconnect_returns_the_permit_that_it_waited_for() -> None:
+    """Regression: retries with a short timeout kept a peer in debt for good, so that none of its devices got in."""
+    authenticator = Authenticator(Mock(), limits.Rate(per_s=0.4, burst=1), lambda: 0.0)
+    await authenticator.charge("192.0.2.1")
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await authenticator.charge("192.0.2.1")
+    assert authenticator.limiter.remaining("192.0.2.1") == 0
+
+
+@pytest.mark.anyio
+async def test_excess_disconnects_count_as_refusals_except_for_probes(access: Access) -> None:
+    async with running_service(Settings(peer_burst=1, peer_permits_per_s=0.001), access) as service:
+        app = App(service)
         app.refusals.note = note = Mock()
-        assert await call(app, "/v1/keys", "first guess") == 401
-        waiting = asyncio.create_task(call(app, "/v1/keys", "second guess"))
-        while limiter.remaining("192.0.2.1") == 0 and not waiting.done():
-            await asyncio.sleep(0)
-        waiting.cancel()
-        await asyncio.wait([waiting])
-        assert limiter.remaining("192.0.2.1") == -1
-        assert [each.args[0].reason for each in note.call_args_list] == ["unauthenticated", "peer_rate_limited"]
+        for path in ["/readyz"] * 3 + ["/v1/keys"] * 2 + ["/readyz"]:
+            app.on_disconnect(build_request(app, path, "guess"))
+        assert not note.called
+        app.on_disconnect(build_request(app, "/v1/keys", "guess"))
+        assert [each.args[0].reason for each in note.call_args_list] == ["peer_rate_limited"]
+
+
+@pytest.mark.anyio
+async def test_ordinary_requests_do_not_pay_for_the_limit_on_disconnects(access: Access) -> None:
+    async with running_service(Settings(), access) as service:
+        app = App(service)
+        app.on_disconnect(build_request(app, "/v1/keys", "guess"))
+        app._anonymous_disconnects = limiter = Mock(**{"remaining.return_value": 1})
+        assert await call(app, "/v1/keys", "guess") == 401
+        assert not limiter.mock_calls
 
 
 @pytest.mark.anyio
@@ -196,7 +217,7 @@ async def test_strangers_that_disconnect_queue_before_their_handlers(access: Acc
         app, authenticator = App(service), service.authenticator
         assert await call(app, path, known) == 200
         for _ in range(2):
-            app.on_disconnect(Mock(caller=None, peer="192.0.2.1"))
+            app.on_disconnect(build_request(app, "/v1/keys", "guess"))
         authenticator.identify = identify = Mock(wraps=authenticator.identify)
         calls = [asyncio.create_task(call(app, path, each)) for each in [*map(str, range(50)), new, known]]
         await asyncio.sleep(0)

@@ -86,6 +86,7 @@ class App:
         self._authenticator, self._is_console = service.authenticator, bool(routes)
         # Separate from the peer's permits, so that one revoked device does not make its neighbours queue.
         self._anonymous_disconnects = RateLimiter(service.authenticator.limiter.rate, time.monotonic)
+        self._disconnects_repaid_s = -math.inf  # After this time no peer is in debt, so requests skip the lookup.
         self._on_seen = service.presence.on_seen
         paths: dict[str, dict[str, Handler]] = {}
         for route in routes or _api_routes(service, refusals):
@@ -118,16 +119,20 @@ class App:
         return response
 
     async def _respond(self, request: Request) -> Response:
+        def get_tenant() -> str | None:
+            return request.caller.tenant if request.caller else self._authenticator.recall_tenant(request.credential)
+
         if request.scope["method"] == "POST":  # A device whose gateway passes only GET can neither send nor receive.
             request.on_authenticated.append(self._on_seen)
         delay_s = 0.0
         try:
-            await self._wait_after_disconnects(request)
+            if self._has_excess_disconnects(request):  # A disconnect skips the queue after the handler.
+                await _wait_as_anonymous(request)
             if self._is_console and request.nonce:  # API clients send a nonce, and browsers do not.
                 raise Refused(Reason.METHOD_NOT_ALLOWED, "this is the console's URL: use the API's URL")
             handlers = self._exact.get(request.scope["raw_path"]) or self._match(request)
             if handle := handlers.get(request.scope["method"]):
-                response = await metered(handle(request), partial(self._find_tenant, request))
+                response = await metered(handle(request), get_tenant)
             else:
                 refused = Refused(Reason.METHOD_NOT_ALLOWED, f"use {' or '.join(handlers)}")
                 response = self.refuse(request, refused, (b"allow", ", ".join(handlers).encode()))
@@ -135,9 +140,6 @@ class App:
             response, delay_s = self.refuse(request, error), min(error.quota.retry_after_s, LIMITED_DELAY_S)
         except Exception as error:  # noqa: BLE001 - every error gets a response
             response = self.refuse(request, error)
-        except asyncio.CancelledError:
-            self._refuse_if_delayed(request)
-            raise
         finally:
             request.release()
         if delay_s:
@@ -152,23 +154,14 @@ class App:
             return Response(response.status, (*response.headers, (b"postseal-nonce", request.nonce)), response.body)
         return response
 
-    def _find_tenant(self, request: Request) -> str | None:
-        return request.caller.tenant if request.caller else self._authenticator.recall_tenant(request.credential)
-
-    def _is_anonymous(self, request: Request) -> bool:
-        """Whether the request has neither a caller nor an API credential that was valid recently."""
-        return not request.caller and (self._is_console or not self._authenticator.recall_tenant(request.credential))
-
-    async def _wait_after_disconnects(self, request: Request) -> None:
-        """A disconnect skips the queue after the handler, so a peer with too many of them also queues before it."""
-        if self._is_anonymous(request) and self._anonymous_disconnects.remaining(peer_key(request.peer)) < 0:
-            await _wait_as_anonymous(request)
-
-    def _refuse_if_delayed(self, request: Request) -> None:
-        """Count and log a cancelled request that its peer's limits delayed. A disconnect must not hide a refusal."""
-        limiters = self._authenticator.limiter, self._anonymous_disconnects
-        if self._is_anonymous(request) and any(each.remaining(peer_key(request.peer)) < 0 for each in limiters):
-            self.refuse(request, Refused(Reason.PEER_RATE_LIMITED))
+    def _has_excess_disconnects(self, request: Request) -> bool:
+        """Whether the peer disconnects too often. Probes and recently valid API credentials are exempt."""
+        if time.monotonic() >= self._disconnects_repaid_s:
+            return False
+        is_known = not self._is_console and self._authenticator.recall_tenant(request.credential)
+        if is_known or request.scope["raw_path"] in PROBE_PATHS:
+            return False
+        return self._anonymous_disconnects.remaining(peer_key(request.peer)) < 0
 
     async def respond_invalid(self, request: Request, error: InvalidRequest) -> Response:
         """Refuse a request with valid headers and invalid chunks. The audit event needs its caller and project."""
@@ -186,8 +179,13 @@ class App:
         """Charge the caller, or else the peer, for a handler that was cancelled."""
         if request.caller:
             self._authenticator.charge_caller(request.caller, DISCONNECT_PERMITS)
-        else:
-            self._anonymous_disconnects.charge(peer_key(request.peer), 1)
+        elif request.scope["raw_path"] not in PROBE_PATHS:
+            if self._has_excess_disconnects(request):  # Show the flood in the metrics and the log.
+                self.refuse(request, Refused(Reason.PEER_RATE_LIMITED))
+            limiter, key = self._anonymous_disconnects, peer_key(request.peer)
+            limiter.charge(key, 1)
+            repaid_s = time.monotonic() - limiter.remaining(key) / limiter.rate.per_s
+            self._disconnects_repaid_s = max(self._disconnects_repaid_s, repaid_s)
 
     def refuse(self, request: Request, error: Exception, *headers: responses.Header) -> Response:
         """Count and log an error, audit it if the caller is authenticated, and build the response."""

@@ -172,7 +172,12 @@ class Authenticator:
         if not quota.granted:
             raise RateLimited(Reason.PEER_RATE_LIMITED, quota, new_correlation_id())
         if quota.retry_after_s:
-            await asyncio.sleep(quota.retry_after_s)  # A disconnect gets no refund, or it would avoid the limit.
+            try:
+                await asyncio.sleep(quota.retry_after_s)
+            except asyncio.CancelledError:
+                # Without the refund, clients that give up early and retry would keep their peer in debt for good.
+                self.limiter.refund(key)
+                raise
         return key
 
     def take_permits(self, caller: VerifiedIdentity, permits: int) -> None:
