@@ -18,7 +18,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from fleet import as_owner
 from made_home import put_made_home
-from postseal.database.access import Access, connect_at_startup, open_access
+from postseal.database.access import Access, PasswordRefused, connect_at_startup, open_access
 from postseal.database.embedded import home_of
 from postseal.database.pool import Part, connect, conninfo_for
 from postseal.database.session import explain_connect_error
@@ -242,6 +242,7 @@ def test_a_refused_password_gets_advice_in_any_language(shared_access: Access, h
         finally:
             listener.shutdown(socket.SHUT_RDWR)
     assert ("--new-passwords" in str(raised.value)) == (sqlstate == b"28P01")
+    assert isinstance(raised.value, PasswordRefused) == (sqlstate == b"28P01")
     assert "\n" not in str(raised.value)
 
 

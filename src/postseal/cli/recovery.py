@@ -28,7 +28,7 @@ from postseal.cli.output import (
     text,
 )
 from postseal.cli.program import parse_folder
-from postseal.database.access import Access, connect_at_startup
+from postseal.database.access import Access, PasswordRefused, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending, restore_grants
 from postseal.database.pool import Part
@@ -383,9 +383,10 @@ def _check_passwords(access: Access) -> None:
         for part in Part:
             with connect_at_startup(access.of(part)):
                 pass
-    except (StartupError, psycopg.Error) as error:
-        if "roles file" in str(error):
-            say(f"warning: with the passwords in {access.passfile}, the service {error}")
+    except PasswordRefused as error:
+        say(f"warning: with the passwords in {access.passfile}, the service {error}")
+    except (StartupError, psycopg.Error):
+        pass
 
 
 def _prepare_key(file: Path, access: Access, account: str, *, is_new: bool) -> None:

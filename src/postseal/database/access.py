@@ -28,7 +28,7 @@ from postseal.database.migrate import (
     require_schema_owner,
 )
 from postseal.database.pool import Database, Part, connect, conninfo_for
-from postseal.database.session import SET_UP, Session, explain_connect_error, require_target
+from postseal.database.session import SET_UP, Session, explain_connect_error, is_password_refused, require_target
 from postseal.database.transaction import Connection, within_deadline
 from postseal.errors import StartupError, Unavailable, WritesRefused
 from postseal.logs import logging_errors
@@ -185,6 +185,10 @@ def _is_writable_by_others(folder: Path) -> bool:
     return bool(status.st_uid or (status.st_mode & 0o022 and not is_secret))
 
 
+class PasswordRefused(StartupError):
+    """The roles file did not supply a password that the server accepts."""
+
+
 @contextmanager
 def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
     """Open a blocking connection. Raises StartupError with a one-line message that contains no secret."""
@@ -198,7 +202,8 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
             require_target(conninfo, connection.info, row)
             connection.execute("BEGIN").execute("ROLLBACK")  # A pooler in statement mode refuses this.
         except psycopg.OperationalError as error:
-            raise StartupError(f"cannot reach the database: {explain_connect_error(conninfo, error)}") from None
+            failure = PasswordRefused if is_password_refused(conninfo, error) else StartupError
+            raise failure(f"cannot reach the database: {explain_connect_error(conninfo, error)}") from None
         yield connection
 
 

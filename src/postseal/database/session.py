@@ -114,14 +114,25 @@ We check this ourselves. libpq relies on the parameters sent at login, which PgB
 class NotConnected(psycopg.OperationalError):
     """An attempt to connect failed, so no statement was sent. The message has the cause and any known remedy."""
 
+    def __init__(self, cause: str, *, has_wrong_password: bool = False) -> None:
+        super().__init__(cause)
+        self.has_wrong_password = has_wrong_password
+
+
+def is_password_refused(conninfo: str, error: psycopg.OperationalError) -> bool:
+    """Whether a login failed because the roles file did not supply the right password."""
+    if isinstance(error, NotConnected):
+        return error.has_wrong_password
+    uses_roles_file = conninfo_to_dict(conninfo).get("password") == ""  # See `conninfo_for`.
+    return uses_roles_file and bool(re.search(WRONG_PASSWORD, str(error)))
+
 
 def explain_connect_error(conninfo: str, error: psycopg.OperationalError) -> str:
     """Return one line with the cause. The server refuses an expired password with the same words as a wrong one."""
     problem, parameters = first_line(error), conninfo_to_dict(conninfo)
-    uses_roles_file = parameters.get("password") == ""  # See `conninfo_for`.
     if isinstance(error, NotConnected):
         return problem
-    if not (uses_roles_file and re.search(WRONG_PASSWORD, str(error))):
+    if not is_password_refused(conninfo, error):
         return ". ".join([problem, *(advice for text, advice in CONNECT_ADVICE.items() if re.search(text, problem))])
     if fault := _find_roles_file_fault(conninfo):
         return f"{problem}. {fault}"
@@ -224,7 +235,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
         except psycopg.OperationalError as error:
             cls.last_failures[conninfo] = cause = explain_connect_error(conninfo, error)
-            raise NotConnected(cause) from None
+            raise NotConnected(cause, has_wrong_password=is_password_refused(conninfo, error)) from None
         finally:
             slow.cancel()
         cls.last_failures.pop(conninfo, None)
