@@ -645,6 +645,18 @@ def test_conditions_that_no_call_reports_are_logged_once(
     assert [caplog.messages.count(str(each)) for each in device.status().conditions] == [1, 1, 1]
 
 
+def test_a_short_process_does_not_log_the_status(
+    home: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    """Regression: each run from cron repeated the same warning."""
+    monkeypatch.setattr("postseal.device.status.LOG_INTERVAL_S", 3_600.0)
+    (home / "enrolling").touch()
+    with Device(home) as device:
+        device.receive(print)
+        device.sync()
+    assert "an enrolment did not finish" not in caplog.text
+
+
 def test_a_backlog_is_logged_again_only_after_it_has_ended(
     device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):

@@ -1,6 +1,5 @@
 """The status of a device: the stored conditions that still apply, and the conditions that follow from its state."""
 
-import math
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -73,7 +72,7 @@ class StatusLog:
 
     def __init__(self, home: Home, store: Store, outbox: Outbox) -> None:
         self._home, self._store, self._outbox = home, store, outbox
-        self._checked_s = -math.inf
+        self._checked_s = time.monotonic()  # With a check at the start, each run from cron would repeat the lines.
         self._logged = set[tuple[str, str]]()  # Subjects and codes. A text may contain an age, which keeps changing.
 
     def write_if_due(self) -> None:
