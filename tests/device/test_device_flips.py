@@ -1,17 +1,23 @@
-"""No flipped bit in `device.db` stops a device, repeats an event, or loses one without notice."""
+"""No damage to `device.db` or its WAL stops a device, repeats an event, or loses one without notice."""
 
+import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import pairwise
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 from plane import Opened, Plane, beat, send
 
-from postseal.device import Device, Event
-from postseal.device.repair import PAGE
-from postseal.errors import KeyUnusable, Repaired
+from postseal.device import Device, Event, repair
+from postseal.device.database import create
+from postseal.device.repair import FRAME_HEADER, PAGE, WAL_HEADER
+from postseal.errors import KeyUnusable, Reason, Refused, Repaired
+
+FRAME = FRAME_HEADER + PAGE
+Rows = dict[str | bytes, dict[str, Any]]  # Events by idempotency key, and the records of commands by fingerprint.
 
 
 def flip(home: Path, offset: int, bit: int) -> None:
@@ -162,6 +168,133 @@ def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int,
         assert device.receive(lambda _: None).handled == 1
     arrived = sorted(filter(None, plane.numbers("sensor")))
     assert arrived == [number for number in range(1, 31) if number in arrived or number not in excused]
+
+
+def change_outbox(device: Device, rng: Random) -> None:
+    """Make one random change. The verdicts are made up, so the service takes no part."""
+    outbox, store, [stream] = device.outbox, device._store, device.outbox.streams()
+    event = Event("acme.text", {"text": "x" * rng.choice([10, 1_000, 1_000, 3_000, 9_000])})
+    first = outbox.load(list(outbox.pending_sizes(stream.project, rng.randint(1, 12))))
+    rejected = [entry.number for entry in outbox.entries("rejected") if rng.random() < 0.5]
+    match rng.choice(["send", "send", "settle", "settle", "retry", "drop", "result", "prune", "shrink", "checkpoint"]):
+        case "send":
+            outbox.add([event] * rng.randint(1, 12))
+        case "settle":
+            refusals = rng.choices([None, Refused(Reason.KIND_UNKNOWN)], [2, 1], k=len(first))
+            fillers = {number for [number] in store.query("SELECT id FROM events WHERE is_filler")}
+            outbox.settle([(e, None if e.number in fillers else r) for e, r in zip(first, refusals, strict=True)], 0)
+            [[lowest]] = store.query("SELECT min(sequence) FROM events WHERE state = 'pending'")
+            outbox.update_cursors(stream.project, (lowest or stream.next) - 1, stream.next - 1, unblock=False)
+        case "retry" | "drop" as name:
+            for number in rejected:
+                getattr(outbox, name)(number)
+        case "result":
+            insert = "INSERT INTO received (project, sequence, event_identity, fingerprint) VALUES (?1, 1, ?2, ?2)"
+            result = Event(event.kind, event.data, project=stream.project)
+            with outbox.adding_result(result, result) as database:
+                database.executemany(insert, [(stream.project, rng.randbytes(300)) for _ in range(4)])
+        case "prune":
+            store.write("DELETE FROM events WHERE state = 'acknowledged'", durable=False)
+        case "shrink":
+            store.shrink(has_floor=False)
+        case _:
+            with store._connected() as connection:
+                store._checkpoint(connection, "PASSIVE")
+
+
+def read_rows(file: Path) -> Rows:
+    """Return the rows that SQLite can read one by one."""
+    rows = Rows()
+    with closing(sqlite3.connect(file)) as database:
+        database.row_factory = sqlite3.Row
+        for table, key in (("events", "idempotency_key"), ("received", "fingerprint")):
+            for number in range(1, 250):  # A campaign stores fewer rows.
+                with suppress(sqlite3.DatabaseError):
+                    select = f"SELECT * FROM {table} WHERE id = ?"  # noqa: S608 - constants
+                    rows |= {row[key]: dict(row) | {"id": 0} for row in database.execute(select, [number])}
+    return rows
+
+
+def damage_files(file: Path, newest: bytes, rng: Random) -> bytes:
+    """Damage a database and its WAL. Return the `newest` content without the rows whose last copy is now damaged."""
+    content, log = bytearray(file.read_bytes()), bytearray(before := (wal := Path(f"{file}-wal")).read_bytes())
+    frames = [at for at in range(WAL_HEADER, len(log) - FRAME + 1, FRAME) if log[at + 8 : at + 16] == log[16:24]]
+    numbers = {at: int.from_bytes(log[at : at + 4]) for at in frames}
+    last = {number: at for at, number in numbers.items()}
+    for at in rng.choices([*last.values(), frames[-1], 0], k=rng.randint(1, 3)):
+        size = rng.choice([1, 1, 1, PAGE, 4 * PAGE])
+        start = at + rng.choice([rng.randrange(FRAME_HEADER), rng.randrange(FRAME)]) if size == 1 else at // PAGE * PAGE
+        fill = rng.choice([0, 1]) * (size > 1)
+        log[start : start + size] = bytes(each ^ 1 if size == 1 else fill for each in log[start : start + size])
+    for at in frames:  # No checksum can reveal a second, separate fault in the frame after a damaged one.
+        previous = slice(max(0, at - FRAME), at)
+        if log[previous] != before[previous] and log[at + 8 : at + 16] == before[16:24]:
+            log[at : at + FRAME] = before[at : at + FRAME]
+    if rng.random() < 0.2:
+        del log[rng.choice(frames) + rng.choice([0, 100]) :]
+    if rng.random() < 0.3:
+        content[(at := rng.randrange(len(content) // PAGE) * PAGE) : at + PAGE] = bytes(PAGE)
+    file.write_bytes(content)
+    wal.write_bytes(log)
+    intact = {at for at in frames if log[at : at + FRAME] == before[at : at + FRAME]}
+    # Without a commit, a frame may belong to a send that failed. Without the header, only a checksum proves the salt.
+    end = max((at for at in intact if any(log[at + 4 : at + 8])), default=0)
+    end *= log[:WAL_HEADER] == before[:WAL_HEADER] or any(at - FRAME in intact for at in intact)
+    pages = [newest[at : at + PAGE] for at in range(0, len(newest), PAGE)]
+    for index, page in enumerate(pages[2:], 2):  # SQLite needs the schema and the inner pages (type 5) to find a row.
+        at = last.get(index + 1)
+        is_logged = at in intact and at <= end
+        is_in_file = content[index * PAGE :][:PAGE] == page
+        if page[0] != 5 and b"CREATE " not in page and not (is_logged or is_in_file):
+            pages[index] = b"\xff" * PAGE
+    return b"".join(pages)
+
+
+def crash_and_repair(home: Path, folder: Path, rng: Random) -> None:
+    """Check repairs of several crashes against the rows that SQLite reads from the undamaged files."""
+    shutil.copytree(home, running := folder / "running")
+    file, truth, history = folder / "crashed" / "device.db", folder / "truth" / "device.db", set[bytes]()
+    with Device(running) as device:
+        device.send("acme.text", {})
+        for step in range(1, 61):
+            earlier = (running / file.name).read_bytes()
+            change_outbox(device, rng)
+            history |= {payload for [payload] in device._store.query("SELECT payload FROM events")}
+            if step % 3:
+                continue
+            for copy in (file, truth):
+                shutil.rmtree(copy.parent, ignore_errors=True)
+                shutil.copytree(running, copy.parent, ignore=shutil.ignore_patterns("reserve", "*-shm"))
+            if rng.random() < 0.3 and (content := file.read_bytes()) != earlier:  # The crash interrupts a checkpoint.
+                done = rng.randrange(len(content) // PAGE) * PAGE
+                file.write_bytes(content[:done] + earlier[done:])
+            expected = read_rows(truth)  # Closing the connection moves the WAL into the file.
+            truth.write_bytes(damage_files(file, truth.read_bytes(), rng))
+            undamaged = read_rows(truth)
+            repair.rebuild(file, create, keeps_acknowledged=True)
+            found, lost = read_rows(file), 0
+            for key, row in expected.items():
+                # The service answers a repeat of an acknowledged event as a duplicate.
+                repeat = row | {"state": "pending", "ended_ms": None} if row.get("state") == "acknowledged" else row
+                assert found.get(key) in (row, repeat) or undamaged.get(key) != row, f"step {step}"
+                is_waiting = row.get("state") in ("pending", "rejected") and not row["is_filler"]
+                lost += is_waiting and found.get(key, {}).get("payload") != row["payload"]
+            assert sum(repair.list_losses(file)) >= lost, f"step {step}"
+            # An outdated copy has its original key and bytes, so the service recognises it. No sequence is used again.
+            assert all(row["payload"] in history for row in found.values() if "payload" in row), f"step {step}"
+            with closing(sqlite3.connect(file)) as database:
+                assert database.execute("SELECT next FROM streams").fetchone() == (device.outbox.streams()[0].next,)
+
+
+@pytest.mark.parametrize("case", [0, 12, 26, 29])
+def test_a_repair_keeps_every_row_whose_newest_copy_is_intact(home: Path, tmp_path: Path, case: int):
+    crash_and_repair(home, tmp_path, Random(case))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("case", range(100))
+def test_a_repair_survives_random_damage_after_random_changes(home: Path, tmp_path: Path, seed: int, case: int):
+    crash_and_repair(home, tmp_path, Random(f"{seed} {case}"))
 
 
 def test_a_flip_in_the_key_file_is_named_and_its_advice_ends_it(plane: Plane, home: Path, opened: Opened):

@@ -2,7 +2,8 @@
 
 1. Move the damaged files into the folder `damaged`. If blocks are unreadable, wait for the fault to end.
 2. Apply the write-ahead log (WAL) in memory. SQLite would ignore all frames after a damaged one.
-3. Read each leaf page on its own, so that a damaged page costs only its own rows.
+3. Read each leaf page on its own, so that a damaged page costs only its own rows. Then read the other versions of
+   the pages, because a damaged WAL hides which version is the newest. An event's content shows its newest copy.
 4. Put the new database in place, and rename the folder to `damaged-1`, `damaged-2` and so on.
 
 If the disk has no room for all rows, the acknowledged events are left out.
@@ -69,13 +70,18 @@ class _Report(msgspec.Struct, frozen=True):
     lost: int | None  # An upper bound for the missing pending and rejected events. None means unknown.
 
 
+class _Log(msgspec.Struct, frozen=True):
+    frames: list[tuple[int, bytes]]  # The intact committed pages and their numbers, oldest first.
+    page_count: float  # The database's last size, or infinity if it is in doubt.
+    has_gap: bool
+
+
 class _Pages:
     """Reads a file for a repair. A missing file is empty. Page numbers start at 1."""
 
     def __init__(self, file: Path) -> None:
         self._file = (file if exists(file) else Path(os.devnull)).open("rb")
         self.unreadable = set(self.list_numbers())  # The pages that no call of `retry` could read.
-        self.changed = dict[int, bytes]()  # These replace or extend the file's pages. The file may refuse writes.
 
     def close(self) -> None:
         self._file.close()
@@ -91,8 +97,6 @@ class _Pages:
 
     def read(self, number: int) -> bytes:
         """Return a page, or nothing if it is missing or `unreadable`. Raises OSError if a new read fault lasts."""
-        if number in self.changed:
-            return self.changed[number]
         until_s = time.monotonic() + READ_RETRY_S
         while not (page := self._read_once(number)) and number not in self.unreadable and number in self.list_numbers():
             if time.monotonic() >= until_s:
@@ -228,20 +232,22 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
             paths = (damaged, Path(f"{damaged}-wal"), Path(f"{file}-copy"))
             pages, wal, snapshot = (stack.enter_context(closing(_Pages(path))) for path in paths)
             _wait_until_readable(file, folder, [pages, wal, snapshot])
-            page_count = _apply_wal(pages, wal.read_all())
+            log = _read_log(wal.read_all(), len(pages.list_numbers()))
+            saved = _decode_snapshot(snapshot.read_all()) or {}
             delete_unfinished(file)
             create_empty(rebuilt)
             database = stack.enter_context(closing(sqlite3.connect(rebuilt, isolation_level=None)))
             # A WAL would need the space twice, and on a full disk its rows would not reach the renamed file.
             database.executescript("""
                 PRAGMA journal_mode = MEMORY;
+                PRAGMA secure_delete = ON;
                 PRAGMA temp_store = MEMORY;
                 CREATE TEMP TABLE omitted (project, sequence, PRIMARY KEY (project, sequence)) WITHOUT ROWID;
                 BEGIN""")
-            _copy_rows(database, pages, page_count, keeps_acknowledged=keeps_acknowledged)
-            saved = _drop_older_identity(database, _decode_snapshot(snapshot.read_all()) or {})
+            is_in_doubt = _copy_rows(database, pages, log, saved, keeps_acknowledged=keeps_acknowledged)
+            saved = _drop_older_identity(database, saved)
             _apply_snapshot(database, saved)
-            report = _reconcile(database, has_snapshot=bool(saved))
+            report = _reconcile(database, has_snapshot=bool(saved), is_in_doubt=is_in_doubt)
             database.execute("COMMIT")
             database.execute("PRAGMA main.journal_mode = WAL")
         replace_private(folder / "report.json", msgspec.json.encode(report))
@@ -271,8 +277,7 @@ def replace(file: Path, copy: Path) -> None:
 
 def has_gap(wal: Path) -> bool:
     """Whether a committed frame is damaged. Raises OSError."""
-    pages, _, is_complete = _committed_pages(read_file(wal)[0], 0)
-    return bool(pages) and not is_complete
+    return _read_log(read_file(wal)[0], 0).has_gap
 
 
 def _move_aside(file: Path, damaged: Path) -> None:
@@ -307,28 +312,6 @@ def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
     end_wait(folder)  # If this repair fails, the next fault gets a wait of its own.
 
 
-def _apply_wal(pages: _Pages, wal: bytes) -> float:
-    """Replace pages with their committed versions, and discard the old copies of the pages that a shrink has moved.
-
-    An old copy may hold rows that were deleted later. Ignoring the file's end would lose rows if the WAL is cut short.
-    Return the database's size in pages. The size in the first page is outdated if that page's last frame is damaged.
-    """
-    committed, page_count, is_complete = _committed_pages(wal, len(pages.list_numbers()))
-    pages.changed.update(committed)
-    if not is_complete:  # An old copy may be the only one.
-        return page_count or int.from_bytes(pages.read(1)[28:32]) or math.inf
-    logged = {_identify_rows(content) for _, content in committed}
-    for number in {*pages.list_numbers(), *pages.changed}:
-        if number > page_count and (rows := _identify_rows(page := pages.read(number))) and rows in logged:
-            pages.changed[number] = b"\0" + page[1:]  # The page is no longer a leaf.
-    return page_count
-
-
-def _identify_rows(page: bytes) -> tuple[bytes, ...]:
-    """Return the start of each row. It has no pointer to an overflow page, so a shrink does not change it."""
-    return tuple(page[offset : offset + MIN_LOCAL] for offset in _find_cells(page))
-
-
 def read_frame_headers(wal: Path) -> dict[int, bytes]:
     """Return the header of each frame, by the offset at which the frame ends. Raises OSError."""
     with wal.open("rb") as opened:
@@ -336,15 +319,16 @@ def read_frame_headers(wal: Path) -> dict[int, bytes]:
         return {frame + FRAME_HEADER + PAGE: read_at(opened.fileno(), frame, FRAME_HEADER) for frame in frames}
 
 
-def _committed_pages(wal: bytes, file_pages: int) -> tuple[list[tuple[int, bytes]], int, bool]:
-    """Return the intact committed pages, the database's last size in pages or 0, and whether all commits are intact.
+def _read_log(wal: bytes, file_pages: int) -> _Log:
+    """Return the committed content of a WAL.
 
     Each checksum depends on the previous one, so the frame after a damaged frame may fail its check too.
     That frame counts as intact if its page number is plausible.
     """
     frames = range(WAL_HEADER, len(wal) - FRAME_HEADER - PAGE + 1, FRAME_HEADER + PAGE)
     headers = [struct.unpack_from(">II8s8s", wal, frame) for frame in frames]
-    order = ">" if wal[:4] == b"\x37\x7f\x06\x83" else "<"
+    # One flipped bit would change the byte order that the header states. SQLite writes the machine's own order.
+    order = next((each for each in "<>" if _checksum(bytes(8), wal[:24].ljust(24), each) == wal[24:32]), "=")
 
     def is_valid(index: int) -> bool:
         frame, previous = frames[index], headers[index - 1][3] if index else wal[24:32]
@@ -353,7 +337,7 @@ def _committed_pages(wal: bytes, file_pages: int) -> tuple[list[tuple[int, bytes
 
     # The salt separates current frames from stale ones that may follow. The WAL header may be damaged too.
     salt = wal[16:24]
-    if follows_damage := not (any(salt) and _checksum(bytes(8), wal[:24].ljust(24), order) == wal[24:32]):
+    if follows_damage := not (any(salt) and order != "="):
         salt = next((header[2] for index, header in enumerate(headers) if is_valid(index)), None)
     commits = [index for index, (_, pages, frame_salt, _) in enumerate(headers) if pages and frame_salt == salt]
     last_page = max((headers[index][1] for index in commits), default=0)
@@ -365,7 +349,8 @@ def _committed_pages(wal: bytes, file_pages: int) -> tuple[list[tuple[int, bytes
         if is_intact:
             intact.append((page, wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]))
         follows_damage = not is_intact
-    return (intact, headers[commits[-1]][1], len(intact) == len(committed)) if commits else ([], 0, False)
+    is_partial = 0 < len(intact) < len(committed)
+    return _Log(intact, headers[commits[-1]][1] if intact and not is_partial else math.inf, is_partial)
 
 
 def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
@@ -376,22 +361,72 @@ def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
     return struct.pack(">II", first, second)
 
 
-def _copy_rows(database: sqlite3.Connection, pages: _Pages, page_count: float, *, keeps_acknowledged: bool) -> None:
+def _copy_rows(
+    database: sqlite3.Connection, pages: _Pages, log: _Log, saved: Snapshot, *, keeps_acknowledged: bool
+) -> bool:
+    """Copy the newest readable version of each row. Return whether the WAL seems to lack changes."""
     names = ("device", "streams", "events", "received")
     tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
-    conflicting: list[Row] = []
-    for rowid, values in _read_records(pages, page_count):
-        for table, columns in tables.items():
-            if (row := _match_row(columns, rowid, values)) and (table != "events" or _is_intact(row)):
-                if row.get("state") == "acknowledged" and not keeps_acknowledged:
-                    database.execute("INSERT OR IGNORE INTO omitted VALUES (:project, :sequence)", row)
-                    continue
-                # The file may hold two versions of a page. Listings would miss an id below 1.
-                is_new = (table != "events" or rowid > 0) and _insert(database, table, row, "IGNORE")
-                if table == "events" and not is_new:
-                    conflicting.append(row)
-    for row in conflicting:  # On a damaged page, SQLite can give two events the same id.
-        _insert(database, "events", row | {"id": None}, "IGNORE")
+    logged, conflicting, others = dict(log.frames), list[Row](), list[tuple[str, Row]]()
+
+    def read(number: int) -> bytes:
+        return logged.get(number) or pages.read(number)
+
+    def copy(table: str, row: Row) -> None:
+        if row.get("state") == "acknowledged" and not keeps_acknowledged:
+            database.execute("INSERT OR IGNORE INTO omitted VALUES (:project, :sequence)", row)
+        elif table != "events":
+            _insert(database, table, row, "IGNORE")
+        elif row["id"] < 1 or not _insert(database, table, row, "IGNORE"):  # Listings would miss an id below 1.
+            conflicting.append(row)
+
+    # Without the order by id, the new database's pages would be half empty.
+    for number in sorted({*pages.list_numbers(), *logged}, key=lambda number: (_read_first_id(read(number)), number)):
+        rows = list(_read_rows(tables, read(number), read)) if number <= log.page_count else []
+        for table, row in rows:
+            copy(table, row)
+        # After a checkpoint, the file is newer than a WAL that has lost its last frames.
+        if number in logged or len(rows) < len(_find_cells(read(number))):
+            others += _read_rows(tables, pages.read(number), pages.read)
+    others += (each for _, page in reversed(log.frames) for each in _read_rows(tables, page, read))
+    select = "SELECT total(next), (SELECT count(*) FROM events WHERE state = 'rejected') FROM streams"
+    counters = tuple(sum(row[name] for row in saved.get("streams", [])) for name in ("next", "rejected"))
+    stored = database.execute(select).fetchone()
+    is_in_doubt = log.has_gap or (stored != counters if logged else 0 < stored[0] < counters[0])
+    devices = [*select_all(database, "device"), *saved.get("device", []), *(r for t, r in others if t == "device")]
+    has_one_identity = len({row["generation"] for row in devices}) == 1  # Else a row may belong to the previous one.
+    for table, row in others:
+        if has_one_identity and (table != "events" or not _was_deleted(database, row, is_in_doubt=is_in_doubt)):
+            copy(table, row)
+    for row in conflicting:
+        _replace_outdated(database, row)
+    return is_in_doubt
+
+
+def _was_deleted(database: sqlite3.Connection, event: Row, *, is_in_doubt: bool) -> bool:
+    """Whether an unsent event from another version of a page seems to have been settled or dropped since."""
+    select = """
+        SELECT 1 FROM streams WHERE project = :project AND CASE :state
+            WHEN 'pending' THEN NOT open OR contiguous >= :sequence OR (:project, :sequence) IN omitted
+            WHEN 'rejected' THEN NOT :is_in_doubt AND NOT EXISTS (
+                SELECT 1 FROM events WHERE project = :project AND idempotency_key = :idempotency_key) END"""
+    return database.execute(select, event | {"is_in_doubt": is_in_doubt}).fetchone() is not None
+
+
+def _replace_outdated(database: sqlite3.Connection, event: Row) -> None:
+    """Store an event unless a conflicting row is at least as new.
+
+    A retry raises the sequence. A rejected or repeated event leaves its sequence to a filler.
+    """
+    same_event = """
+        idempotency_key = :idempotency_key
+        AND (abs(sequence), state = 'rejected' OR sequence < 0)
+            < (abs(:sequence), :state = 'rejected' OR :sequence < 0)"""
+    same_sequence = "sequence = :sequence AND state <> 'rejected' AND :is_filler AND NOT is_filler"
+    for condition in (same_event, same_sequence):
+        database.execute(f"DELETE FROM events WHERE project = :project AND {condition}", event)  # noqa: S608 - constants
+    if event["id"] < 1 or not _insert(database, "events", event, "IGNORE"):
+        _insert(database, "events", event | {"id": None}, "IGNORE")  # Two events can have the same id.
 
 
 def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> None:
@@ -459,7 +494,7 @@ def _read_route(payload: bytes, member: str) -> str:
     return str(msgspec.json.decode(payload, type=Row)["route"].get(member))
 
 
-def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool) -> _Report:
+def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool, is_in_doubt: bool) -> _Report:
     """Make the events consistent with the identity and the streams, and count the missing events.
 
     Without the snapshot, a stream's counters may be missing or as old as the events that remain.
@@ -495,32 +530,34 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool) -> _Report:
     database.execute("UPDATE streams SET overtaken_below = next")
     [saved] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged' AND NOT is_filler").fetchone()
     select = """
-        SELECT max(0, ? - total(rejected)) + total(max(0, next - 1 - contiguous - (
+        SELECT max(0, ? - ? * total(rejected)) + total(max(0, next - 1 - contiguous - (
             SELECT count(*) FROM (
                 SELECT project, sequence FROM events WHERE state <> 'rejected' UNION SELECT * FROM omitted
             ) e WHERE e.project = s.project AND sequence > contiguous
         ))) FROM streams s"""
-    [lost] = database.execute(select, [rejected]).fetchone()
+    # If the WAL lacks changes, a dropped event may have come back, and would hide the loss of a rejected one.
+    [lost] = database.execute(select, [rejected, not is_in_doubt]).fetchone()
     return _Report(saved, int(lost) if has_snapshot else None)
 
 
-def _read_records(pages: _Pages, page_count: float) -> Iterator[tuple[int, list[Any]]]:
-    """Yield the rows, roughly by id. Another order would leave the new database's pages half empty.
+def _read_rows(tables: dict[str, list[Any]], page: bytes, read: Callable[[int], bytes]) -> Iterator[tuple[str, Row]]:
+    """Yield the intact rows of a page, and their tables. `read` returns an overflow page.
 
-    The pages beyond the database's size come last, because a shrink leaves old copies there and the first copy wins.
+    The list of free pages may be outdated, and is not needed: `secure_delete` empties a free page.
     """
+    for offset in _find_cells(page):
+        with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
+            rowid, values = _read_cell(read, page, offset)
+            for table, columns in tables.items():
+                if (row := _match_row(columns, rowid, values)) and (table != "events" or _is_intact(row)):
+                    yield table, row
 
-    def read_first_id(number: int) -> int:
-        with suppress(LookupError, ValueError):  # The page has no rows, or is damaged.
-            _, offset = _read_varint(page := pages.read(number), _find_cells(page)[0])
-            return _read_varint(page, offset)[0]
-        return 0
 
-    used = {*pages.list_numbers(), *pages.changed} - _free_pages(pages)  # A free page's rows were deleted or moved.
-    for number in sorted(used, key=lambda number: (number > page_count, read_first_id(number), number)):
-        for offset in _find_cells(page := pages.read(number)):
-            with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
-                yield _read_cell(pages, page, offset)
+def _read_first_id(page: bytes) -> int:
+    with suppress(LookupError, ValueError):  # The page has no rows, or is damaged.
+        _, offset = _read_varint(page, _find_cells(page)[0])
+        return _read_varint(page, offset)[0]
+    return 0
 
 
 def _find_cells(page: bytes) -> tuple[int, ...]:
@@ -531,18 +568,7 @@ def _find_cells(page: bytes) -> tuple[int, ...]:
     return struct.unpack_from(f">{min(count, (PAGE - 8) // 2)}H", page, 8)
 
 
-def _free_pages(pages: _Pages) -> set[int]:
-    free, header = set[int](), pages.read(1)
-    trunk = int.from_bytes(header[32:36]) if header.startswith(b"SQLite") else 0
-    # An outdated header may name a page that has rows again. Such a page starts with its type, and a trunk with 0.
-    while trunk and trunk not in free and len(page := pages.read(trunk)) == PAGE and page[0] == 0:
-        free.add(trunk)
-        trunk, count = struct.unpack_from(">II", page)
-        free.update(struct.unpack_from(f">{min(count, PAGE // 4 - 2)}I", page, 8))
-    return free
-
-
-def _read_cell(pages: _Pages, page: bytes, offset: int) -> tuple[int, list[Any]]:
+def _read_cell(read: Callable[[int], bytes], page: bytes, offset: int) -> tuple[int, list[Any]]:
     size, offset = _read_varint(page, offset)
     rowid, offset = _read_varint(page, offset)
     local = size
@@ -553,7 +579,7 @@ def _read_cell(pages: _Pages, page: bytes, offset: int) -> tuple[int, list[Any]]
     if local < size:
         [next_page] = struct.unpack_from(">I", page, offset + local)
         while next_page and len(record) < size:
-            overflow = pages.read(next_page)
+            overflow = read(next_page)
             [next_page] = struct.unpack_from(">I", overflow)
             record += overflow[4 : 4 + size - len(record)]
     if len(record) != size:
