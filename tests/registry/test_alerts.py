@@ -240,6 +240,14 @@ async def test_devices_get_a_bounded_time_to_return_after_an_outage(
     assert await watched.evaluate(step) == ["firing"]
 
 
+async def test_a_slow_round_of_evaluations_is_no_outage(watched: Watched, access: Access):
+    """Regression: with many tenants, each tenant had a gap between its evaluations, so every silence alert was late."""
+    new_tenant(access, "other")
+    slow_round = f"{OUTAGE} WHERE tenant = 'acme'"
+    await watched.evaluate("SELECT", f"{SILENCE}; {slow_round}", f"{FIVE_MINUTES_PASS}; {slow_round}")
+    assert "device_silent device/sensor" in await watched.firing()
+
+
 async def test_an_outage_delays_no_other_alert_and_no_later_silence(watched: Watched):
     await watched.evaluate("SELECT", f"{OUTAGE}; {CLONE}")
     assert await watched.firing() == {"device_cloned device/sensor"}

@@ -338,13 +338,20 @@ INSERT INTO alert_feeds (tenant)
 (SELECT tenant FROM tenants EXCEPT SELECT tenant FROM alert_feeds EXCEPT SELECT tenant FROM fences) ORDER BY tenant
 ON CONFLICT DO NOTHING
 """
+# Rounds are a minute apart, so two minutes without any evaluation count as an outage of the service. The gap between
+# one tenant's evaluations would not show that, because it grows with the number of tenants.
+RECORD_OUTAGE: LiteralString = """
+UPDATE alert_feeds SET resumed_at = now()
+WHERE tenant IN (
+    SELECT tenant FROM alert_feeds
+    WHERE NOT EXISTS (SELECT FROM alert_feeds WHERE evaluated_at > now() - interval '2 minutes')
+      AND isfinite(evaluated_at) AND tenant NOT IN (SELECT tenant FROM fences)
+    FOR NO KEY UPDATE SKIP LOCKED
+)
+"""
 # A claim only spreads tenants over processes, and is not a lock. The second comparison handles a clock set back.
-# A tenant is evaluated every minute, so a gap of two minutes counts as an outage of the service.
 CLAIM_TENANT: LiteralString = """
-UPDATE alert_feeds
-SET evaluated_at = now(),
-    resumed_at = CASE WHEN isfinite(evaluated_at) AND evaluated_at < now() - interval '2 minutes' THEN now()
-                      ELSE resumed_at END
+UPDATE alert_feeds SET evaluated_at = now()
 WHERE tenant = (
     SELECT tenant FROM alert_feeds
     WHERE tenant > %(after)s AND (evaluated_at <= now() - make_interval(secs => %(every_s)s)
@@ -380,8 +387,8 @@ OBSERVE_UNCLAIMED: LiteralString = OBSERVE.replace(
     "{query}", "SELECT project, destination, '' FROM ({unclaimed} ORDER BY d.stream LIMIT %(max_devices)s) AS u"
 ).replace("{unclaimed}", UNCLAIMED)
 DELETE_ABSENT: LiteralString = "DELETE FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present"
-# A device's timer may have fired during an outage. So after an outage, a silent device gets its project's limit again,
-# but at most an hour. That time starts no later than the incident, so further outages cannot postpone the alert.
+# A device on a timer may have missed its run during an outage. So `device_silent` also waits for the project's silence
+# limit after an outage, but at most an hour. That wait starts no later than the incident, so outages cannot add up.
 ANNOUNCE: LiteralString = """
 WITH fired AS (
     UPDATE incidents i SET fired_at = now()
@@ -465,6 +472,7 @@ class Evaluator:
 
     async def _start_evaluations(self) -> None:
         await self._operator.transact(Operator.execute, CREATE_FEEDS)
+        await self._operator.transact(Operator.execute, RECORD_OUTAGE)
         tenant = ""
         while True:
             async with self._turns:  # A process that is behind leaves the remaining tenants to other processes.
