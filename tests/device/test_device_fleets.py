@@ -65,12 +65,12 @@ def service(lasting_access: Access, tmp_path_factory: pytest.TempPathFactory) ->
 
 @contextmanager
 def losing_responses(lost_path: str) -> Generator[None]:
-    """Let POST requests to a path take effect, and then fail."""
+    """Let requests to a path take effect, and then fail."""
     exchange = HttpClient._exchange
 
     def lose(client: HttpClient, method: str, url: str, path: str, *rest: Any) -> Response:
         response = exchange(client, method, url, path, *rest)
-        if (method, path) == ("POST", lost_path):
+        if path == lost_path:
             raise Unreachable("lost")
         return response
 
@@ -139,13 +139,29 @@ def enrol_unnamed(plane: Plane, home: Path, code: str) -> str:
     return Device.inspect(home).identity.device
 
 
-def test_an_image_that_was_booted_offline_has_no_key_to_share(plane: Plane, tmp_path: Path):
+@pytest.mark.parametrize("url", ["http://127.0.0.1:1", "https://behind-the-proxy.example"])
+def test_an_image_that_was_booted_offline_has_no_key_to_share(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str
+):
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     image, code = tmp_path / "image", new_code(plane, 2)
     with pytest.raises(Unreachable):
-        enrol(Home(image), url="http://127.0.0.1:1", tenant=plane.tenant, device="", code=code)
-    with pytest.raises(NotEnrolled, match=r"^there is no device"):
+        enrol(Home(image), url=url, tenant=plane.tenant, device="", code=code)
+    with pytest.raises(NotEnrolled, match=r"no device here yet\. Run"):
         Device.inspect(image)
     assert len({enrol_unnamed(plane, shutil.copytree(image, tmp_path / copy), code) for copy in "ab"}) == 2
+
+
+def test_a_wrong_fleet_code_costs_one_request_per_attempt(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    """Regression: a first attempt also sent a GET, and a second attempt also tried a new name."""
+    exchange, methods = HttpClient._exchange, list[str]()
+    monkeypatch.setattr(HttpClient, "_exchange", lambda *args: methods.append(args[1]) or exchange(*args))
+    for _ in range(2):
+        with pytest.raises(NotEnrolled, match="the fleet code is wrong"):
+            enrol_unnamed(plane, tmp_path / "home", "psf_" + "A" * 43)
+    assert methods == ["POST", "POST"]
 
 
 def test_a_copy_of_an_unfinished_enrolment_takes_another_name(
@@ -354,10 +370,10 @@ def test_recovery_survives_lost_responses(plane: Plane, device: Device, expires_
 
 
 @pytest.mark.parametrize("is_own_tenant", [True, False])
-def test_an_unfinished_enrolment_allows_a_recovery_only_in_the_own_tenant(
+def test_an_unfinished_enrolment_allows_a_recovery_only_in_the_same_tenant(
     plane: Plane, device: Device, home: Path, is_own_tenant: bool
 ):
-    """Its key is the newest. A tenant that was created again has the same name, but not the device's current key."""
+    """The enrolment's key is the newest. A tenant that was created again lacks the device's current key."""
     with losing_responses("/v1/enrolments"), pytest.raises(Unreachable):
         plane.enrol(home, "sensor", adds_key=True)
     if not is_own_tenant:

@@ -334,9 +334,11 @@ def test_the_status_leaves_each_crash_to_the_log_of_the_next_receiver(
         plane.make_due()
         run_program(home, "Device(home).receive(lambda _: os._exit(9))", exit_code=9)
         [crash] = device.status().conditions
+        with Device(home) as timer:
+            timer.sync()
         assert (crash.code, attempt in crash.text, attempt in caplog.text) == ("handler_died", True, False)
         device.receive(print)
-        assert str(crash) in caplog.messages
+        assert caplog.messages.count(str(crash)) == 1
 
 
 def test_an_old_crash_leaves_the_status_of_a_device_that_no_longer_receives(

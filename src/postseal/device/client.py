@@ -24,7 +24,7 @@ from postseal.device.home import (
     file_error,
 )
 from postseal.device.http import Backoff
-from postseal.device.identity import NO_DEVICE, KeyStore, read_identity
+from postseal.device.identity import NO_DEVICE, REFUSALS, KeyStore, read_identity
 from postseal.device.logs import log
 from postseal.device.outbox import MAX_PENDING, Outbox
 from postseal.device.receive import ReceiveReport
@@ -32,7 +32,7 @@ from postseal.device.report import read_version
 from postseal.device.responses import LONGEST_PAUSE_S
 from postseal.device.results import Results
 from postseal.device.sender import BLOCKED, SyncReport
-from postseal.device.status import INTERRUPTED_ADVICE, REFUSALS, Status, read_saved_status, read_status
+from postseal.device.status import INTERRUPTED_ADVICE, Status, read_saved_status, read_status
 from postseal.device.store import Store
 from postseal.device.system import start_timer
 from postseal.device.workers import Workers

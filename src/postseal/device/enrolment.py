@@ -44,22 +44,12 @@ from postseal.device.store import Store, advise_on_copy, retry_repaired
 from postseal.device.sync import Syncer
 from postseal.device.system import start_timer
 from postseal.device.trust import fetch_keyset
-from postseal.errors import (
-    DeviceError,
-    HomeUnusable,
-    KeyUnusable,
-    NotEnrolled,
-    OutboxFull,
-    Reason,
-    RequestLost,
-    Unreachable,
-)
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason, Unreachable
 from postseal.private_files import exists, replace_private
 from postseal.sensitive import hides_locals
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
-ENROLMENTS_PATH = "/v1/enrolments"
 RATE_LIMIT_WAIT_S = 300.0
 CHECK_WAIT_S = 10.0  # The longest wait for a request that only checks an enrolled home. A boot may wait for it.
 READ_REPEATS = 5
@@ -121,8 +111,8 @@ def enrol(
         # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
         with home.pause_syncing():
             try:
-                if code.startswith(FLEET_CODE_PREFIX) and not restored and _find_identity(store) is None:
-                    _join_fleet(home, store, url, tenant, device, code)
+                if code.startswith(FLEET_CODE_PREFIX) and not (device or restored or _find_identity(store)):
+                    _enrol_unnamed(home, store, url, tenant, code)
                 elif not is_enrolled(is_brief=False):  # Another process may have been faster.
                     _enrol(home, store, url, tenant, device, code, skip_sync=skip_sync, restored=restored)
             except NotEnrolled:
@@ -130,26 +120,26 @@ def enrol(
                 raise
 
 
-def _join_fleet(home: Home, store: Store, url: str, tenant: str, device: str, code: str) -> None:
-    """Enrol a new home with a fleet code. The home may become an image, or be a copy of one."""
+def _enrol_unnamed(home: Home, store: Store, url: str, tenant: str, code: str) -> None:
+    """Enrol a new home with a fleet code. Its name comes from its key, so copies of the home must not share a key."""
+    enrol_once = partial(_enrol, home, store, url, tenant, "", code, skip_sync=False, restored=False)
     attempts, code_hash = read_attempts(home), _hash_code(code)
-    if not attempts:  # A boot without a network must store no key, because all copies of the home would share it.
-        with closing(HttpClient(Session(url))) as http, suppress(RequestLost):  # A gateway may allow only POST.
-            http.probe(url, ENROLMENTS_PATH, None)
-    attempt = partial(_enrol, home, store, url, tenant, device, code, skip_sync=False, restored=False)
-    try:
-        attempt()
-    except CodeRefused:
-        # The home has no events yet, so a generated name can change. It changes once, or retries could use up the code.
-        if device or code_hash not in attempts or (refused := f"{code_hash} refused") in attempts:
-            raise
+    replaced = f"{code_hash} replaced"  # The key is replaced only once, or a failing home could use up the code.
+    if code_hash not in attempts:
+        with closing(HttpClient(Session(url))) as http:
+            http.require_connection(url)  # An image that boots without a network must store no key.
+    elif exists(home.enrolling) and replaced not in attempts:
+        with suppress(CodeRefused):
+            enrol_once()
+            return
+        # A copy of this home may have taken the name. This home has no events yet, so it can take another name.
         log.warning(
-            "the service refuses the name of an earlier attempt, so this device tries a new name and key."
+            "the service refuses to finish an earlier enrolment, so this device tries a new name and key."
             " If this home was copied from an image, delete the home in that image."
         )
-        attempts[refused] = attempts.pop(code_hash)
+        attempts[replaced] = attempts.pop(code_hash)
         replace_private(home.attempts, msgspec.json.encode(attempts))
-        attempt()
+    enrol_once()
 
 
 def _enrol(
@@ -558,7 +548,7 @@ def _post_enrolment(http: HttpClient, document: dict[str, str]) -> Response:
     backoff, deadline_s = Backoff(), time.monotonic() + RATE_LIMIT_WAIT_S
     while True:
         try:
-            response = http.post(ENROLMENTS_PATH, document)
+            response = http.post("/v1/enrolments", document)
             pause_s = backoff.pause_s(response.retry_after_s)
             if response.reason != Reason.PEER_RATE_LIMITED or time.monotonic() + pause_s > deadline_s:
                 return response
@@ -592,7 +582,7 @@ def _explain_refusal(key: SigningKey, tenant: str, device: str, code: str, *, is
     if device == _generate_name(key):
         return CodeRefused(
             "the fleet code is wrong, expired, revoked or used up, or this home has tried it too often",
-            "Ask an operator to check `postseal fleet-code list`, and for a new code.",
+            "Ask an operator for a new code. `postseal fleet-code list` shows the state of each code.",
         )
     return CodeRefused(
         f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",

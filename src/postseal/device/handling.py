@@ -136,7 +136,7 @@ def end_overdue_orphan(file: Path, project: str, limit_s: int | None) -> bool:
 
 
 def check_handlers(home: Home) -> list[Condition]:
-    """Return the unrecorded crashes of an ended receiver, or the hangs of a running receiver, reported or not.
+    """Return the unrecorded crashes of an ended receiver, or the hangs of a running receiver.
 
     The markers stay, so that the next receiver logs the crashes.
     """
@@ -158,7 +158,7 @@ def check_handlers(home: Home) -> list[Condition]:
 
 
 def expire_markers(home: Home, age_s: float) -> None:
-    """Forget the crashes that no receiver has recorded for `age_s` seconds."""
+    """Remove the markers that are older than `age_s` seconds. No receiver may be running."""
     with suppress(OSError):
         for marker in _find_markers(home):
             if abs(time.time() - marker.stat().st_ctime) > age_s:  # The modification time stores the lease.

@@ -330,6 +330,19 @@ class HttpClient:
         )
         raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
 
+    def require_connection(self, url: str) -> None:
+        """Raise Unreachable if no connection to the service or its proxy opens. Nothing is sent to the service."""
+        try:
+            self.connection.open(url)
+        except Unreachable as error:
+            if isinstance(error, Offline):  # Otherwise a proxy has refused, and a request tries its other addresses.
+                raise
+        except OSError as error:
+            if system.is_interruption(error):
+                raise
+            target = urlsplit(url)
+            raise network_error(target.hostname, error, is_connected=False, scheme=target.scheme) from None
+
     def probe(self, url: str, path: str, credential: str | None, json: bytes | None = None) -> Response | None:
         """GET `path`, or POST `json`, with this credential instead of the session's. Return None for any status 401."""
         headers = {"Authorization": f"Bearer {credential}"} if credential else {}

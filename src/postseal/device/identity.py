@@ -52,6 +52,7 @@ KEY_PROBLEMS: Final[dict[str, str]] = {
     Reason.KEY_REVOKED: "this device's key was revoked",
     Reason.KEY_RETIRED: "this device's key was retired",
 }
+REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}  # Codes that mean a refusal of the key or the credential.
 TOO_MANY_KEYS: Final = "The device has too many keys. Wait until old ones retire, or ask an operator to revoke them."
 
 
@@ -384,7 +385,7 @@ class StoredSession(Session):
 
         def recover(keyid: str) -> bool:
             with suppress(KeyUnusable):
-                return self._recover(http, identity, self._keys.find(keyid), is_own=keyid in keyids)
+                return self._recover(http, identity, self._keys.find(keyid), is_confirmed=keyid in keyids)
             return False
 
         # A rotation's response may have been lost, and a restored service may know only an earlier key.
@@ -410,20 +411,21 @@ class StoredSession(Session):
         if (identity.contact_ms or 0) >= identity.credential_expires_ms:
             problem = "this device's credential has expired, and it cannot get a new one with its key"
             advice = (
-                "This is expected if an operator has revoked the key or any of the device's credentials, even an"
-                " expired one. It also happens if the device has a newer key, the recovery period has ended, or the"
-                f" home comes from an old backup. {NEW_CODE}"
+                "An operator may have revoked the key or one of the device's credentials, even an expired one. Other"
+                " causes: the service knows a newer key, the recovery period has ended, or the home comes from an old"
+                f" backup. {NEW_CODE}"
             )
             raise NotEnrolled(problem, advice, code="credential_refused")
 
-    def _recover(self, http: HttpClient, identity: Identity, key: SigningKey, *, is_own: bool) -> bool:
+    def _recover(self, http: HttpClient, identity: Identity, key: SigningKey, *, is_confirmed: bool) -> bool:
+        """Return whether the device has adopted a new credential. An unconfirmed key may be another tenant's."""
         for _ in range(2):
             token = _next_credential(self._store)
             code = recovery_code(token.credential_id, token.secret_hash)
             document = {"tenant": identity.tenant, "device": identity.device, **_describe_credential(token)}
             document |= key.registration(identity.tenant, identity.device, code)
             response = http.post_anonymously(RECOVERY_PATH, document)
-            if response.problem is None and not is_own:
+            if response.problem is None and not is_confirmed:
                 break
             if response.problem is None or response.problem.retryable:
                 _adopt_credential(self._store, token, response, identity.contact_ms)

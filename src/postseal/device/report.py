@@ -19,7 +19,7 @@ from postseal.device import system
 from postseal.device.handling import expire_markers
 from postseal.device.home import ABANDONED_S, KEY_CODES, Home
 from postseal.device.http import HttpClient, upkeep_pause_s
-from postseal.device.identity import KEY_PROBLEMS, Identity, KeyStore, Renewer, read_identity
+from postseal.device.identity import REFUSALS, Identity, KeyStore, Renewer, read_identity
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.repair import list_losses, read_snapshot
 from postseal.device.store import Locked, Store
@@ -84,7 +84,7 @@ class Reporter:
                 conditions.report("reporting", error.code, error.problem, error.advice)
         except Unreachable as error:
             self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
-            is_refused = (known := conditions.get("reporting")) and known.code in (*KEY_PROBLEMS, "credential_refused")
+            is_refused = (known := conditions.get("reporting")) and known.code in REFUSALS
             # This condition would outlast an outage that `sending` shows, and must not replace a refusal.
             if not (stop.is_set() or is_refused or conditions.get("sending")):
                 text = f"the device's status report fails: {error.problem}"

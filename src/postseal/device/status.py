@@ -23,7 +23,7 @@ from postseal.device.home import (
     condition_log,
 )
 from postseal.device.http import NEW_CODE
-from postseal.device.identity import KEY_PROBLEMS, Identity, KeyStore, read_identity
+from postseal.device.identity import REFUSALS, Identity, KeyStore, read_identity
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.receive import full_of_results_condition
 from postseal.device.repair import past_repairs
@@ -51,10 +51,9 @@ INTERRUPTED_ADVICE: Final = (
 ROOM_ADVICE: Final = "The disk has room again. Check the status after the next `sync` or `receive`."
 RECENT_S: Final = 120  # If an exited process reported a failure longer ago than this, the status shows its age.
 MAX_SKEW_S: Final = 10
-REFUSALS: Final = {*KEY_PROBLEMS, "credential_refused"}
 LOG_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an idle device.
 # The sender, the repair and the receiver log these when they arise. Each later process would repeat the line.
-LOGGED_CODES: Final = ("events_rejected", "database_repaired", OutboxFull.code)
+LOGGED_CODES: Final = ("events_rejected", "database_repaired", "handler_died", OutboxFull.code)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +110,7 @@ def read_status(home: Home, store: Store, outbox: Outbox, *, is_routine: bool = 
         if not os.path.exists(home.attempts):  # noqa: PTH110 - an I/O error must not end the status
             raise
         advice = "Run `postseal device init` again. Do not copy this home: all copies would share its key."
-        raise NotEnrolled("an enrolment did not finish, so there is no device here yet", advice) from None
+        raise NotEnrolled("there is no device here yet, because an enrolment did not finish", advice) from None
     try:
         if not is_routine and all(condition.subject != "database" for condition in home.find_stuck()):
             store.require_writable()
@@ -182,12 +181,12 @@ def _status(
     has_room: bool = False,
     checks_key: bool = True,
 ) -> Status:
-    hangs, rejected = check_handlers(home), sum(stream.rejected for stream in streams)
+    handlers, rejected = check_handlers(home), sum(stream.rejected for stream in streams)
     stored = [_correct_advice(each, home, has_room=has_room) for each in home.conditions.current()]
     conditions = [each for each in stored if _is_current(each, home, streams, has_room=has_room)]
     sending = next((each for each in conditions if each.subject == "sending"), None)
-    conditions = [each for each in conditions if all(each.subject != newer.subject for newer in hangs)]
-    conditions += [*hangs, *home.find_stuck(pending_age_s)]
+    conditions = [each for each in conditions if all(each.subject != newer.subject for newer in handlers)]
+    conditions += [*handlers, *home.find_stuck(pending_age_s)]
     refused = {each.subject for each in conditions if each.code in REFUSALS}
     if refused - {"reporting"} or (sending and not refused):  # An outage or a refusal needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
