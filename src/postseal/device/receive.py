@@ -448,7 +448,7 @@ class Receiver:
         return claim
 
     def _report_disabled(self, claim: Claim, streams: list[Stream]) -> None:
-        """Report the disabled destinations. A retirement disables them too, so each change costs a stream check."""
+        """Report the disabled destinations. When they change, ask the service whether the device was retired."""
         if set(claim.disabled) != self._disabled:
             self._disabled, self._is_retired = set(claim.disabled), False
             if claim.disabled and not claim.items:  # A retired device gets no commands.

@@ -272,7 +272,7 @@ WHERE revoked_at IS NULL
     show="credential revoked",
 )
 async def revoke_credential(operator: Operator, request: CredentialName) -> None:
-    """Revoke a credential within seconds. Its device, if any, can no longer recover its other credentials."""
+    """Revoke a credential. Running services refuse it within seconds."""
     await _revoke(operator, request, always_with_chain=False)
 
 
@@ -295,8 +295,8 @@ async def _revoke(operator: Operator, request: CredentialName, *, always_with_ch
         )
     if device and await operator.execute(IS_NEWEST_SPARED, device=device):
         operator.warnings.add(
-            "a device has a newer credential, and now cannot recover it after its expiry: unless the device renews"
-            " that credential in time, enrol the device again with `postseal device invite --add-key`"
+            "the device's newest credential is not revoked, but the device cannot recover it now: if it expires before"
+            " the device renews it, enrol the device again with `postseal device invite --add-key`"
         )
     # An operator may revoke its own credential, so skip the check at commit. REVOKE has locked the row already.
     if request.credential == operator.credential_id:
