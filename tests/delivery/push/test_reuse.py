@@ -18,6 +18,7 @@ from receivers import (
     response,
     to,
 )
+from structlog.testing import capture_logs
 
 from postseal.delivery.push import connections
 from postseal.rules.delivery import AttemptResult, Code
@@ -249,3 +250,52 @@ async def test_connection_is_not_reused_after_a_server_error():
         for _ in range(2):
             assert (await sender.send(to(receiver.url))).status == 502
     assert len(ports) == 2
+
+
+@pytest.mark.parametrize(
+    ("at_once", "when_idle"), [(response(200), b""), (b"", response(200)), (b"", b"\r\n" + response(500))]
+)
+async def test_an_unsolicited_response_ends_reuse_for_its_tenant(at_once: bytes, when_idle: bytes):
+    """A late second response was read as the response to the next delivery, so a refused delivery was lost."""
+    twice = delayed(response(202) + at_once, idle := asyncio.Event(), when_idle)
+    slow = delayed(b"", finish := asyncio.Event(), NO_CONTENT)
+    async with receiving(slow, twice, twice, NO_CONTENT) as receiver, local_sender() as sender:
+        in_flight = asyncio.create_task(sender.send(to(receiver.url)))
+        await until_async(lambda: len(receiver.requests) == 1)
+        with capture_logs() as logs:
+            assert await asyncio.gather(*(sender.send(to(receiver.url)) for _ in range(2))) == [DELIVERED] * 2
+            idle.set()
+            await until_async(lambda: receiver.closed == 2)
+        finish.set()
+        assert [await in_flight, await sender.send(to(receiver.url))] == [DELIVERED] * 2
+        assert (receiver.connections, sender.pool.open) == (4, set())
+        assert [await sender.send(to(receiver.url, tenant="globex")) for _ in range(2)] == [DELIVERED] * 2
+        assert receiver.connections == 5
+    assert [(log["event"], log["tenant"], log["destination"]) for log in logs] == [("extra_response", "acme", "erp")]
+
+
+async def test_an_unsolicited_response_also_retires_the_other_idle_connections():
+    twice = delayed(NO_CONTENT, idle := asyncio.Event(), NO_CONTENT)
+    slow = delayed(b"", finish := asyncio.Event(), NO_CONTENT)
+    async with receiving(slow, twice, NO_CONTENT) as receiver, local_sender() as sender:
+        sending = asyncio.gather(*(sender.send(to(receiver.url)) for _ in range(2)))
+        await until_async(lambda: len(receiver.requests) == 2)
+        finish.set()
+        assert await sending == [DELIVERED] * 2
+        idle.set()
+        await until_async(lambda: receiver.closed >= 1)
+        assert await sender.send(to(receiver.url)) == DELIVERED
+    assert receiver.connections == 3
+
+
+@pytest.mark.parametrize("surplus", [response(408), b"body of a 204"])
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_an_idle_timeout_or_stray_bytes_end_only_their_connection(surplus: bytes, is_late: bool):
+    idle = asyncio.Event()
+    script = delayed(NO_CONTENT, idle, surplus) if is_late else NO_CONTENT + surplus
+    async with receiving(script, NO_CONTENT) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url)) == DELIVERED
+        idle.set()
+        await until_async(lambda: receiver.closed == 1)
+        assert [await sender.send(to(receiver.url)) for _ in range(2)] == [DELIVERED] * 2
+    assert receiver.connections == 2

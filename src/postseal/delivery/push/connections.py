@@ -25,6 +25,7 @@ from typing import NamedTuple, Protocol, cast
 from urllib.parse import unquote, urlsplit
 
 import httptools
+import structlog
 
 from postseal import names
 from postseal.delivery.push.addresses import alternate_families
@@ -50,6 +51,8 @@ LONGEST_POLL_S = 0.5
 """The kernel has no event for an empty send buffer, so a connection polls the buffer after an early success."""
 IDLE_TIMEOUT_S = 15.0
 MAX_AGE_S = 60.0  # Busy connections are replaced too, so that DNS changes take effect.
+NO_REUSE_S = 86_400.0
+"""How long an origin gets one request per connection after an extra response. Each new try can lose deliveries."""
 ADDRESS_TIMEOUT_S = 1.0
 ADDRESS_TIMEOUT_GROWTH = 1.25
 """Each timeout gives the next address more time, so that a distant receiver is reached too."""
@@ -77,6 +80,8 @@ _OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|c
 _CONNECT_ERROR = re.compile("ERR_(CONNECT_FAIL|CANNOT_FORWARD)|connection_(refused|timeout)|destination_")
 _TRANSFER_ERROR = re.compile("ERR_(READ|WRITE|ZERO_SIZE)_|connection_(terminated|read|write)|http_response_timeout")
 _UNREACHABLE_STATUSES = {500, 502, 503, 504}  # Tinyproxy reports a refused connection with 500.
+
+_log = structlog.get_logger("postseal.delivery.push")
 
 
 class ResponseTooLarge(OSError):
@@ -219,6 +224,7 @@ class Connection(asyncio.Protocol):
         self.origin, self.peers = origin, peers
         self.opened_s = time.monotonic()
         self.tenant = origin.tenant  # Reading a response counts against its share of the event loop.
+        self.last_push: Mapping[str, str] = {}  # Its project and destination, for the log.
         self._pool = pool
         self._reader: _ResponseReader | None = None
         self._is_connect = False
@@ -295,6 +301,8 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse response data. Invalid, excessive or unsolicited data closes the connection."""
+        if (self._reader is None or self._reader.is_complete) and (status := _STATUS_LINE.match(data)):
+            self._on_extra_response(int(status[1]))
         if self._reader is None:
             # A busy receiver may send an error before it reads the request. An unsolicited success is never accepted.
             if self._is_new and data.startswith(_REFUSALS):
@@ -314,8 +322,15 @@ class Connection(asyncio.Protocol):
         except OSError as error:
             error.__traceback__ = error.__context__ = None  # Their frames have the reader and the data.
             self.close(error)
-            return
-        self._reuse_or_close(reader)
+        else:
+            self._reuse_or_close(reader)
+        if reader.extra_status:
+            self._on_extra_response(reader.extra_status)
+
+    def _on_extra_response(self, status: int) -> None:
+        # A server may refuse a new connection with any status, and may end an idle one with 408.
+        if self.last_push and status != HTTPStatus.REQUEST_TIMEOUT:
+            self._pool.stop_reuse(self)
 
     def _has_unsent(self) -> bool:
         """Whether the peer has yet to acknowledge some bytes. A close can also discard bytes in the kernel."""
@@ -353,6 +368,7 @@ class _ResponseReader:
         self.size = self._header_size = self._parts = 0
         self._status: int | None = None  # Of the head that is being read leniently.
         self.is_complete = self.keep_alive = self.is_lenient = self._is_success = False
+        self.extra_status: int | None = None  # Of a second response in the same read.
         self.has_unsent = True  # Whether a part of the request may still be on this machine.
         self.send_error: Exception | None = None  # The error that cut the request short after an early success.
         self._received = bytearray()
@@ -414,8 +430,7 @@ class _ResponseReader:
             self.send_error = error
 
     def on_message_begin(self) -> None:
-        if self.is_complete:
-            raise OSError("The receiver sent a second response.")
+        self.keep_alive = False  # Data after a complete response prevents reuse.
         self._count_part()
 
     def _count_part(self) -> None:
@@ -436,6 +451,9 @@ class _ResponseReader:
         self._headers[key] = text[:MAX_VALUE_BYTES]
 
     def on_headers_complete(self) -> None:
+        if self.is_complete:
+            self.extra_status = self._parser.get_status_code()
+            raise OSError("The receiver sent a second response.")
         self._end_head(self._parser.get_status_code())
 
     def _end_head(self, status: int) -> None:
@@ -471,6 +489,7 @@ class Pool:
         self._idle: dict[Origin, dict[Pooled, asyncio.TimerHandle]] = {}
         self._draining: dict[Pooled, asyncio.TimerHandle] = {}
         self._timeouts = Cache[tuple[str, int], int](entries=10_000, ttl_s=SILENT_FOR_S, clock=time.monotonic)
+        self._no_reuse = Cache[Origin, bool](entries=10_000, ttl_s=NO_REUSE_S, clock=time.monotonic)
 
     def close(self) -> None:
         """Close all connections and end the threads."""
@@ -480,7 +499,7 @@ class Pool:
 
     def take_idle(self, origin: Origin) -> Connection | None:
         """Take the most recently used idle connection. The receiver may be about to close it."""
-        if origin not in self._idle:
+        if origin not in self._idle or not self._may_reuse(origin):
             return None
         connection = cast("Connection", next(reversed(self._idle[origin])))
         if not connection.transport.is_reading():  # Unsolicited TLS records wait for a time slice.
@@ -552,13 +571,30 @@ class Pool:
         self.open.add(connection)
 
     def release(self, connection: Pooled) -> None:
-        """Keep a connection for reuse, unless it is too old."""
+        """Keep a connection for reuse, unless it is too old or its origin sends extra responses."""
         self._unlist(connection)
-        if not self._size or time.monotonic() - connection.opened_s >= MAX_AGE_S:
+        if not self._may_reuse(connection.origin) or time.monotonic() - connection.opened_s >= MAX_AGE_S:
             connection.close()
         else:
             timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, connection.close)
             self._idle.setdefault(connection.origin, {})[connection] = timer
+
+    def stop_reuse(self, connection: Connection) -> None:
+        """Stop reusing connections to an origin that has sent an extra response.
+
+        A late extra response cannot be told from the response to the next request on the same connection.
+        """
+        origin = connection.origin._replace(address=None)
+        if not self._no_reuse.peek(origin):
+            self._no_reuse.put(origin, value=True)
+            advice = (
+                "The receiver responded twice to one request, so refused pushes may have counted as delivered. "
+                "Fix the receiver, and check it for missing data."
+            )
+            _log.warning("extra_response", tenant=origin.tenant, **connection.last_push, advice=advice)
+
+    def _may_reuse(self, origin: Origin) -> bool:
+        return self._size > 0 and not self._no_reuse.peek(origin._replace(address=None))
 
     def remove(self, connection: Pooled) -> None:
         """Forget a closed connection."""

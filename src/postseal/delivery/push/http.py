@@ -281,6 +281,7 @@ class HttpSender:
         request, host, path = attempt.request, attempt.host, attempt.path
         attempt.is_connected = attempt.is_sent = True
         attempt.peers = connection.peers
+        connection.last_push = {"project": request.project, "destination": request.destination}
         fields = {"Content-Type": request.media_type, **request.signature}
         if traceparent := tracing.current_traceparent():
             fields["traceparent"] = traceparent
