@@ -1,5 +1,6 @@
 """No damage to `device.db` or its WAL stops a device, repeats an event, or loses one without notice."""
 
+import secrets
 import shutil
 import sqlite3
 from contextlib import closing, suppress
@@ -173,12 +174,13 @@ def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int,
 def change_outbox(device: Device, rng: Random) -> None:
     """Make one random change. The verdicts are made up, so the service takes no part."""
     outbox, store, [stream] = device.outbox, device._store, device.outbox.streams()
-    event = Event("acme.text", {"text": "x" * rng.choice([10, 1_000, 1_000, 3_000, 9_000])})
+    size = rng.choice([5, 500, 500, 1_500, 4_500])  # Equal texts would give two events an equal overflow page.
+    event, *_ = events = [Event("acme.text", {"text": secrets.token_hex(size)}) for _ in range(12)]
     first = outbox.load(list(outbox.pending_sizes(stream.project, rng.randint(1, 12))))
     rejected = [entry.number for entry in outbox.entries("rejected") if rng.random() < 0.5]
     match rng.choice(["send", "send", "settle", "settle", "retry", "drop", "result", "prune", "shrink", "checkpoint"]):
         case "send":
-            outbox.add([event] * rng.randint(1, 12))
+            outbox.add(events[: rng.randint(1, 12)])
         case "settle":
             refusals = rng.choices([None, Refused(Reason.KIND_UNKNOWN)], [2, 1], k=len(first))
             fillers = {number for [number] in store.query("SELECT id FROM events WHERE is_filler")}
@@ -259,7 +261,7 @@ def crash_and_repair(home: Path, folder: Path, rng: Random) -> None:
         for step in range(1, 61):
             earlier = (running / file.name).read_bytes()
             change_outbox(device, rng)
-            history |= {payload for [payload] in device._store.query("SELECT payload FROM events")}
+            history |= {signature for [signature] in device._store.query("SELECT signature FROM events")}
             if step % 3:
                 continue
             for copy in (file, truth):
@@ -280,8 +282,8 @@ def crash_and_repair(home: Path, folder: Path, rng: Random) -> None:
                 is_waiting = row.get("state") in ("pending", "rejected") and not row["is_filler"]
                 lost += is_waiting and found.get(key, {}).get("payload") != row["payload"]
             assert sum(repair.list_losses(file)) >= lost, f"step {step}"
-            # An outdated copy has its original key and bytes, so the service recognises it. No sequence is used again.
-            assert all(row["payload"] in history for row in found.values() if "payload" in row), f"step {step}"
+            # An outdated copy keeps its signature, so the service recognises it, or refuses it if its pages are mixed.
+            assert all(row["signature"] in history for row in found.values() if "payload" in row), f"step {step}"
             with closing(sqlite3.connect(file)) as database:
                 assert database.execute("SELECT next FROM streams").fetchone() == (device.outbox.streams()[0].next,)
 

@@ -3,7 +3,7 @@
 1. Move the damaged files into the folder `damaged`. If blocks are unreadable, wait for the fault to end.
 2. Apply the write-ahead log (WAL) in memory. SQLite would ignore all frames after a damaged one.
 3. Read each leaf page on its own, so that a damaged page costs only its own rows. Then read the other versions of
-   the pages, because a damaged WAL hides which version is the newest. An event's content shows its newest copy.
+   the pages, because a WAL can lose its last frames without a trace. Those versions also hold deleted rows.
 4. Put the new database in place, and rename the folder to `damaged-1`, `damaged-2` and so on.
 
 If the disk has no room for all rows, the acknowledged events are left out.
@@ -24,6 +24,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -48,6 +49,7 @@ from postseal.wire.envelope import KEYID
 SIDECARS: Final = ("-wal", "-shm", "-journal")  # Leftovers would corrupt a new database of the same name.
 NO_CHECKSUM: Final = -0x5EA1_5EA1  # Stored by a repair. It is not 0, because a damaged record often reads as 0.
 PAGE: Final = 4096
+DEVICE_PAGE: Final = 3  # The root of the first table in the schema.
 WRITE_VERSION: Final = 18  # An offset in the header.
 WAL_HEADER: Final = 32
 FRAME_HEADER: Final = 24
@@ -74,6 +76,12 @@ class _Log(msgspec.Struct, frozen=True):
     frames: list[tuple[int, bytes]]  # The intact committed pages and their numbers, oldest first.
     page_count: float  # The database's last size, or infinity if it is in doubt.
     has_gap: bool
+
+
+class _Stream(msgspec.Struct, frozen=True):
+    wants_events: bool  # Other versions of the pages may have events that the stream has lost.
+    wants_rejected: bool  # The same for rejected events, which a user may have dropped instead.
+    contiguous: int
 
 
 class _Pages:
@@ -244,8 +252,11 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
                 PRAGMA temp_store = MEMORY;
                 CREATE TEMP TABLE omitted (project, sequence, PRIMARY KEY (project, sequence)) WITHOUT ROWID;
                 BEGIN""")
-            is_in_doubt = _copy_rows(database, pages, log, saved, keeps_acknowledged=keeps_acknowledged)
+            copier = _Copier(database, pages, log, keeps_acknowledged=keeps_acknowledged)
+            copier.copy_current_pages()
             saved = _drop_older_identity(database, saved)
+            is_in_doubt = log.has_gap or _is_behind(database, saved)
+            copier.copy_other_versions(saved, is_in_doubt=is_in_doubt)
             _apply_snapshot(database, saved)
             report = _reconcile(database, has_snapshot=bool(saved), is_in_doubt=is_in_doubt)
             database.execute("COMMIT")
@@ -361,56 +372,113 @@ def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
     return struct.pack(">II", first, second)
 
 
-def _copy_rows(
-    database: sqlite3.Connection, pages: _Pages, log: _Log, saved: Snapshot, *, keeps_acknowledged: bool
-) -> bool:
-    """Copy the newest readable version of each row. Return whether the WAL seems to lack changes."""
-    names = ("device", "streams", "events", "received")
-    tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
-    logged, conflicting, others = dict(log.frames), list[Row](), list[tuple[str, Row]]()
+class _Copier:
+    """Copies rows from the damaged files into the new database."""
 
-    def read(number: int) -> bytes:
-        return logged.get(number) or pages.read(number)
+    def __init__(self, database: sqlite3.Connection, pages: _Pages, log: _Log, *, keeps_acknowledged: bool) -> None:
+        self._database, self._pages, self._log, self._keeps_acknowledged = database, pages, log, keeps_acknowledged
+        names = ("device", "streams", "events", "received")
+        self._tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
+        self._last_frames = dict(log.frames)
+        self._unread = {DEVICE_PAGE, *self._last_frames}  # The pages of the file that may have further rows.
 
-    def copy(table: str, row: Row) -> None:
-        if row.get("state") == "acknowledged" and not keeps_acknowledged:
-            database.execute("INSERT OR IGNORE INTO omitted VALUES (:project, :sequence)", row)
-        elif table != "events":
-            _insert(database, table, row, "IGNORE")
-        elif row["id"] < 1 or not _insert(database, table, row, "IGNORE"):  # Listings would miss an id below 1.
-            conflicting.append(row)
+    def copy_current_pages(self) -> None:
+        """Copy each page from its last intact frame in the WAL, or else from the file."""
+        read, conflicting = self._read_current, list[Row]()
+        numbers = {*self._pages.list_numbers(), *self._last_frames}
+        # Without the order by id, the new database's pages would be half empty.
+        for number in sorted(numbers, key=lambda number: (_read_first_id(read(number)), number)):
+            page = read(number)
+            rows = list(_read_rows(self._tables, page, read)) if number <= self._log.page_count else []
+            if len(rows) < len(_find_cells(page)):
+                self._unread.add(number)
+            for table, row in rows:
+                if table != "events":
+                    _insert(self._database, table, row, "IGNORE")
+                elif not self._add_event(row):
+                    conflicting.append(row)
+        for event in conflicting:  # These come last, because a new id must not displace another event.
+            _replace_outdated(self._database, event)
 
-    # Without the order by id, the new database's pages would be half empty.
-    for number in sorted({*pages.list_numbers(), *logged}, key=lambda number: (_read_first_id(read(number)), number)):
-        rows = list(_read_rows(tables, read(number), read)) if number <= log.page_count else []
-        for table, row in rows:
-            copy(table, row)
-        # After a checkpoint, the file is newer than a WAL that has lost its last frames.
-        if number in logged or len(rows) < len(_find_cells(read(number))):
-            others += _read_rows(tables, pages.read(number), pages.read)
-    others += (each for _, page in reversed(log.frames) for each in _read_rows(tables, page, read))
-    select = "SELECT total(next), (SELECT count(*) FROM events WHERE state = 'rejected') FROM streams"
-    counters = tuple(sum(row[name] for row in saved.get("streams", [])) for name in ("next", "rejected"))
-    stored = database.execute(select).fetchone()
-    is_in_doubt = log.has_gap or (stored != counters if logged else 0 < stored[0] < counters[0])
-    devices = [*select_all(database, "device"), *saved.get("device", []), *(r for t, r in others if t == "device")]
-    has_one_identity = len({row["generation"] for row in devices}) == 1  # Else a row may belong to the previous one.
-    for table, row in others:
-        if has_one_identity and (table != "events" or not _was_deleted(database, row, is_in_doubt=is_in_doubt)):
-            copy(table, row)
-    for row in conflicting:
-        _replace_outdated(database, row)
-    return is_in_doubt
+    def copy_other_versions(self, snapshot: Snapshot, *, is_in_doubt: bool) -> None:
+        """Add events and records of commands from the other versions of the pages. Omit those of another identity."""
+        devices = [*snapshot.get("device", []), *select_all(self._database, "device")]  # The first one is current.
+        keyids = {keyid for row in devices[:1] for keyid in (row["keyid"], *(row["keyid_before"] or "").split())}
+        # A record of a command does not name its identity. An unreadable file may be as old as the first identity.
+        file_generation = next((row["generation"] for table, row in self._read_file() if table == "device"), 1)
+        has_one_identity = all(row["generation"] == file_generation for row in devices)
+        file_streams = [row for table, row in self._read_file() if table == "streams"]
+        streams = _summarise_streams(self._database, snapshot, file_streams, is_in_doubt=is_in_doubt)
+        # The file comes first. After a checkpoint, it is newer than a WAL that has lost its last frames.
+        for table, row in chain(self._read_file(), self._read_frames() if is_in_doubt else ()):
+            if table == "received" and has_one_identity:
+                _insert(self._database, table, row, "IGNORE")
+            elif table == "events" and row["keyid"] in keyids:  # Each enrolment has a new key.
+                is_wanted = not _was_deleted(self._database, row, streams.get(row["project"]))
+                if is_wanted and not self._add_event(row):
+                    _replace_outdated(self._database, row)
+
+    def _read_current(self, number: int) -> bytes:
+        return self._last_frames.get(number) or self._pages.read(number)
+
+    def _read_file(self) -> Iterator[tuple[str, Row]]:
+        for number in sorted(self._unread):
+            yield from _read_rows(self._tables, self._pages.read(number), self._pages.read)
+
+    def _read_frames(self) -> Iterator[tuple[str, Row]]:
+        for _, page in reversed(self._log.frames):
+            yield from _read_rows(self._tables, page, self._read_current)
+
+    def _add_event(self, event: Row) -> bool:
+        """Return False if the id is invalid, or if another row has the same id, sequence or idempotency key."""
+        if event["state"] == "acknowledged" and not self._keeps_acknowledged:
+            self._database.execute("INSERT OR IGNORE INTO omitted VALUES (:project, :sequence)", event)
+            return True
+        return event["id"] > 0 and _insert(self._database, "events", event, "IGNORE")  # Listings start at id 1.
 
 
-def _was_deleted(database: sqlite3.Connection, event: Row, *, is_in_doubt: bool) -> bool:
-    """Whether an unsent event from another version of a page seems to have been settled or dropped since."""
-    select = """
-        SELECT 1 FROM streams WHERE project = :project AND CASE :state
-            WHEN 'pending' THEN NOT open OR contiguous >= :sequence OR (:project, :sequence) IN omitted
-            WHEN 'rejected' THEN NOT :is_in_doubt AND NOT EXISTS (
-                SELECT 1 FROM events WHERE project = :project AND idempotency_key = :idempotency_key) END"""
-    return database.execute(select, event | {"is_in_doubt": is_in_doubt}).fetchone() is not None
+def _is_behind(database: sqlite3.Connection, snapshot: Snapshot) -> bool:
+    """Whether a stream lacks changes that the snapshot has. Then the WAL has lost its last frames."""
+    select = "SELECT 1 FROM streams WHERE project = :project AND (next, rejected) < (:next, :rejected)"
+    return any(database.execute(select, saved).fetchone() for saved in snapshot.get("streams", []))
+
+
+def _summarise_streams(
+    database: sqlite3.Connection, snapshot: Snapshot, file_streams: list[Row], *, is_in_doubt: bool
+) -> dict[str, _Stream]:
+    """Combine the copied rows with the snapshot, by project."""
+    count = "SELECT project, count(*) FROM events WHERE state = 'rejected' GROUP BY project"
+    found: dict[str, int] = dict(database.execute(count).fetchall())
+    versions = (select_all(database, "streams"), snapshot.get("streams", []), file_streams)
+    stored, saved, in_file = ({row["project"]: row for row in rows} for rows in versions)
+    streams = dict[str, _Stream]()
+    for project, row in (stored | saved).items():
+        current = stored.get(project, row)
+        other = in_file.get(project, current)
+        # If the WAL has lost only a drop, the file agrees with the snapshot.
+        has_same_rejected = other["rejected"] in (current["rejected"], row["rejected"])
+        is_file_current = other["next"] > current["next"] or (other["next"] == current["next"] and has_same_rejected)
+        streams[project] = _Stream(
+            # A user can drop every event of a project that the device has left.
+            wants_events=row["open"] and (is_in_doubt or is_file_current),
+            # If the WAL is in doubt, the copied events may include dropped ones, so their count proves nothing.
+            wants_rejected=row["rejected"] > (0 if is_in_doubt else found.get(project, 0)),
+            contiguous=max(row["contiguous"], current["contiguous"]),
+        )
+    return streams
+
+
+def _was_deleted(database: sqlite3.Connection, event: Row, stream: _Stream | None) -> bool:
+    """Whether an event from another version of a page seems to have been settled or dropped since."""
+    if stream is None:
+        return False
+    if not stream.wants_events:
+        return True
+    if event["state"] == "rejected":  # If the event has another copy, `_replace_outdated` chooses between them.
+        copy = "SELECT 1 FROM events WHERE project = :project AND idempotency_key = :idempotency_key"
+        return not stream.wants_rejected and database.execute(copy, event).fetchone() is None
+    omitted = database.execute("SELECT 1 FROM omitted WHERE project = :project AND sequence = :sequence", event)
+    return event["state"] == "pending" and (event["sequence"] <= stream.contiguous or omitted.fetchone() is not None)
 
 
 def _replace_outdated(database: sqlite3.Connection, event: Row) -> None:
