@@ -155,6 +155,34 @@ async def test_invalid_floor_is_refused(operator: Operator, access: Access, floo
     assert trail(access, "acme") == []
 
 
+def record_rollback(access: Access, days_ago: int) -> None:
+    with as_owner(access) as owner:
+        insert = "INSERT INTO timelines (timeline, server, began_at) VALUES (9, '', now() - make_interval(days => %s))"
+        owner.execute(insert, [days_ago])
+
+
+@pytest.mark.parametrize("floor", [4, 20])
+async def test_closing_sequences_after_a_restore_needs_force(operator: Operator, access: Access, floor: int) -> None:
+    """Regression: a floor that was raised again after a restore closed events that the device would have resent."""
+    set_cursor(access, enrol(access, "d1"), contiguous=2, highest=9, above=0b1001100)
+    record_rollback(access, days_ago=6)
+    await raise_floor(operator, NewFloor("apollo", "d1", floor=2, reason="closes nothing"))
+    with pytest.raises(AdminError, match=r"restore or failover .* Let the device sync first"):
+        await raise_floor(operator, NewFloor("apollo", "d1", floor=floor, reason="lost"))
+    forced = await raise_floor(operator, NewFloor("apollo", "d1", floor=floor, reason="lost", force=True))
+    assert forced.replay_floor == floor
+
+
+@pytest.mark.parametrize(("days_ago", "warnings"), [(6, 1), (8, 0)])
+async def test_retiring_warns_of_a_recent_restore(
+    operator: Operator, access: Access, days_ago: int, warnings: int
+) -> None:
+    enrol(access, "d1")
+    record_rollback(access, days_ago)
+    await retire_device(operator, DeviceName("d1"))
+    assert sum("restore or failover" in warning for warning in operator.warnings) == warnings
+
+
 async def test_raising_the_floor_keeps_concurrently_ingested_envelopes(operator: Operator, access: Access) -> None:
     """The operation reads the cursor after it gets the lock."""
     device = enrol(access, "d1")

@@ -9,7 +9,7 @@ from postseal.errors import AdminError, Reason
 from postseal.registry import feed
 from postseal.registry.devices import DeviceName, lock_with_streams
 from postseal.registry.operation import Operator, operation
-from postseal.registry.streams import COLUMNS, stream_of
+from postseal.registry.streams import COLUMNS, FIND_RECENT_ROLLBACK, RECENT_ROLLBACK, stream_of
 
 # The inner ORDER BY sorts the stream ids, so the destinations are locked in that order.
 LOCK_DESTINATIONS: LiteralString = """
@@ -80,6 +80,11 @@ async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_
     if is_active:
         await operator.execute(RETIRE, request)
         await operator.audit("device.retire", device=device)
+        if await operator.execute(FIND_RECENT_ROLLBACK):
+            operator.warnings.add(
+                f"{RECENT_ROLLBACK}, and a retired device cannot resend them. If `postseal device status` shows "
+                "pending events after a sync, enrol the device under a new name"
+            )
         for destination in destinations:
             await operator.execute(DISABLE_DESTINATION, stream=destination.stream)
             await operator.audit("destination.disable", destination.project, destination=device, reason="retired")

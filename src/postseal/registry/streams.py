@@ -221,12 +221,17 @@ class NewFloor(StreamName):
 
     floor: Annotated[int, Meta(ge=1, le=MAX_FLOOR), doc("The new floor.", metavar="SEQUENCE")]
     reason: AuditReason
-    force: Annotated[bool, doc("Allow a floor above the highest sequence.")] = False
+    force: Annotated[bool, doc("Allow a floor above the highest sequence, or soon after a restore.")] = False
 
 
 SET_CURSOR: LiteralString = """
 UPDATE streams SET floor = %s, contiguous = %s, highest = %s, above = %s WHERE tenant = %s AND stream = %s
 """
+# Devices keep acknowledged events for a week, and resend the events that the database has lost.
+FIND_RECENT_ROLLBACK: LiteralString = (
+    "SELECT FROM timelines WHERE timeline > 1 AND began_at > now() - '7 days'::interval"
+)
+RECENT_ROLLBACK: Final = "a restore or failover in the last week may have lost acknowledged events"
 
 
 @operation(
@@ -244,6 +249,12 @@ async def raise_floor(operator: Operator, request: NewFloor) -> StreamStatus:
     old = stream.cursor
     if request.floor <= old.floor:
         raise AdminError(Reason.CONFLICT, f"the floor is at {old.floor} and only rises: name a higher sequence")
+    if request.floor > old.contiguous and not request.force and await operator.execute(FIND_RECENT_ROLLBACK):
+        raise AdminError(
+            Reason.CONFLICT,
+            f"{RECENT_ROLLBACK}, and this floor would keep the device from resending them. Let the device sync first. "
+            "Use --force (`force` over HTTP) only for a gap that remains",
+        )
     if request.floor > old.highest and not request.force:
         raise AdminError(
             Reason.CONFLICT,
