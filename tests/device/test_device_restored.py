@@ -83,6 +83,22 @@ def test_restored_service_recovers_lost_events_key_and_credential(
             assert [event.sequence for event in kept] == [1, 2, 2]
 
 
+def test_the_device_logs_events_that_a_floor_closed_after_a_restore(
+    access: Access, running: Running, tmp_path: Path, opened: Opened, caplog: pytest.LogCaptureFixture
+):
+    with running(access) as fresh:
+        plane = fresh.with_tenant()
+        plane.enrol(tmp_path / "home", "sensor")
+    with copied(access) as older:
+        with running(access), Device(tmp_path / "home") as device:
+            send(device, 1, 2, 3)
+            device.sync()
+        with running(older):
+            replace(plane, access=older).raise_floor("sensor", 2, force=True)
+            assert opened(tmp_path / "home").sync().lost == 1
+    assert "cannot resend 2 events at or below the replay floor" in caplog.text
+
+
 def test_a_service_that_lost_two_renewals_accepts_the_key(
     access: Access, running: Running, tmp_path: Path, opened: Opened
 ):

@@ -510,6 +510,11 @@ class Outbox:
             ORDER BY sequence"""
         return sum(self._change_all(update, select, first - 1, project=project, last=last) for first, last in missing)
 
+    def count_acknowledged(self, project: str, through: int) -> int:
+        """Count the acknowledged events that the device still keeps, up to a sequence."""
+        select = "SELECT count(*) FROM events WHERE project = ? AND state = 'acknowledged' AND sequence BETWEEN 1 AND ?"
+        return self._store.query(select, project, through)[0][0]
+
     def fill_gaps(self, project: str, missing: Ranges) -> int:
         """Add fillers for the missing sequences that have no event here either, and return their count.
 

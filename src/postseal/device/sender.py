@@ -51,6 +51,10 @@ EVENTS_LOST: Final = (
     "events missing from both the service and this device: %d. They are lost, unless they were command results"
     " that newer results replaced. Heartbeats fill the gaps"
 )
+EVENTS_CLOSED: Final = (
+    "this device cannot resend %d events at or below the replay floor. The service may have lost them too."
+    " Look for them in the feed"
+)
 BLOCKED: Final = {
     "sequence_conflict": (
         (
@@ -447,6 +451,8 @@ class Sender:
                 if lost := self._outbox.requeue(project, missing):
                     report.lost += lost
                     condition_log.warning("%s: resending %d events that the service has lost", project, lost)
+                    if closed := self._outbox.count_acknowledged(project, remote.replay_floor):
+                        log.warning("%s: %s", project, EVENTS_CLOSED % closed)
             except (OutboxFull, HomeUnusable):
                 if remote.contiguous_through < stream.contiguous:
                     self.gap_cause = "the service has lost events"
