@@ -76,12 +76,28 @@ def test_restore_reproduces_rows_schema_and_grants(shared_access: Access, taken:
             "sha256": manifest.sha256,
             "violations": 0,
             "skipped": 0,
+            "withdrawnCodes": 0,
         }
     ]
     assert restored.report.holds
     assert restored.missing_logins == ["no_such_login"]
     target.check()
     assert target.migrate() == []
+
+
+def test_restore_withdraws_unused_invitations(access: Access, target: Access, archive: Path):
+    """Regression: a code that was spent after the backup enrolled a second machine."""
+    enrol(access)
+    with as_owner(access) as owner:
+        owner.execute("""
+            INSERT INTO invitations (code_hash, tenant, device, account, projects, adds_key, reach, expires_at, keyid)
+            SELECT sha256(name::bytea), 'acme', name, name, '{apollo}', false, '{apollo}', now() + '1 day', keyid
+            FROM (VALUES ('unused', NULL), ('spent', 'key')) AS codes (name, keyid)""")
+    back_up(access, archive)
+    restore(target, archive, "os:tester")
+    with as_owner(target) as owner:  # A spent code only lets its own key repeat the enrolment.
+        assert owner.execute("SELECT device FROM invitations WHERE expires_at > now()").fetchall() == [("spent",)]
+    assert [event["withdrawnCodes"] for event in events(target, "database.restore")] == [1]
 
 
 def test_restore_creates_the_folder_of_the_roles_file(taken: Path, cluster: Access, tmp_path: Path):

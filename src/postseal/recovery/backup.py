@@ -336,6 +336,10 @@ WITH dropped AS (DELETE FROM timelines WHERE timeline >= %(forged_from)s),
      behind AS (UPDATE destinations SET timeline = 0 WHERE timeline >= %(forged_from)s)
 UPDATE credentials SET timeline = 0 WHERE timeline >= %(forged_from)s
 """
+# A one-time code that is unused in the backup may have been spent or withdrawn since.
+WITHDRAW_INVITATIONS: LiteralString = """
+UPDATE invitations SET expires_at = 'epoch' WHERE keyid IS NULL AND clock_timestamp() < expires_at
+"""
 
 SEQUENCE_NAMES: LiteralString = "SELECT sequencename FROM pg_sequences WHERE schemaname = 'postseal'"
 COLUMN_NAMES: LiteralString = "SELECT attname FROM pg_attribute WHERE attrelid = quote_ident(%s)::regclass"
@@ -460,12 +464,14 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
             await connection.execute(DROP_FORGED_TIMELINES, {"forged_from": 2**52})
             await begin_timeline(connection)
             await skip_stream_ids(connection)
+            withdrawn = await connection.execute(WITHDRAW_INVITATIONS)
             detail = {
                 "takenAtMs": manifest.taken_at_ms,
                 "postsealVersion": manifest.postseal_version,
                 "sha256": manifest.sha256,
                 "violations": report.counts.total(),
                 "skipped": len(skipped),
+                "withdrawnCodes": withdrawn.rowcount,
             }
             await record_event(connection, tenant=None, account=account, action="database.restore", detail=detail)
             missing_logins = [login async for (login,) in await connection.execute(MISSING_LOGINS)]
