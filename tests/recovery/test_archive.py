@@ -312,7 +312,7 @@ async def test_the_unfinished_part_of_a_killed_run_is_removed(history: History) 
     assert not leftover.exists()
 
 
-async def test_verify_reads_the_files(history: History) -> None:
+async def test_verify_reads_the_files(history: History, capfd: pytest.CaptureFixture[str]) -> None:
     async def run(*words: str | Path) -> Any:
         program = [Path(sys.executable).with_name("postseal"), *words, "--json", "--database-url", history.access.owner]
         return json.loads((await asyncio.to_thread(subprocess.run, program, stdout=subprocess.PIPE)).stdout)
@@ -329,6 +329,7 @@ async def test_verify_reads_the_files(history: History) -> None:
     file.parent.rename(history.folder / "acme" / "forged")
     report = await run("verify", "--archive", history.folder)
     assert (report["counts"], report["unrecordedParts"]) == ({"archive_broken": 1}, ["acme/forged"])
+    assert "You can delete the part if" in capfd.readouterr().err
     history.execute("ALTER TABLE queue SET UNLOGGED")  # Regression: this violation hid the archive's.
     report = await run("verify", "--archive", history.folder)
     history.execute("ALTER TABLE queue SET LOGGED")

@@ -182,7 +182,9 @@ def verify_database(
     for part in report.unrecorded_parts:
         say(
             f"The database has no record of the archive part {part}. It is forged, or comes from an interrupted "
-            "run or from before a restore. Do not rely on its rows."
+            "run or from before a restore. Do not rely on its rows. You can delete the part if the live database "
+            "still reports it after the next `postseal archive`, while no other run is active. Keep it if you "
+            "restored a backup that is older than its events."
         )
     if session.as_json:
         print_json(record(report) | _findings(report))
