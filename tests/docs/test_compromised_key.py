@@ -157,6 +157,7 @@ def test_invitations_are_withdrawn_after_an_operator_credential_leaks(deployment
     assert withdrawn == "1 withdrawn\n"
     with as_owner(deployment) as owner:
         assert owner.execute("SELECT tenant FROM invitations WHERE expires_at > now()").fetchall() == [("other",)]
+        assert owner.execute("SELECT tenant FROM holds").fetchall() == [("acme",)]
 
 
 def test_a_stolen_sender_is_traced_to_its_keys_and_replacements(deployment: Access, tmp_path: Path):
