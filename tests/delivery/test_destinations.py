@@ -58,6 +58,16 @@ def test_a_destination_reports_its_backlog_and_health(access: Access):
     assert found(device).next_due_at_ms == milliseconds(device.rows("due_at", "queue")[0][0])
 
 
+def test_an_ordered_destination_is_due_when_its_first_delivery_is(access: Access):
+    """During a backoff the list showed a later delivery's past due time, which suggested a stuck worker."""
+    orders = new_recipient(access)
+    orders.as_owner("UPDATE destinations SET unordered = false")
+    assert found(orders).next_due_at_ms is None
+    orders.publish(2)
+    orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=600))
+    assert found(orders).next_due_at_ms == milliseconds(orders.rows("due_at", "queue")[0][0])
+
+
 @pytest.mark.parametrize(
     ("tenant", "project", "expected"), [(None, None, "abcab"), ("acme", None, "abca"), ("acme", "apollo", "abc")]
 )

@@ -27,7 +27,7 @@ from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.push.nats import NATS_URL, configured_sender
 from postseal.delivery.push.secrets import PROBE, DeploymentKey, SecretUnusable
-from postseal.delivery.queue import Mode, bring_forward
+from postseal.delivery.queue import HEAD, Mode, bring_forward
 from postseal.delivery.store import new_id
 from postseal.errors import AdminError, Reason, Unavailable
 from postseal.registry import streams
@@ -156,32 +156,38 @@ class DestinationList(Result):
     next: str | None
 
 
-# The next due time is the first entry of one of six index ranges. A plain min() would read every queued row.
+# An ordered destination is due when its head is. For an unordered destination, the next due time is the first entry of
+# one of six index ranges. A plain min() would read every queued row.
 SELECT: LiteralString = """
 SELECT d.tenant, d.project, d.destination, d.mode, d.url, d.unordered, d.max_pending, d.disabled_at, d.disabled_reason,
        d.created_at, d.highest, d.highest - h.settled AS pending, h.failing_since, h.last_failure_at, h.last_code,
        h.last_success_at, CASE WHEN h.paused_until > clock_timestamp() THEN h.paused_until END AS paused_until,
        (
            SELECT min(greatest(first.due_at, h.paused_until))
-           FROM (VALUES ('fresh'), ('retry'), ('leased')) AS s (stage)
-           CROSS JOIN LATERAL (
-               (
-                   SELECT q.due_at FROM queue q
-                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.mode = 'push'
-                   ORDER BY q.due_at LIMIT 1
-               )
+           FROM (
+               SELECT due_at FROM ({head}) AS head
                UNION ALL
-               (
-                   SELECT q.due_at FROM queue q
-                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.mode = 'pull'
-                   ORDER BY q.due_at LIMIT 1
-               )
+               SELECT q.due_at FROM (VALUES ('fresh'), ('retry'), ('leased')) AS s (stage)
+               CROSS JOIN LATERAL (
+                   (
+                       SELECT q.due_at FROM queue q
+                       WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.mode = 'push'
+                       ORDER BY q.due_at LIMIT 1
+                   )
+                   UNION ALL
+                   (
+                       SELECT q.due_at FROM queue q
+                       WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.mode = 'pull'
+                       ORDER BY q.due_at LIMIT 1
+                   )
+               ) AS q
+               WHERE d.unordered
            ) AS first
            WHERE d.disabled_at IS NULL
        ) AS next_due_at
 FROM destinations d
 JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
-"""
+""".replace("{head}", HEAD)
 LIST: LiteralString = f"""{SELECT}
 WHERE {IN_SCOPE}
   AND CASE %(state)s::text
