@@ -579,13 +579,27 @@ def test_broadcasts_replace_and_return_results_by_device(plane: Plane, device: D
     assert commands.results(second)["sensor"].value == {"number": 2}
 
 
+@pytest.mark.parametrize("later_key", [None, "config"])
+def test_a_broadcast_that_expires_unsigned_replaces_only_earlier_commands(
+    plane: Plane, device: Device, commands: Commands, later_key: str | None
+):
+    """The broadcast was refused as expired, and the device ran the command that it should have replaced."""
+    earlier = send(commands, 1, replace_key="config")
+    broadcast = commands.send_all("heartbeat", beat(2), replace_key="config", expires_in=600)
+    plane.query("UPDATE broadcasts SET created_at = created_at - interval '1 hour' WHERE tenant = %s RETURNING 1")
+    later = send(commands, 3, replace_key=later_key)  # This signs the broadcast.
+    assert device.receive(echo, wait_s=30).handled == 1
+    statuses = commands.status(earlier), commands.results(broadcast)["sensor"], commands.status(later, wait_s=30)
+    assert [each.state for each in statuses] == ["replaced", "expired", "succeeded"]
+
+
 def test_a_cancelled_broadcast_does_not_run(device: Device, commands: Commands):
     broadcast = commands.send_all("heartbeat", beat(1))
     commands.cancel_all(broadcast)
     send(commands, 2)
     assert device.receive(echo, wait_s=30).handled == 1
     status = commands.results(broadcast)["sensor"]
-    assert (status.state, status.code) == ("refused", "cancelled")
+    assert (status.state, status.code) == ("cancelled", None)
 
 
 def test_results_do_not_wait_for_a_refused_device(device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch):

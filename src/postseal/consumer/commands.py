@@ -233,8 +233,8 @@ class Commands:
     def results(self, broadcast: Broadcast, *, wait_s: float = 30.0) -> dict[str, CommandStatus]:
         """Return a broadcast's statuses by device, once all are done or after `wait_s` seconds.
 
-        Up to 1,000 devices for which the service refused the command have the state `refused`, a `code` and an empty
-        `command`. After a timeout, devices whose command is not signed yet are missing.
+        Up to 1,000 commands that ended before they were signed have an empty `command`. They are `cancelled`,
+        `expired`, or `refused` with a `code`. After a timeout, devices whose command is not signed yet are missing.
         """
         require_seconds(wait_s=wait_s)
         deadline_s = time.monotonic() + wait_s
@@ -242,8 +242,9 @@ class Commands:
             progress = self._request("GET", _path_of_broadcast(broadcast), _Progress)
             statuses = {status.device: status for status in self._list(broadcast)}
             for each in progress.refused:
+                state, code = (each.code, None) if each.code in ("cancelled", "expired") else ("refused", each.code)
                 statuses[each.device] = CommandStatus(
-                    "", each.device, "refused", done=True, value=None, code=each.code, text=None
+                    "", each.device, state, done=True, value=None, code=code, text=None
                 )
             is_done = not progress.states["waiting"] and all(status.done for status in statuses.values())
             if is_done or time.monotonic() >= deadline_s:

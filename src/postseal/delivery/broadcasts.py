@@ -187,10 +187,10 @@ class RefusedDevice(Result):
 
 
 class Broadcast(Result):
-    """The progress of a broadcast, with up to 1,000 refused devices.
+    """The progress of a broadcast, with up to 1,000 devices for which the command was not enqueued.
 
     `states` counts the devices by the state of their delivery. A device without a delivery counts as `waiting` until
-    its command is signed, or as `refused`.
+    its command is signed, or as `cancelled`, `expired` or `refused`.
     """
 
     broadcast: str
@@ -206,7 +206,8 @@ SELECT number, idempotency_key, created_at, devices, unknown FROM broadcasts
 WHERE tenant = %s AND project = %s AND broadcast = %s
 """
 COUNT_STATES: LiteralString = """
-SELECT CASE WHEN r.code IS NOT NULL THEN 'refused' ELSE {state} END, count(*)
+SELECT CASE WHEN r.code IS NULL THEN {state} WHEN r.code IN ('cancelled', 'expired') THEN r.code ELSE 'refused' END,
+       count(*)
 FROM broadcast_results r
 LEFT JOIN queue q ON q.tenant = ANY (ARRAY[r.tenant]) AND q.stream = r.stream AND q.sequence = r.sequence
 LEFT JOIN settlements s ON s.tenant = ANY (ARRAY[r.tenant]) AND s.stream = r.stream AND s.sequence = r.sequence

@@ -436,9 +436,9 @@ class _Batch:
     """The replace keys of all deliveries that this transaction has inserted."""
 
     async def enqueue(
-        self, connection: Connection, items: Sequence[Item], *, may_stop: bool = False
+        self, connection: Connection, items: Sequence[Item], *, is_broadcast: bool = False
     ) -> list[Enqueued | NotEnqueued]:
-        """Return one result per item. With `may_stop`, the results end with the item that passes the deadline."""
+        """Return one result per item. The results of a broadcast end with the item that passes the deadline."""
         lookups = [
             Lookup(destination.stream, request.idempotency_key, request.delivery)
             for project, _, request in items
@@ -457,9 +457,10 @@ class _Batch:
             self.replaceable = await find_replaceable(connection, self.tenant, replacing)
         share = share_of(self.tenant)
         for item in items:
-            results.append(await self.add(*item))
+            results.append(await self.add(*item, is_broadcast=is_broadcast))
             await share.pause_if_busy()
-            if may_stop and time.monotonic() >= self.deadline_s:
+            # Even a refused item encodes the data. Hundreds of them could time the transaction out.
+            if is_broadcast and time.monotonic() >= self.deadline_s:
                 break
         if self.rows:
             await insert_deliveries(connection, self.tenant, self.rows)
@@ -483,8 +484,7 @@ class _Batch:
                 (project, account, msgspec.structs.replace(request, destination=name, delivery=new_id()))
                 for project, name in (self.locked.names[target.stream] for target in targets)
             ]
-            # `may_stop`, because even a refused item encodes the data. Hundreds of them could time the transaction out.
-            for target, result in zip(targets, await self.enqueue(connection, items, may_stop=True), strict=False):
+            for target, result in zip(targets, await self.enqueue(connection, items, is_broadcast=True), strict=False):
                 if isinstance(result, Enqueued):
                     target.sequence = result.sequence
                 elif result.tried and result.reason is not Reason.SIGNING_UNAVAILABLE:
@@ -500,7 +500,9 @@ class _Batch:
                 return
         self.is_behind = len(waiting) == broadcast_queue.MAX_TARGETS
 
-    async def add(self, project: str, account: str, request: DeliveryRequest) -> Enqueued | NotEnqueued:
+    async def add(
+        self, project: str, account: str, request: DeliveryRequest, *, is_broadcast: bool = False
+    ) -> Enqueued | NotEnqueued:
         delivery, key = request.delivery, request.idempotency_key
         destination = self.locked.destinations.get((project, request.destination))
         if destination is None or (request.is_command and destination.mode != "pull"):
@@ -538,7 +540,9 @@ class _Batch:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         lifetime_s = request.expires_in_s
         expires_at_ms = request.expires_at_ms if lifetime_s is None else self.locked.now_ms + 1000 * lifetime_s
-        if expires_at_ms is not None and expires_at_ms <= self.locked.now_ms:
+        # An accepted broadcast must replace earlier commands even if it has expired since, and only a delivery can.
+        must_replace = is_broadcast and request.replace_key is not None
+        if expires_at_ms is not None and expires_at_ms <= self.locked.now_ms and not must_replace:
             return NotEnqueued(delivery, EnqueueCode.EXPIRED, _EXPIRED)
         if destination.pending >= destination.max_pending and not self._is_replacement(destination.stream, request):
             full = DestinationFull(destination.max_pending)

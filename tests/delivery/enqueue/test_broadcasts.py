@@ -179,13 +179,15 @@ async def test_refused_devices_do_not_stop_the_rest(outbox: Outbox, devices: lis
 
 
 async def test_the_lifetime_counts_from_acceptance(outbox: Outbox, devices: list[Destination], access: Access):
+    sent: list[str] = []
     for key, lifetime_s in (("command-1", 600), ("command-2", 7200)):
         request = delivery_request("", idempotency_key=key, expires_in_s=lifetime_s)
-        await broadcasts.accept(outbox, TENANT, PROJECT, None, request, "owner-1")
+        sent.append((await broadcasts.accept(outbox, TENANT, PROJECT, None, request, "owner-1")).broadcast)
     with as_owner(access) as owner:
         owner.execute("UPDATE broadcasts SET created_at = created_at - interval '1 hour'")
     await drain(outbox)
     assert keys(devices[0]) == ["command-2"]
+    assert await cancel(access, outbox, sent[0]) == (0, {"expired": 3})
 
 
 async def test_refusals_count_against_the_budget_of_a_transaction(
@@ -272,7 +274,7 @@ async def test_cancelling_ends_unsigned_and_queued_commands_of_one_broadcast(
         await enqueued(outbox, delivery_request(device.name, idempotency_key="after"))
     devices[0].end(2, "delivered")
 
-    states = {"delivered": 1, "cancelled": 2, "refused": 3}
+    states = {"delivered": 1, "cancelled": 5}
     assert await cancel(access, outbox, mistake.broadcast) == (5, states)
     assert await cancel(access, outbox, mistake.broadcast) == (0, states)
     await drain(outbox)
@@ -409,7 +411,7 @@ async def test_cancelling_waits_for_a_transaction_that_is_signing(
         await asyncio.to_thread(until, is_blocked)
         return cancelling
 
-    assert await (await outbox.database.transact(sign, tenant=TENANT)) == (3, {"cancelled": 1, "refused": 2})
+    assert await (await outbox.database.transact(sign, tenant=TENANT)) == (3, {"cancelled": 3})
 
 
 async def test_cancelling_dismisses_the_dead_letters_of_one_broadcast(
@@ -485,7 +487,7 @@ async def test_a_cancellation_that_times_out_says_to_retry_it(
         owner.execute("SELECT FROM destinations FOR UPDATE")
         with pytest.raises(Unavailable, match=r"timed out.*retry it"):
             await cancel(access, outbox, mistake.broadcast)
-    assert await cancel(access, outbox, mistake.broadcast) == (3, {"refused": 3})
+    assert await cancel(access, outbox, mistake.broadcast) == (3, {"cancelled": 3})
 
 
 async def test_refused_commands_are_logged_once(outbox: Outbox, devices: list[Destination], access: Access):
