@@ -367,5 +367,5 @@ def _format_cancelled(command: Document) -> str:
     show=_format_cancelled,
 )
 async def cancel_command(operator: Operator, request: OneCommand) -> Command:
-    """Cancel a pending command. This does not stop a handler that has started."""
+    """Cancel a pending command. A command that the device has claimed may still run."""
     return await cancel_as(operator.connection, operator.account, operator.tenant, request.project, request.command)

@@ -272,7 +272,7 @@ class SenderEndpoints:
         return command
 
     async def cancel_command(self, request: ApiRequest[Nothing, Nothing]) -> Command:
-        """Cancel a pending command. This does not stop a handler that has started."""
+        """Cancel a pending command. A command that the device has claimed may still run."""
         caller, project, command = request.caller, request.project, request.path["command"]
         return await self._service.admin.transact(
             lambda connection: commands.cancel_as(connection, caller.account, caller.tenant, project, command),
