@@ -288,9 +288,9 @@ async def test_an_unsolicited_response_also_retires_the_other_idle_connections()
     assert receiver.connections == 3
 
 
-@pytest.mark.parametrize("surplus", [response(408), b"body of a 204"])
+@pytest.mark.parametrize("surplus", [*map(response, (100, 400, 408, 503)), b"body of a 204"])
 @pytest.mark.parametrize("is_late", [False, True])
-async def test_an_idle_timeout_or_stray_bytes_end_only_their_connection(surplus: bytes, is_late: bool):
+async def test_a_closing_error_or_stray_bytes_end_only_their_connection(surplus: bytes, is_late: bool):
     idle = asyncio.Event()
     script = delayed(NO_CONTENT, idle, surplus) if is_late else NO_CONTENT + surplus
     async with receiving(script, NO_CONTENT) as receiver, local_sender() as sender:

@@ -52,7 +52,7 @@ LONGEST_POLL_S = 0.5
 IDLE_TIMEOUT_S = 15.0
 MAX_AGE_S = 60.0  # Busy connections are replaced too, so that DNS changes take effect.
 NO_REUSE_S = 86_400.0
-"""How long an origin gets one request per connection after an extra response. Each new try can lose deliveries."""
+"""How long an origin gets one request per connection after an extra response. Reuse could lose deliveries."""
 ADDRESS_TIMEOUT_S = 1.0
 ADDRESS_TIMEOUT_GROWTH = 1.25
 """Each timeout gives the next address more time, so that a distant receiver is reached too."""
@@ -70,6 +70,7 @@ PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egre
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER is on, for 0 seconds.
 _STATUS_LINE = re.compile(rb"[\r\n]*HTTP/\d\.\d (\d{3})(?!\S)")
 _REFUSALS = (b"HTTP/1.1 4", b"HTTP/1.1 5", b"HTTP/1.0 4", b"HTTP/1.0 5")
+_CLOSING_STATUSES = {400, 408, 503}  # A server or proxy may send these when it closes an idle connection.
 _FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
     403: "Allow the receiver in the proxy's rules.",
     429: "Raise its rate limit.",
@@ -328,8 +329,8 @@ class Connection(asyncio.Protocol):
             self._on_extra_response(reader.extra_status)
 
     def _on_extra_response(self, status: int) -> None:
-        # A server may refuse a new connection with any status, and may end an idle one with 408.
-        if self.last_push and status != HTTPStatus.REQUEST_TIMEOUT:
+        # A server may refuse a new connection with any status. An interim response acknowledges nothing.
+        if self.last_push and status >= HTTPStatus.OK and status not in _CLOSING_STATUSES:
             self._pool.stop_reuse(self)
 
     def _has_unsent(self) -> bool:
@@ -582,7 +583,7 @@ class Pool:
     def stop_reuse(self, connection: Connection) -> None:
         """Stop reusing connections to an origin that has sent an extra response.
 
-        A late extra response cannot be told from the response to the next request on the same connection.
+        A late extra response looks like the response to the next request on the same connection.
         """
         origin = connection.origin._replace(address=None)
         if not self._no_reuse.peek(origin):
