@@ -158,6 +158,9 @@ def test_invitations_are_withdrawn_after_an_operator_credential_leaks(deployment
     with as_owner(deployment) as owner:
         assert owner.execute("SELECT tenant FROM invitations WHERE expires_at > now()").fetchall() == [("other",)]
         assert owner.execute("SELECT tenant FROM holds").fetchall() == [("acme",)]
+        Operator({"TENANT": "acme"}).run("release")
+        assert owner.execute("SELECT tenant FROM holds").fetchall() == []
+    Operator({"TENANT": "acme"}).run("operator")  # The steps also work for a second theft.
 
 
 def test_a_stolen_sender_is_traced_to_its_keys_and_replacements(deployment: Access, tmp_path: Path):
