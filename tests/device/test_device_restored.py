@@ -99,6 +99,29 @@ def test_the_device_logs_events_that_a_floor_closed_after_a_restore(
     assert "cannot resend 2 events at or below the replay floor" in caplog.text
 
 
+def test_a_new_name_recovers_the_lost_events_of_a_device_retired_after_a_restore(
+    access: Access, running: Running, tmp_path: Path, opened: Opened
+):
+    """The warning of `device retire` gives this advice."""
+    home = tmp_path / "home"
+    with running(access) as fresh:
+        plane = fresh.with_tenant()
+        plane.enrol(home, "sensor")
+    with copied(access) as older:
+        with running(access), Device(home) as device:
+            send(device, 1, 2)
+            device.sync()
+        with running(older):
+            restored = replace(plane, access=older)
+            restored.retire("sensor")
+            with Device(home) as device:
+                device.sync()
+                assert [stream.pending for stream in device.outbox.streams()] == [2]
+            restored.enrol(home, "renamed")
+            opened(home).sync()
+            assert restored.query("SELECT count(*) FROM identities WHERE tenant = %s") == [(2,)]
+
+
 def test_a_service_that_lost_two_renewals_accepts_the_key(
     access: Access, running: Running, tmp_path: Path, opened: Opened
 ):

@@ -82,8 +82,8 @@ async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_
         await operator.audit("device.retire", device=device)
         if await operator.execute(FIND_RECENT_ROLLBACK):
             operator.warnings.add(
-                f"{RECENT_ROLLBACK}, and a retired device cannot resend them. If `postseal device status` shows "
-                "pending events after a sync, enrol the device under a new name"
+                f"{RECENT_ROLLBACK}, and a retired device cannot resend them. To recover them, run "
+                "`postseal device sync` on the device, then enrol it under a new name if events stay pending"
             )
         for destination in destinations:
             await operator.execute(DISABLE_DESTINATION, stream=destination.stream)
