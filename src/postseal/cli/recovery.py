@@ -182,9 +182,9 @@ def verify_database(
     for part in report.unrecorded_parts:
         say(
             f"The database has no record of the archive part {part}. It is forged, or comes from an interrupted "
-            "run or from before a restore. Do not rely on its rows. You can delete the part if the live database "
-            "still reports it after the next `postseal archive`, while no other run is active. Keep it if you "
-            "restored a backup that is older than its events."
+            "run or from before a restore. Do not rely on its rows. Keep the part if a restore lost its events. "
+            "Otherwise run `postseal archive`, and verify the live database while no run is active. You can delete "
+            "the part if it is still reported."
         )
     if session.as_json:
         print_json(record(report) | _findings(report))

@@ -233,8 +233,8 @@ class Commands:
     def results(self, broadcast: Broadcast, *, wait_s: float = 30.0) -> dict[str, CommandStatus]:
         """Return a broadcast's statuses by device, once all are done or after `wait_s` seconds.
 
-        Up to 1,000 commands that ended before they were signed have an empty `command`. They are `cancelled`,
-        `expired`, or `refused` with a `code`. After a timeout, devices whose command is not signed yet are missing.
+        A command that was `refused`, `cancelled` or `expired` before signing has an empty `command`. At most 1,000 of
+        these are listed. After a timeout, devices whose command is not signed yet are missing.
         """
         require_seconds(wait_s=wait_s)
         deadline_s = time.monotonic() + wait_s

@@ -540,7 +540,7 @@ class _Batch:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         lifetime_s = request.expires_in_s
         expires_at_ms = request.expires_at_ms if lifetime_s is None else self.locked.now_ms + 1000 * lifetime_s
-        # An accepted broadcast must replace earlier commands even if it has expired since, and only a delivery can.
+        # Only a delivery can replace earlier commands, so an expired broadcast is enqueued too. Claims never lease it.
         must_replace = is_broadcast and request.replace_key is not None
         if expires_at_ms is not None and expires_at_ms <= self.locked.now_ms and not must_replace:
             return NotEnqueued(delivery, EnqueueCode.EXPIRED, _EXPIRED)

@@ -52,7 +52,7 @@ EVENTS_LOST: Final = (
     " that newer results replaced. Heartbeats fill the gaps"
 )
 EVENTS_CLOSED: Final = (
-    "this device cannot resend %d events at or below the replay floor. The service may have lost them too."
+    "this device cannot resend %d events at or below the replay floor. The service may have lost them."
     " Look for them in the feed"
 )
 BLOCKED: Final = {
