@@ -123,6 +123,17 @@ def test_a_damaged_log_loses_only_what_was_damaged(
     assert plane.cursor("sensor") == (61, 61)
 
 
+def test_a_flipped_salt_after_a_damaged_header_costs_only_its_frame(home: Path, opened: Opened):
+    """Regression: the repair took the salt of the first valid frame, and so discarded all other frames."""
+    send_and_die(home)
+    content = bytearray((wal := home / "device.db-wal").read_bytes())
+    content[0] ^= 1
+    content[repair.WAL_HEADER + 8] ^= 1
+    wal.write_bytes(content)
+    repair.rebuild(file := home / "device.db", create, keeps_acknowledged=True)
+    assert (opened(home).status().streams[0].pending, repair.list_losses(file)) == (60, [])
+
+
 @pytest.mark.parametrize("is_wal_damaged", [True, False])
 def test_a_damaged_log_is_noticed_without_the_snapshot(home: Path, opened: Opened, *, is_wal_damaged: bool):
     """Regression: SQLite dropped the events after the damage, and nothing reported that."""

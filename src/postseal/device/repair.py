@@ -24,7 +24,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
-from itertools import chain
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -349,7 +349,11 @@ def _read_log(wal: bytes, file_pages: int) -> _Log:
     # The salt separates current frames from stale ones that may follow. The WAL header may be damaged too.
     salt = wal[16:24]
     if follows_damage := not (any(salt) and order != "="):
-        salt = next((header[2] for index, header in enumerate(headers) if is_valid(index)), None)
+        # No checksum covers a frame's salt. Frames that are linked by their checksums have the same one, so they vote.
+        first = next(filter(is_valid, range(len(frames))), len(frames))
+        salts = [headers[index][2] for index in takewhile(is_valid, range(first, len(frames)))]
+        salts += [headers[first - 1][2] if first else salt] if salts else []
+        salt = max(salts, key=salts.count, default=None)
     commits = [index for index, (_, pages, frame_salt, _) in enumerate(headers) if pages and frame_salt == salt]
     last_page = max((headers[index][1] for index in commits), default=0)
     committed, intact = frames[: commits[-1] + 1 if commits else 0], list[tuple[int, bytes]]()
