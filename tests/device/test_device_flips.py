@@ -217,8 +217,12 @@ def read_rows(file: Path) -> Rows:
     return rows
 
 
-def damage_files(file: Path, newest: bytes, rng: Random) -> bytes:
-    """Damage a database and its WAL. Return the `newest` content without the rows whose last copy is now damaged."""
+def damage_files(file: Path, newest: bytes, rng: Random) -> list[bytes]:
+    """Damage a database and its WAL. Return the `newest` pages that are left with the WAL, and in the file alone.
+
+    A repair reads all pages of a row in one of these two ways. It loses a long row, and reports the loss, if an
+    outdated frame hides one of the row's pages and the file lacks another.
+    """
     content, log = bytearray(file.read_bytes()), bytearray(before := (wal := Path(f"{file}-wal")).read_bytes())
     frames = [at for at in range(WAL_HEADER, len(log) - FRAME + 1, FRAME) if log[at + 8 : at + 16] == log[16:24]]
     numbers = {at: int.from_bytes(log[at : at + 4]) for at in frames}
@@ -242,14 +246,15 @@ def damage_files(file: Path, newest: bytes, rng: Random) -> bytes:
     # Without a commit, a frame may belong to a send that failed. Without the header, only a checksum proves the salt.
     end = max((at for at in intact if any(log[at + 4 : at + 8])), default=0)
     end *= log[:WAL_HEADER] == before[:WAL_HEADER] or any(at - FRAME in intact for at in intact)
-    pages = [newest[at : at + PAGE] for at in range(0, len(newest), PAGE)]
-    for index, page in enumerate(pages[2:], 2):  # SQLite needs the schema and the inner pages (type 5) to find a row.
-        at = last.get(index + 1)
-        is_logged = at in intact and at <= end
-        is_in_file = content[index * PAGE :][:PAGE] == page
-        if page[0] != 5 and b"CREATE " not in page and not (is_logged or is_in_file):
-            pages[index] = b"\xff" * PAGE
-    return b"".join(pages)
+    logged = {numbers[at]: log[at + FRAME_HEADER : at + FRAME] for at in sorted(intact) if at <= end}
+    with_wal, without_wal = bytearray(newest), bytearray(newest)
+    for at in range(2 * PAGE, len(newest), PAGE):
+        page, in_file = newest[at : at + PAGE], content[at : at + PAGE]
+        for view, left in ((with_wal, logged.get(at // PAGE + 1, in_file)), (without_wal, in_file)):
+            # SQLite needs the schema and the inner pages (type 5) to find a row.
+            if left != page and page[0] != 5 and b"CREATE " not in page:
+                view[at : at + PAGE] = b"\xff" * PAGE
+    return [bytes(with_wal), bytes(without_wal)]
 
 
 def crash_and_repair(home: Path, folder: Path, rng: Random) -> None:
@@ -261,7 +266,7 @@ def crash_and_repair(home: Path, folder: Path, rng: Random) -> None:
         for step in range(1, 61):
             earlier = (running / file.name).read_bytes()
             change_outbox(device, rng)
-            history |= {signature for [signature] in device._store.query("SELECT signature FROM events")}
+            history |= {payload for [payload] in device._store.query("SELECT payload FROM events")}
             if step % 3:
                 continue
             for copy in (file, truth):
@@ -271,19 +276,21 @@ def crash_and_repair(home: Path, folder: Path, rng: Random) -> None:
                 done = rng.randrange(len(content) // PAGE) * PAGE
                 file.write_bytes(content[:done] + earlier[done:])
             expected = read_rows(truth)  # Closing the connection moves the WAL into the file.
-            truth.write_bytes(damage_files(file, truth.read_bytes(), rng))
-            undamaged = read_rows(truth)
-            repair.rebuild(file, create, keeps_acknowledged=True)
+            undamaged = set[str | bytes]()
+            for view in damage_files(file, truth.read_bytes(), rng):
+                truth.write_bytes(view)
+                undamaged |= {key for key, row in read_rows(truth).items() if row == expected.get(key)}
+            repair.rebuild(file, create, device._keys.is_signature_wrong, keeps_acknowledged=True)
             found, lost = read_rows(file), 0
             for key, row in expected.items():
                 # The service answers a repeat of an acknowledged event as a duplicate.
                 repeat = row | {"state": "pending", "ended_ms": None} if row.get("state") == "acknowledged" else row
-                assert found.get(key) in (row, repeat) or undamaged.get(key) != row, f"step {step}"
+                assert found.get(key) in (row, repeat) or key not in undamaged, f"step {step}"
                 is_waiting = row.get("state") in ("pending", "rejected") and not row["is_filler"]
                 lost += is_waiting and found.get(key, {}).get("payload") != row["payload"]
             assert sum(repair.list_losses(file)) >= lost, f"step {step}"
-            # An outdated copy keeps its signature, so the service recognises it, or refuses it if its pages are mixed.
-            assert all(row["signature"] in history for row in found.values() if "payload" in row), f"step {step}"
+            # An outdated copy keeps its bytes, so the service recognises it.
+            assert all(row["payload"] in history for row in found.values() if "payload" in row), f"step {step}"
             with closing(sqlite3.connect(file)) as database:
                 assert database.execute("SELECT next FROM streams").fetchone() == (device.outbox.streams()[0].next,)
 

@@ -68,6 +68,27 @@ def test_a_dropped_event_does_not_come_back_from_its_pending_copy(home: Path, op
     assert (stream.pending, stream.rejected) == (0, 0)
 
 
+@pytest.mark.parametrize("is_in_file", [True, False])
+def test_a_repair_does_not_mix_the_pages_of_two_events(home: Path, device: Device, opened: Opened, *, is_in_file: bool):
+    """Regression: the mixed event was valid JSON. It displaced the intact copy, and the repair reported no loss."""
+    for settled, letter in enumerate("abc"):  # The third event gets the overflow pages of the first, in the same order.
+        device._store.write("DELETE FROM events")
+        device.outbox.update_cursors("apollo", settled, settled, unblock=False)
+        device.send("acme.text", {"text": letter * 9_000})
+    sent = device._store.query("SELECT payload FROM events")
+    if is_in_file:
+        with device._store._connected() as connection:
+            device._store._checkpoint(connection, "PASSIVE")
+    content = bytearray((wal := Path(f"{(file := crash(home))}-wal")).read_bytes())
+    numbers = {end: header[:4] for end, header in repair.read_frame_headers(wal).items()}
+    [outdated] = [end for end in numbers if content[end - 4_000 : end] == b"a" * 4_000]
+    for end, number in numbers.items():
+        content[end - 1] ^= end > outdated and number == numbers[outdated]
+    wal.write_bytes(content)
+    found = opened(file.parent)._store.query("SELECT payload FROM events WHERE NOT is_filler")
+    assert (found, repair.list_losses(file)) == ((sent, []) if is_in_file else ([], [1]))
+
+
 def test_an_outdated_snapshot_causes_no_report_of_a_loss(home: Path, device: Device):
     """A power cut can undo the last writes of the snapshot. Regression: all rejected events counted as lost."""
     device.send_all([UNKNOWN])

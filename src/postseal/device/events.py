@@ -29,7 +29,6 @@ from postseal.errors import (
     PATTERNS,
     EventConflict,
     EventInvalid,
-    HomeUnusable,
     NotEnrolled,
     OutboxFull,
     Reason,
@@ -228,9 +227,7 @@ class EventWriter:
         route = read_member(payload, "route") if isinstance(payload, bytes) else None
         if not isinstance(route, dict) or route | {"tenant": self._tenant, "project": project} != route:
             return True
-        with suppress(HomeUnusable):
-            return self._keys.find(keyid).sign(payload) != signature
-        return False
+        return self._keys.is_signature_wrong(payload, keyid, signature)
 
     def settle(self, event: PendingEvent, refused: Refused | None, now_ms: int) -> RefusalAction | None:
         """Apply the service's verdict, and return the action taken. None means acknowledged."""

@@ -151,6 +151,12 @@ class KeyStore:
             raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
         return self._cache.setdefault(keyid, key)
 
+    def is_signature_wrong(self, payload: bytes, keyid: str, signature: bytes) -> bool:
+        """Whether the key gives the payload another signature. False if the key is unusable."""
+        with suppress(HomeUnusable):
+            return self.find(keyid).sign(payload) != signature
+        return False
+
     def _call_keyring(self, function: str, *args: str) -> str | None:
         try:
             return getattr(self._keyring, function)(KEYRING_SERVICE, *args)

@@ -65,6 +65,7 @@ COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
 
 Row = dict[str, Any]
 Snapshot = dict[str, list[Row]]  # The tables `device` and `streams`.
+SignatureCheck = Callable[[bytes, str, bytes], bool]  # See `KeyStore.is_signature_wrong`.
 
 
 class _Report(msgspec.Struct, frozen=True):
@@ -230,7 +231,13 @@ def is_next_plausible(database: sqlite3.Connection, saved: Row) -> bool:
     return database.execute(select, saved | {"lead": MAX_LEAD}).fetchone() is None
 
 
-def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowledged: bool) -> Condition:
+def rebuild(
+    file: Path,
+    create_empty: Callable[[Path], None],
+    is_signature_wrong: SignatureCheck | None = None,
+    *,
+    keeps_acknowledged: bool,
+) -> Condition:
     """Replace the damaged database. The caller holds the write lock. Raises OSError, HomeUnusable, sqlite3.Error."""
     folder, rebuilt = file.with_name("damaged"), Path(f"{file}.repaired")
     damaged = folder / file.name
@@ -252,7 +259,7 @@ def rebuild(file: Path, create_empty: Callable[[Path], None], *, keeps_acknowled
                 PRAGMA temp_store = MEMORY;
                 CREATE TEMP TABLE omitted (project, sequence, PRIMARY KEY (project, sequence)) WITHOUT ROWID;
                 BEGIN""")
-            copier = _Copier(database, pages, log, keeps_acknowledged=keeps_acknowledged)
+            copier = _Copier(database, pages, log, is_signature_wrong, keeps_acknowledged=keeps_acknowledged)
             copier.copy_current_pages()
             saved = _drop_older_identity(database, saved)
             is_in_doubt = log.has_gap or _is_behind(database, saved)
@@ -379,7 +386,16 @@ def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
 class _Copier:
     """Copies rows from the damaged files into the new database."""
 
-    def __init__(self, database: sqlite3.Connection, pages: _Pages, log: _Log, *, keeps_acknowledged: bool) -> None:
+    def __init__(
+        self,
+        database: sqlite3.Connection,
+        pages: _Pages,
+        log: _Log,
+        is_signature_wrong: SignatureCheck | None,
+        *,
+        keeps_acknowledged: bool,
+    ) -> None:
+        self._is_signature_wrong = is_signature_wrong
         self._database, self._pages, self._log, self._keeps_acknowledged = database, pages, log, keeps_acknowledged
         names = ("device", "streams", "events", "received")
         self._tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
@@ -393,7 +409,7 @@ class _Copier:
         # Without the order by id, the new database's pages would be half empty.
         for number in sorted(numbers, key=lambda number: (_read_first_id(read(number)), number)):
             page = read(number)
-            rows = list(_read_rows(self._tables, page, read)) if number <= self._log.page_count else []
+            rows = list(self._read_unmixed(page, read)) if number <= self._log.page_count else []
             if len(rows) < len(_find_cells(page)):
                 self._unread.add(number)
             for table, row in rows:
@@ -427,11 +443,18 @@ class _Copier:
 
     def _read_file(self) -> Iterator[tuple[str, Row]]:
         for number in sorted(self._unread):
-            yield from _read_rows(self._tables, self._pages.read(number), self._pages.read)
+            yield from self._read_unmixed(self._pages.read(number), self._pages.read)
 
     def _read_frames(self) -> Iterator[tuple[str, Row]]:
         for _, page in reversed(self._log.frames):
-            yield from _read_rows(self._tables, page, self._read_current)
+            yield from self._read_unmixed(page, self._read_current)
+
+    def _read_unmixed(self, page: bytes, read: Callable[[int], bytes]) -> Iterator[tuple[str, Row]]:
+        """Only the signature shows that a page in the middle of a long payload belongs to another event."""
+        for table, row in _read_rows(self._tables, page, read):
+            check = self._is_signature_wrong if table == "events" and len(row["payload"]) > PAGE else None
+            if not (check and check(row["payload"], row["keyid"], row["signature"])):
+                yield table, row
 
     def _add_event(self, event: Row) -> bool:
         """Return False if the id is invalid, or if another row has the same id, sequence or idempotency key."""

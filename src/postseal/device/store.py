@@ -117,7 +117,8 @@ class _Probe(NamedTuple):
 class Store:
     """One connection, used by one thread at a time. Operations raise HomeUnusable, OutboxFull and Repaired."""
 
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, is_signature_wrong: repair.SignatureCheck | None = None) -> None:
+        self._is_signature_wrong = is_signature_wrong
         self._file, self._wal, self._wal_index = file, Path(f"{file}-wal"), Path(f"{file}-shm")
         self._folder, self._snapshot_file = file.parent, Path(f"{file}-copy")
         self._reserve = file.with_name("reserve")
@@ -784,12 +785,12 @@ class Store:
         self._release_files()
         try:
             with self._translate_repair_errors():
-                result = repair.rebuild(self._file, create, keeps_acknowledged=True)
+                result = repair.rebuild(self._file, create, self._is_signature_wrong, keeps_acknowledged=True)
         except OutboxFull:
             repair.delete_damaged(self._file)
             self._release_reserve()
             with self._translate_repair_errors():
-                result = repair.rebuild(self._file, create, keeps_acknowledged=False)
+                result = repair.rebuild(self._file, create, self._is_signature_wrong, keeps_acknowledged=False)
         self._set_wal_state(WAL_SAFE)
         log.error("%s", result, exc_info=Damaged())  # Without an exception, trackers report the running frames.
 
