@@ -374,7 +374,7 @@ class CommitConnection:
                 )
                 if self._skips_locked:
                     await self._stalled_feeds.skip(connection, group, entries)
-            verdicts = [decide_entry(group, entry, self._window) for entry in entries]
+            verdicts = [decide_entry(group, entry, self._window) for entry in entries]  # This fills `group`.
             uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.to_store}
             due = {use: kept_s for use, kept_s in uses.items() if (self._key_uses.peek(use) or 0) < kept_s}
             await commit_group(connection, witness, group, due)
