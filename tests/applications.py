@@ -43,8 +43,8 @@ class Application:
         """Allow intents for these projects, by default apollo."""
         with as_owner(self.access) as owner:
             owner.execute(
-                "INSERT INTO enqueue_logins (login, tenant, projects) VALUES (%s, %s, %s)",
-                [self.login, tenant, list(projects or [PROJECT])],
+                "INSERT INTO enqueue_logins VALUES (%s, %s, %s, quote_ident(%s)::regrole)",
+                [self.login, tenant, list(projects or [PROJECT]), self.login],
             )
 
     def insert(self, *intents: Intent) -> None:
@@ -55,9 +55,9 @@ class Application:
 
 
 @contextmanager
-def new_application(access: Access) -> Iterator[Application]:
+def new_application(access: Access, login: str = "") -> Iterator[Application]:
     """Create a temporary login that belongs to the role for intents."""
-    application = Application(access, f"application-{uuid4()}", secrets.token_urlsafe(16))
+    application = Application(access, login or f"application-{uuid4()}", secrets.token_urlsafe(16))
     role, group = sql.Identifier(application.login), sql.Identifier(f"{access.prefix}_enqueue")
     with as_owner(access) as owner:
         owner.execute(sql.SQL("CREATE ROLE {} LOGIN PASSWORD {} IN ROLE {}").format(role, application.password, group))

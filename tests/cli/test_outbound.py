@@ -13,8 +13,10 @@ from uuid import uuid4
 
 import psycopg
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 from ran import Cli
 
+from applications import new_application
 from fleet import as_owner
 from outgoing import Destination, decision, insert_intent, new_destination, new_tenant, require_whole
 from postseal.database.access import Access
@@ -532,36 +534,40 @@ def test_failing_destinations_are_listed_across_tenants(outbound: Cli, access: A
     assert outbound("destination", "list", "acme", "--state", "failing", "--json").document["items"] == []
 
 
-def test_a_login_of_another_tenant_is_allowed_only_as_shared(outbound: Cli, access: Access) -> None:
-    """A new role with the name of a dropped role silently inherited its tenant."""
+def test_the_login_of_a_dropped_role_is_void_until_it_is_allowed_again(outbound: Cli, access: Access) -> None:
     new_tenant(access, "beta", "apollo")
-    outbound("login", "allow", "acme", "billing", "--project", "apollo")
-    allow = ("login", "allow", "beta", "billing", "--project", "apollo")
-    assert "other tenants (acme)" in outbound(*allow).why
-    assert outbound("login", "list", "beta", "--json").document["items"] == []
-    shared = outbound(*allow, "--shared")
-    assert "of tenant beta" in shared.out
-    assert "other tenants (acme)" in shared.err
-    outbound("login", "disallow", "acme", "billing")
-    assert "of tenant beta" in outbound(*allow).text
+    login = f"billing-{uuid4()}"
+    acme, beta = (("login", "allow", tenant, login, "--project", "apollo") for tenant in ("acme", "beta"))
+    with new_application(access, login):
+        outbound(*acme)
+    assert f"no role '{login}': create it" in outbound(*beta).why
+    with new_application(access, login):
+        assert "of tenant beta" in outbound(*beta).text
+        listed = outbound("login", "list", "acme")
+        assert listed.out.splitlines()[1].split() == [login, "apollo", "void"]
+        assert "`postseal login allow`" in listed.err
+        assert "other tenants (beta)" in outbound(*acme).err
+        assert "valid" in outbound("login", "list", "acme").text
 
 
-def test_logins_are_allowed_listed_and_disallowed(outbound: Cli, access: Access) -> None:
+def test_logins_are_allowed_listed_and_disallowed(outbound: Cli, access: Access, application_login: str) -> None:
     """Allowing a login again replaces its projects."""
-    assert "no project 'nowhere'" in outbound("login", "allow", "acme", "billing", "--project", "nowhere").why
-    allow = outbound("login", "allow", "acme", "billing", "--project", "zeus", "--project", "apollo")
-    assert allow.text == "login billing may insert intents for apollo, zeus of tenant acme\n"
-    assert outbound("login", "allow", "acme", "billing", "--project", "zeus", "--json").document["projects"] == ["zeus"]
-    assert outbound("login", "list", "acme", "--json").document["items"] == [{"login": "billing", "projects": ["zeus"]}]
-    assert outbound("login", "list", "acme").text.splitlines()[1].split() == ["billing", "zeus"]
-    disallowed = outbound("login", "disallow", "acme", "billing", "--json")
-    assert json.loads(disallowed.out) == {"tenant": "acme", "login": "billing"}
+    login = str(conninfo_to_dict(application_login)["user"])
+    assert "no project 'nowhere'" in outbound("login", "allow", "acme", login, "--project", "nowhere").why
+    allow = outbound("login", "allow", "acme", login, "--project", "zeus", "--project", "apollo")
+    assert allow.text == f"login {login} may insert intents for apollo, zeus of tenant acme\n"
+    assert outbound("login", "allow", "acme", login, "--project", "zeus", "--json").document["projects"] == ["zeus"]
+    listed = outbound("login", "list", "acme", "--json").document["items"]
+    assert listed == [{"login": login, "projects": ["zeus"], "state": "valid"}]
+    assert outbound("login", "list", "acme").text.splitlines()[1].split() == [login, "zeus", "valid"]
+    disallowed = outbound("login", "disallow", "acme", login, "--json")
+    assert json.loads(disallowed.out) == {"tenant": "acme", "login": login}
     assert "open transactions" in disallowed.err
-    assert "tenant 'acme' allows no such login" in outbound("login", "disallow", "acme", "billing").why
+    assert "tenant 'acme' allows no such login" in outbound("login", "disallow", "acme", login).why
     assert audit_log(access) == [
-        ("login.allow", {"login": "billing", "projects": ["apollo", "zeus"]}),
-        ("login.allow", {"login": "billing", "projects": ["zeus"]}),
-        ("login.disallow", {"login": "billing"}),
+        ("login.allow", {"login": login, "projects": ["apollo", "zeus"]}),
+        ("login.allow", {"login": login, "projects": ["zeus"]}),
+        ("login.disallow", {"login": login}),
     ]
 
 

@@ -12,6 +12,7 @@ import pytest
 from console_site import HOSTILE, ConsoleSite, Tenant, follow
 from playwright.sync_api import Locator, Page, expect
 
+from applications import new_application
 from fleet import issue
 from outgoing import decision, insert_intent
 from postseal.wire import ed25519
@@ -253,7 +254,8 @@ def test_retry_from_rows_and_from_a_destination(page: Page, tenant: Tenant):
 
 
 def test_register_a_key_disallow_a_login_and_dismiss_from_a_menu(page: Page, tenant: Tenant):
-    tenant.run("tenants.allow_login", login="billing", projects=["apollo"])
+    with new_application(tenant.site.access) as application:
+        tenant.run("tenants.allow_login", login=application.login, projects=["apollo"])
     page.goto(tenant.base + "devices/pump")
     act(page, "Register a public key", public_key=to_base64url(ed25519.public_key(ed25519.generate())))
     follow(page, "Credentials")

@@ -24,6 +24,7 @@ import pytest
 from console_site import ConsoleSite, Tenant, follow, running_console
 from playwright.sync_api import Page, expect
 
+from applications import new_application
 from fleet import as_owner, signed
 from outgoing import decision, insert_intent
 from postseal.console.visit import operations
@@ -191,9 +192,10 @@ def broadcast(mouse: Mouse, _: Tenant):
 
 
 @walk("login allow acme billing --project apollo", "login disallow acme billing")
-def allow_and_disallow_a_login(mouse: Mouse, _: Tenant):
-    mouse.change("Credentials", "Allow database login", login="billing")
-    mouse.change("Disallow", row="billing", shows="may no longer insert intents")
+def allow_and_disallow_a_login(mouse: Mouse, tenant: Tenant):
+    with new_application(tenant.site.access) as application:
+        mouse.change("Credentials", "Allow database login", login=application.login)
+        mouse.change("Disallow", row=application.login, shows="may no longer insert intents")
 
 
 @walk("delivery next-sequence acme apollo orders", "delivery enqueue-signed acme apollo FILE")

@@ -399,7 +399,7 @@ async def test_a_move_waits_only_for_prepared_transactions_that_may_have_its_row
         server.start()
         for tenant in ("acme", "umbra"):
             new_tenant(server.access, tenant)
-            execute(server.access, "INSERT INTO enqueue_logins VALUES (%s, %s, '{apollo}')", tenant, tenant)
+            execute(server.access, "INSERT INTO enqueue_logins VALUES (%s, %s, '{apollo}', %s)", *[tenant] * 3)
         async with open_cell(server.access, "acme") as source:
             prepare("umbra", write)
             prepare("acme", "CREATE TABLE public.orders ()")
@@ -424,11 +424,11 @@ async def test_a_tenant_created_in_the_target_during_a_move_keeps_its_rows(cells
 
 
 async def test_a_login_of_the_same_name_in_the_target_does_not_gain_the_tenant(cells: Cells) -> None:
-    allow = "INSERT INTO enqueue_logins VALUES ('app', %s, '{apollo}')"
+    allow = "INSERT INTO enqueue_logins VALUES ('postgres', %s, '{apollo}', 'postgres')"
     new_tenant(cells.target, "umbra")
     execute(cells.source, allow, "acme")
     execute(cells.target, allow, "umbra")
-    with pytest.raises(AdminError, match="login app"):
+    with pytest.raises(AdminError, match="login postgres serves tenant umbra"):
         await cells.move()
     assert cells.active() == [cells.source]
     execute(cells.source, allow, "umbra")
@@ -436,7 +436,7 @@ async def test_a_login_of_the_same_name_in_the_target_does_not_gain_the_tenant(c
 
 
 async def test_a_login_that_is_allowed_after_the_first_checks_stops_the_move(cells: Cells) -> None:
-    allow = "INSERT INTO enqueue_logins VALUES ('app', %s, '{apollo}')"
+    allow = "INSERT INTO enqueue_logins VALUES ('postgres', %s, '{apollo}', 'postgres')"
     new_tenant(cells.target, "umbra")
     execute(cells.target, allow, "umbra")
 
@@ -444,7 +444,7 @@ async def test_a_login_that_is_allowed_after_the_first_checks_stops_the_move(cel
         if step == "paused":
             execute(cells.source, allow, "acme")
 
-    with pytest.raises(AdminError, match="login app"):
+    with pytest.raises(AdminError, match="login postgres serves tenant umbra"):
         await cells.move(allow_late)
 
 

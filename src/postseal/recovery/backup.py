@@ -325,10 +325,13 @@ JOIN pg_class t ON t.oid = c.conrelid JOIN pg_class r ON r.oid = c.confrelid
 WHERE c.contype = 'f' AND t.oid <> r.oid AND c.connamespace = 'postseal'::regnamespace
 """
 
-MISSING_LOGINS: LiteralString = """
-SELECT DISTINCT login FROM postseal.enqueue_logins
-WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = login) ORDER BY login
+# COPY would fail on a role that this cluster lacks, and would accept the number of a dropped role. So the column is
+# loaded as text, and such logins become void.
+UNBIND_LOGINS: LiteralString = "ALTER TABLE enqueue_logins ALTER role TYPE text"
+BIND_LOGINS: LiteralString = """
+ALTER TABLE enqueue_logins ALTER role TYPE regrole USING CASE WHEN role = quote_ident(login) THEN to_regrole(role) END
 """
+MISSING_LOGINS: LiteralString = "SELECT DISTINCT login FROM enqueue_logins WHERE role IS NULL ORDER BY login"
 
 # The delivery role chooses a timeline's number, and the restore needs a higher one. No real timeline gets near 2^52.
 DROP_FORGED_TIMELINES: LiteralString = """
@@ -351,7 +354,7 @@ class Restored:
 
     manifest: Manifest
     database: str
-    missing_logins: list[str]  # application logins that may enqueue but do not exist on this server
+    missing_logins: list[str]  # application logins that are void, because their role was dropped or is missing
     skipped: list[str]  # each `table` and `table.column` that an administrator had added to postseal's schema
     report: Report
 
@@ -499,8 +502,10 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
     await connection.execute(sql.SQL("TRUNCATE {}").format(tables))
 
     skipped = [*manifest.rows.keys() - names]
+    await connection.execute(UNBIND_LOGINS)
     for name in await sort_tables(connection, names):
         skipped += [f"{name}.{column}" for column in await _load_table(connection, name, archive, manifest)]
+    await connection.execute(BIND_LOGINS)
 
     async for (name,) in await connection.execute(SEQUENCE_NAMES):
         # A rollback undoes `setval` only if the same transaction has restarted the sequence.

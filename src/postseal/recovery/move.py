@@ -323,10 +323,11 @@ async def delete_tenant(cell: Cell, account: str, reason: str, *, is_forced: boo
     await refuse_legal_hold()  # A transaction that missed the fence may have placed one.
     await cell.query(END_SESSIONS)  # Every sign-in deletes the expired sessions, and must not wait for our locks.
     async with cell.transaction():
-        logins = await cell.query("SELECT login FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login")
+        # The name of a void login may now belong to another role, which the operator must not drop.
+        logins = await cell.query(VALID_LOGINS)
         await _delete_rows(cell, keep=("tenants",))
         await _set_fence(cell, account, deleted, reason=reason)
-    return [login for (login,) in logins]
+    return sorted(login for login, tenant in logins if tenant == cell.tenant)
 
 
 # Every tenant has audit events, until the last step of a move deletes them.
@@ -340,6 +341,7 @@ DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
 # Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.
 END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
 FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
+VALID_LOGINS: LiteralString = "SELECT login, tenant FROM enqueue_logins WHERE login = pg_get_userbyid(role)"
 FIND_STEP: LiteralString = """
 SELECT 1 FROM platform_audit_events
 WHERE action = 'tenant.move' AND detail->>'move' = %(move)s AND detail->>'state' = %(state)s
@@ -478,9 +480,16 @@ async def _check_columns(source: Cell, target: Cell) -> None:
 
 
 async def _check_logins(source: Cell, target: Cell) -> None:
-    """Refuse a login name that serves another tenant in the target, because it would gain this tenant's projects."""
-    query = "SELECT login, tenant FROM enqueue_logins"
-    ours, theirs = set(await source.query(query)), set(await target.query(query))
+    """Require a role in both cells for each login. Refuse a role that serves another tenant in the target."""
+    ours, theirs = set(await source.query(VALID_LOGINS)), set(await target.query(VALID_LOGINS))
+    for (login,) in await source.query("SELECT login FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login"):
+        if (login, source.tenant) not in ours:
+            raise conflict(
+                f"The role of the login {login} was dropped, renamed, or missing in a restore. "
+                "Abort the move if the tenant is paused. Then run `postseal login disallow` or `postseal login allow`."
+            )
+        if not await target.query("SELECT 1 FROM pg_roles WHERE rolname = %(login)s", login=login):
+            raise conflict(f"The target lacks a role. Create the login {login} in cell {target.number}, and repeat.")
     for login, tenant in sorted(theirs - ours):
         if (login, source.tenant) in ours:
             raise conflict(f"The login {login} serves tenant {tenant} in the target. Give one tenant another login.")

@@ -4,7 +4,7 @@
 `<role prefix>_enqueue`.
 """
 
-from typing import Annotated, Final, LiteralString
+from typing import Annotated, Final, Literal, LiteralString
 
 from msgspec import field
 
@@ -133,14 +133,14 @@ class NewLogin(LoginName):
     """A login to allow."""
 
     projects: ProjectIds
-    shared: Annotated[bool, doc("Allow a login that also serves other tenants.")] = False
 
 
 class Login(Result):
-    """A login and the projects for which it may insert intents."""
+    """A login and the projects for which it may insert intents. It is void if its role was dropped or renamed."""
 
     login: str
     projects: list[str]
+    state: Literal["valid", "void"]
 
 
 class LoginList(Result):
@@ -149,12 +149,17 @@ class LoginList(Result):
     items: list[Login]
 
 
-LIST_LOGINS: LiteralString = "SELECT login, projects FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login"
+LIST_LOGINS: LiteralString = """
+SELECT login, projects, CASE WHEN login = pg_get_userbyid(role) THEN 'valid' ELSE 'void' END AS state
+FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login
+"""
 DELETE_LOGIN: LiteralString = "DELETE FROM enqueue_logins WHERE tenant = %(tenant)s AND login = %(login)s"
-OTHER_TENANTS: LiteralString = "SELECT tenant FROM enqueue_logins WHERE login = %s AND tenant <> %s ORDER BY tenant"
+OTHER_TENANTS: LiteralString = """
+SELECT tenant FROM enqueue_logins WHERE login = %s AND login = pg_get_userbyid(role) AND tenant <> %s ORDER BY tenant
+"""
 INSERT_LOGIN: LiteralString = """
-INSERT INTO enqueue_logins (login, tenant, projects) VALUES (%(login)s, %(tenant)s, %(projects)s)
-ON CONFLICT DO NOTHING
+INSERT INTO enqueue_logins (login, tenant, projects, role)
+VALUES (%(login)s, %(tenant)s, %(projects)s, to_regrole(quote_ident(%(login)s))) ON CONFLICT DO NOTHING
 """
 
 
@@ -165,26 +170,29 @@ def _show_login(login: Document) -> str:
 @operation("POST", command="login allow TENANT LOGIN", show=_show_login)
 async def allow_login(operator: Operator, request: NewLogin) -> Login:
     """Allow a login to insert intents. These projects replace its earlier ones in the tenant."""
-    # Logins are matched by name, so a new role inherits the tenants of a dropped role that had its name.
+    if not await operator.execute("SELECT 1 FROM pg_roles WHERE rolname = %(login)s", request):
+        raise AdminError(Reason.NOT_FOUND, f"the database has no role {request.login!r}: create it first")
     cursor = await operator.connection.execute(OTHER_TENANTS, [request.login, operator.tenant])
     if others := ", ".join([tenant async for (tenant,) in cursor]):
-        sharing = f"login {request.login!r} may insert intents for other tenants ({others})"
-        if not request.shared:
-            advice = "run `postseal login disallow` for them, or add --shared if one application serves them all"
-            raise AdminError(Reason.CONFLICT, f"{sharing}: {advice}")
-        operator.warnings.add(sharing)
+        operator.warnings.add(f"login {request.login!r} may also insert intents for other tenants ({others})")
     projects = sorted(set(request.projects))
     await operator.execute(DELETE_LOGIN, request)
     if not await operator.execute(INSERT_LOGIN, request, projects=projects):
         raise AdminError(Reason.CONFLICT, f"login {request.login!r} was changed concurrently: check it, then retry")
     await operator.audit("login.allow", login=request.login, projects=projects)
-    return Login(request.login, projects)
+    return Login(request.login, projects, "valid")
 
 
 @operation("GET", command="login list TENANT")
 async def list_logins(operator: Operator, _: Request) -> LoginList:
     """List the logins that may insert intents."""
-    return LoginList(await operator.fetch(Login, LIST_LOGINS))
+    logins = await operator.fetch(Login, LIST_LOGINS)
+    if any(each.state == "void" for each in logins):
+        operator.warnings.add(
+            "a void login cannot insert intents, because its role was dropped, renamed, or missing in a restore: "
+            "run `postseal login disallow`, or create the role and run `postseal login allow`"
+        )
+    return LoginList(logins)
 
 
 @operation(

@@ -624,11 +624,14 @@ GRANT SELECT ON deployment_key TO {prefix}_delivery;
 
 -- Intents
 
--- The projects for which an application's database login may insert intents.
+-- The projects for which an application's database login may insert intents. A row is void unless `role` still has the
+-- name `login`, so a new role does not inherit the rows of a dropped one. A dump or a move copies `role` as its name,
+-- or as a number if it was dropped. That number can belong to any role in another cluster, so `login` must match too.
 CREATE TABLE enqueue_logins (
     login    text COLLATE "C" NOT NULL,
     tenant   text COLLATE "C" NOT NULL REFERENCES tenants,
     projects text[] NOT NULL CHECK (cardinality(projects) > 0),
+    role     regrole,
     PRIMARY KEY (tenant, login)
 );
 GRANT SELECT, INSERT, DELETE ON enqueue_logins TO {prefix}_admin;
@@ -671,11 +674,13 @@ GRANT SELECT (tenant, delivery, project, destination, idempotency_key, expires_a
 
 -- An application reads nothing, and inserts only into its own projects.
 CREATE FUNCTION may_enqueue(wanted_tenant text, wanted_project text) RETURNS boolean
-    LANGUAGE sql STABLE SECURITY DEFINER SET search_path = postseal, pg_temp SET row_security = off
-    RETURN (
-        SELECT require_active(tenant) FROM enqueue_logins
-        WHERE login = session_user AND tenant = wanted_tenant AND wanted_project = ANY (projects)
-    ) IS TRUE;
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = postseal, pg_temp SET row_security = off AS $$
+BEGIN
+    PERFORM require_active(tenant) FROM enqueue_logins
+    WHERE tenant = wanted_tenant AND login = session_user AND login = pg_get_userbyid(role)
+      AND wanted_project = ANY (projects);
+    RETURN FOUND;
+END $$;
 REVOKE ALL ON FUNCTION may_enqueue FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION may_enqueue(text, text) TO {prefix}_enqueue;
 ALTER TABLE intents ENABLE ROW LEVEL SECURITY;

@@ -1,0 +1,109 @@
+"""A permission to insert intents belongs to a role. Restores and moves carry it to the role's namesake."""
+
+import subprocess
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from moving import Cells, execute
+from psycopg import errors
+
+from applications import Application, new_application, new_intent
+from databases import empty_database
+from outgoing import new_tenant
+from own_server import own_server
+from postseal.database.access import Access
+from postseal.database.embedded import find_binaries
+from postseal.errors import AdminError
+from postseal.recovery.backup import back_up, restore
+from postseal.recovery.cells import number_cell
+from postseal.settings import Settings
+
+
+@pytest.fixture
+def application(access: Access) -> Iterator[Application]:
+    new_tenant(access)
+    with new_application(access) as application:
+        application.allow()
+        yield application
+
+
+@pytest.fixture
+def elsewhere() -> Iterator[Access]:
+    """A database in another cluster."""
+    with own_server() as server:
+        yield server.access
+
+
+def create_namesake(application: Application, access: Access) -> Application:
+    """Create another role with the application's name and password, in place of any role of that name."""
+    role, group = f'"{application.login}"', f"{access.prefix}_enqueue"
+    execute(access, f"DROP ROLE IF EXISTS {role}")
+    execute(access, f"CREATE ROLE {role} LOGIN PASSWORD '{application.password}' IN ROLE {group}")
+    return replace(application, access=access)
+
+
+def require_denied(application: Application) -> None:
+    with pytest.raises(errors.InsufficientPrivilege, match="row-level security"):
+        application.insert(new_intent())
+
+
+def test_a_new_role_does_not_inherit_the_tenant_of_a_dropped_role(access: Access, application: Application):
+    new_tenant(access, "umbra")
+    create_namesake(application, access).allow(tenant="umbra")
+    application.insert(new_intent(tenant="umbra"))
+    require_denied(application)
+
+
+def test_a_restore_allows_only_logins_that_had_a_role_and_have_one(
+    access: Access, application: Application, elsewhere: Access, archive: Path
+):
+    with new_application(access) as dropped, new_application(access) as late:
+        dropped.allow()
+        late.allow()
+        create_namesake(dropped, access)
+        back_up(access, archive)
+    with empty_database(elsewhere) as target:
+        kept, dropped = create_namesake(application, target), create_namesake(dropped, target)
+        assert restore(target, archive, "os:ada").missing_logins == sorted([dropped.login, late.login])
+        kept.insert(new_intent())
+        require_denied(dropped)
+        require_denied(create_namesake(late, target))
+
+
+def test_pg_dump_carries_a_login_to_another_cluster(access: Access, application: Application, elsewhere: Access):
+    with new_application(access) as dropped:
+        dropped.allow()
+    kept, dropped = create_namesake(application, elsewhere), create_namesake(dropped, elsewhere)
+    programs = find_binaries(None).bin
+    dump = subprocess.check_output([programs / "pg_dump", "--format=custom", f"--dbname={access.owner}"])
+    load = [programs / "pg_restore", "--clean", "--if-exists", "--schema=postseal", f"--dbname={elsewhere.owner}"]
+    subprocess.run(load, input=dump, check=True)
+    kept.insert(new_intent())
+    require_denied(dropped)
+
+
+@pytest.mark.anyio
+async def test_a_move_needs_the_role_in_both_cells(access: Access, application: Application, elsewhere: Access):
+    await number_cell(elsewhere, 1)
+    cells = Cells(access, elsewhere, Settings())
+    with pytest.raises(AdminError, match=f"Create the login {application.login} in cell 1"):
+        await cells.move()
+    moved = create_namesake(application, elsewhere)
+    create_namesake(application, access)
+    with pytest.raises(AdminError, match=f"{application.login} was dropped"):
+        await cells.move()
+    assert cells.active() == [access]
+
+    execute(access, "DELETE FROM enqueue_logins")
+    application.allow()
+    await cells.move()
+    moved.insert(new_intent())
+    with pytest.raises(errors.ObjectInUse):
+        application.insert(new_intent())
+
+    # The permission that stayed in the source does not come back into force.
+    execute(elsewhere, "DELETE FROM enqueue_logins")
+    await cells.reverse().move()
+    require_denied(application)
