@@ -107,3 +107,15 @@ async def test_a_move_needs_the_role_in_both_cells(access: Access, application: 
     execute(elsewhere, "DELETE FROM enqueue_logins")
     await cells.reverse().move()
     require_denied(application)
+
+
+@pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_an_open_transaction_neither_delays_nor_outlasts_a_revocation(
+    access: Access, application: Application, isolation: str
+):
+    with application.connect() as connection:
+        connection.execute(f"SET TRANSACTION ISOLATION LEVEL {isolation}".encode())
+        connection.execute(*new_intent().psycopg())
+        execute(access, "DELETE FROM enqueue_logins WHERE login = (SELECT login FROM enqueue_logins FOR UPDATE NOWAIT)")
+        with pytest.raises((errors.InsufficientPrivilege, errors.SerializationFailure)):
+            connection.execute(*new_intent().psycopg())

@@ -674,12 +674,24 @@ GRANT SELECT (tenant, delivery, project, destination, idempotency_key, expires_a
 
 -- An application reads nothing, and inserts only into its own projects.
 CREATE FUNCTION may_enqueue(wanted_tenant text, wanted_project text) RETURNS boolean
-    LANGUAGE plpgsql SECURITY DEFINER SET search_path = postseal, pg_temp SET row_security = off AS $$
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path = postseal, pg_temp SET row_security = off
+    -- A client that does not read its debug messages could stop the function while it holds the lock.
+    SET client_min_messages = error AS $$
 BEGIN
     PERFORM require_active(tenant) FROM enqueue_logins
     WHERE tenant = wanted_tenant AND login = session_user AND login = pg_get_userbyid(role)
       AND wanted_project = ANY (projects);
-    RETURN FOUND;
+    IF NOT FOUND OR current_setting('transaction_isolation') = 'read committed' THEN
+        RETURN FOUND;
+    END IF;
+    -- The transaction's snapshot may show a deleted row. Locking that row raises a serialization failure.
+    -- The rollback releases the lock at once, so that an open transaction cannot delay `postseal login disallow`.
+    BEGIN
+        PERFORM FROM enqueue_logins WHERE tenant = wanted_tenant AND login = session_user FOR KEY SHARE;
+        RAISE raise_exception;
+    EXCEPTION WHEN raise_exception THEN
+        RETURN true;
+    END;
 END $$;
 REVOKE ALL ON FUNCTION may_enqueue FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION may_enqueue(text, text) TO {prefix}_enqueue;
