@@ -282,7 +282,8 @@ def test_a_command_for_a_moved_tenant_says_where_to_repeat_it(
     with as_owner(shared_access) as owner:
         owner.execute("INSERT INTO fences VALUES (%s, 'moved', gen_random_uuid(), 2)", [tenant])
     retire = "device", "retire", tenant, "d1"
-    assert local(*retire).why.endswith("or was deleted: see `postseal tenant list`\n")
+    advice = "run the command in the cell where `postseal tenant list` shows it active"
+    assert local(*retire).why.endswith(f"or was deleted: {advice}\n")
     advice = "or was deleted: after a move, use the URL of the tenant's new cell"
     assert remote(*retire).why.endswith(f"{advice}\n")
     why = remote(*send, "--idempotency-key", "command-1").why

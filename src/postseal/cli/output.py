@@ -119,7 +119,7 @@ def one_line_errors(if_unknown: str = OUTCOME_UNKNOWN) -> Generator[None]:
     try:
         yield
     except TenantFenced as error:
-        fail(f"{error}: see `postseal tenant list`")
+        fail(f"{error}: run the command in the cell where `postseal tenant list` shows it active")
     except WritesRefused as error:
         fail(str(error))
     except Unavailable as error:
