@@ -111,6 +111,18 @@ async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(
     assert not rows_of(cells.target, "umbra")
 
 
+async def test_a_forged_timeline_does_not_prevent_a_move(cells: Cells) -> None:
+    """A fixed limit would not help, because the move must add the timeline that follows the forged one."""
+    forge = "INSERT INTO postseal.timelines (timeline, server) VALUES ({}, 'forged')"
+    for cell in (cells.source, cells.target):
+        with psycopg.connect(cell.of(Part.DELIVERY), autocommit=True) as service:
+            with pytest.raises(psycopg.errors.CheckViolation):
+                service.execute(forge.format(2**63 - 1).encode())
+            service.execute(forge.format("extract(epoch FROM now()) * 1000000").encode())
+    await cells.move()
+    assert cells.active() == [cells.target]
+
+
 async def test_the_one_credential_recovery_after_a_restore_follows_the_tenant(cells: Cells) -> None:
     early, late = enrol(cells.source, "early"), enrol(cells.source, "late")
     await record_restore(cells.source)

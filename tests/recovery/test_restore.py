@@ -389,7 +389,7 @@ def test_values_that_a_service_role_forged_do_not_prevent_a_restore(access: Acce
             FROM unnest('{stream.raise-floor, destination.skip}'::text[]) AS action, unnest(ARRAY[
                 '{"to": "x"}', '{"from": 1.5, "to": 3}', '{"from": 9223372036854775807, "to": 1e30}'
             ]) AS detail;
-            INSERT INTO timelines VALUES (9223372036854775807, '');
+            INSERT INTO timelines VALUES (extract(epoch FROM now()) * 1000000, '');
             UPDATE destinations SET timeline = 9223372036854775807""")
     back_up(access, archive)
     assert restore(target, archive, "os:tester").report.holds

@@ -333,11 +333,11 @@ ALTER TABLE enqueue_logins ALTER role TYPE regrole USING CASE WHEN role = quote_
 """
 MISSING_LOGINS: LiteralString = "SELECT DISTINCT login FROM enqueue_logins WHERE role IS NULL ORDER BY login"
 
-# The delivery role chooses a timeline's number, and the restore needs a higher one. No real timeline gets near 2^52.
-DROP_FORGED_TIMELINES: LiteralString = """
-WITH dropped AS (DELETE FROM timelines WHERE timeline >= %(forged_from)s),
-     behind AS (UPDATE destinations SET timeline = 0 WHERE timeline >= %(forged_from)s)
-UPDATE credentials SET timeline = 0 WHERE timeline >= %(forged_from)s
+# A service role can write a timeline that has not begun. Such a row would not count as behind after the restore.
+RESET_FORGED_TIMELINES: LiteralString = """
+WITH newest AS (SELECT coalesce(max(timeline), 1) FROM timelines),
+     behind AS (UPDATE destinations SET timeline = 0 WHERE timeline > (TABLE newest))
+UPDATE credentials SET timeline = 0 WHERE timeline > (TABLE newest)
 """
 # A one-time code that is unused in the backup may have been spent or withdrawn since.
 WITHDRAW_INVITATIONS: LiteralString = """
@@ -464,7 +464,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
                     )
                 [[advance]] = await (await connection.execute(ADVANCE_SEQUENCES)).fetchall()
                 await connection.execute(advance)
-            await connection.execute(DROP_FORGED_TIMELINES, {"forged_from": 2**52})
+            await connection.execute(RESET_FORGED_TIMELINES)
             await begin_timeline(connection)
             await skip_stream_ids(connection)
             withdrawn = await connection.execute(WITHDRAW_INVITATIONS)

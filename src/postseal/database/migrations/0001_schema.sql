@@ -532,7 +532,8 @@ GRANT SELECT (tenant) ON holds TO {prefix}_ingest, {prefix}_delivery;
 -- with the identity of the current server (compare PostgreSQL's timelines). It also writes the first row. Other tables
 -- must refer to a timeline by its number, not its time: `postseal tenant move` can translate only numbers.
 CREATE TABLE timelines (
-    timeline bigint PRIMARY KEY,
+    -- The limit rises with the clock, so that even the highest number that a role can forge has a successor.
+    timeline bigint PRIMARY KEY CHECK (timeline BETWEEN 1 AND extract(epoch FROM began_at) * 1000000),
     server   text NOT NULL,
     began_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     -- A recent reading of the database's clock. If the clock later shows an earlier time, it was set back.
