@@ -17,7 +17,8 @@ from postseal.database.access import Access
 from postseal.database.embedded import find_binaries
 from postseal.errors import AdminError
 from postseal.recovery.backup import back_up, restore
-from postseal.recovery.cells import number_cell
+from postseal.recovery.cells import number_cell, open_cell
+from postseal.recovery.move import delete_tenant
 from postseal.settings import Settings
 
 
@@ -107,6 +108,15 @@ async def test_a_move_needs_the_role_in_both_cells(access: Access, application: 
     execute(elsewhere, "DELETE FROM enqueue_logins")
     await cells.reverse().move()
     require_denied(application)
+
+
+@pytest.mark.anyio
+async def test_a_deletion_does_not_advise_to_drop_a_namesake(access: Access, application: Application):
+    with new_application(access) as dropped:
+        dropped.allow()
+        create_namesake(dropped, access)
+        async with open_cell(access, "acme") as cell:
+            assert await delete_tenant(cell, "os:ada", "contract ended") == [application.login]
 
 
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
