@@ -192,6 +192,7 @@ EVERY_PART_CANNOT = [
     "INSERT INTO platform_audit_events (id) OVERRIDING SYSTEM VALUE VALUES (0)",
     "INSERT INTO broadcasts (number) OVERRIDING SYSTEM VALUE VALUES (0)",
     "INSERT INTO settlements (settled_at) VALUES ('infinity')",
+    "INSERT INTO tenants (tenant, created_at) VALUES ('forged', 'infinity')",
     "INSERT INTO timelines (began_at) VALUES ('infinity')",
     "INSERT INTO schema_migrations (version, name) VALUES (9999, 'x')",
     "DELETE FROM schema_migrations",

@@ -61,7 +61,7 @@ CREATE TABLE tenants (
     -- Never written. The sweep locks this row, and PostgreSQL requires an UPDATE privilege for that.
     sweep_lock        boolean
 );
-GRANT SELECT, INSERT, UPDATE (payload_retention, recovery_days) ON tenants TO {prefix}_admin;
+GRANT SELECT, INSERT (tenant), UPDATE (payload_retention, recovery_days) ON tenants TO {prefix}_admin;
 GRANT SELECT ON tenants TO {prefix}_ingest;
 GRANT SELECT (tenant) ON tenants TO {prefix}_delivery;
 GRANT SELECT (tenant), UPDATE (sweep_lock) ON tenants TO {prefix}_sweep;
