@@ -21,6 +21,8 @@ from outgoing import new_destination, new_tenant, signing_key
 from postseal.database.access import Access
 from postseal.service.compose import running_service
 from postseal.settings import Settings
+from postseal.wire import ed25519
+from postseal.wire.envelope import to_base64url
 from postseal.wire.identity import generate_credential
 from until import until
 
@@ -83,6 +85,24 @@ def test_remote_output_equals_local_output(local: Cli, remote: Cli, tenant: str)
         assert remote(*words).text == local(*words).text
         assert remote(*words, "--json").document == local(*words, "--json").document
     assert remote("device", "retire", tenant, "d1").why == local("device", "retire", tenant, "d1").why
+
+
+def test_remote_warnings_equal_local_warnings(
+    local: Cli, remote: Cli, shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: only a command on the database showed an operation's warnings."""
+    errors: list[str] = []
+    for run in (local, remote):
+        device = enrol(shared_access, "d2", tenant=f"tenant-{uuid4()}")
+        credential = issue(shared_access, device.tenant, None, ["apollo"], "operator")
+        monkeypatch.setenv("POSTSEAL_CREDENTIAL", credential.reveal())
+        keyid = ed25519.thumbprint(newest := ed25519.public_key(ed25519.generate()))
+        assert run("key", "register", device.tenant, "d2", f"--public-key={to_base64url(newest)}").text
+        ran = run("key", "revoke", device.tenant, keyid)
+        assert ran.code == 0
+        errors.append(ran.err)
+    assert errors[0] == errors[1]
+    assert re.fullmatch("postseal: warning: device 'd2' cannot recover an expired credential .*\n", errors[0])
 
 
 def test_only_the_database_shows_the_audit_log_of_the_platform(

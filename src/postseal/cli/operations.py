@@ -1,7 +1,7 @@
 """Builds commands from operations, and runs them on the database or on a remote service."""
 
 import os
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -341,9 +341,7 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
                 operator.outbox = replace(outbox_of(session.settings, delivery), gate=gate)
             pager = Pager(operation, request)
             while pager.request is not None:
-                pager.add(await operation(operator, pager.request))
-            for warning in sorted(operator.warnings):
-                say(f"warning: {warning}")
+                pager.add(await operation(operator, pager.request), operator.warnings)
             return pager.result
 
     may_be_first = operation.command.startswith("tenant create")
@@ -381,9 +379,13 @@ class Pager:
         self.request: Any = request
         """The next request, or None when the result is complete."""
         self.result: Any = None
+        self._warnings: set[str] = set()
 
-    def add(self, page: Any) -> None:
-        """Take the response to `request`."""
+    def add(self, page: Any, warnings: Collection[str] = ()) -> None:
+        """Take the response to `request`, and print the warnings that no earlier page had."""
+        for warning in sorted({*warnings} - self._warnings):
+            say(f"warning: {warning}")
+        self._warnings.update(warnings)
         is_backward = hasattr(self.request, "before") and self.request.after is None
         if self.result is not None:
             page.items = page.items + self.result.items if is_backward else self.result.items + page.items
@@ -492,7 +494,8 @@ class RemoteService:
                 has_body = operation.fields.keys() - operation.path_fields
                 arguments = {"document": values if has_body else None, "if_unknown": if_unknown}
             work_s = 0 if operation.method == "GET" and operation.atomic else BULK_WORK_S
-            pager.add(self.send(operation.method, path, operation.result_type, work_s=work_s, **arguments))
+            page = self.send(operation.method, path, operation.result_type, work_s=work_s, **arguments)
+            pager.add(page, self._transport.warnings)
         return pager.result
 
     def send(self, method: str, path: str, result_type: Any, **arguments: Any) -> Any:

@@ -8,7 +8,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar, copy_context
 from dataclasses import replace
@@ -56,6 +56,7 @@ class _Client(HttpClient):
     success_statuses = (HTTPStatus.OK, HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
     max_response_bytes = 64 << 20  # An operator's page can hold many large results.
     may_repeat = False  # Not every operation is safe to repeat, and a gateway may have forwarded the request.
+    warnings: Sequence[str] = ()
 
     @staticmethod
     def blames_address(reason: str) -> bool:
@@ -84,6 +85,7 @@ class _Client(HttpClient):
         if "postseal-nonce" not in headers and response.reason != Reason.UNAVAILABLE:
             advice = f"{RETRIES} look for a gateway or proxy that responds itself or removes the Postseal-Nonce header."
             raise RequestLost(f"the response is not from the service (status {status})", advice=advice)
+        self.warnings = headers.get_all("postseal-warning", ())
         # This client encoded the body itself, so invalid JSON means that it was damaged in transit.
         if (problem := response.problem) and problem.detail == f"the body {INVALID_JSON}":
             return replace(response, problem=msgspec.structs.replace(problem, reason=BODY_DAMAGED, retryable=True))
@@ -123,6 +125,11 @@ class Transport:
         self._retry_for_s = retry_for_s
         self._scale = 1.0  # Shortens pages for slow links, and long polls for proxies that end them.
         self._losses = 0  # Requests with `limit` or `wait_s` that were lost in a row.
+
+    @property
+    def warnings(self) -> Sequence[str]:
+        """The warnings in the service's last response."""
+        return self._client.warnings
 
     def close(self) -> None:
         """Close the connection permanently. A call in another thread raises Unavailable."""

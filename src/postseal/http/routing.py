@@ -467,7 +467,7 @@ def _route(
 ) -> Route:
     query, body = (parameters, Nothing) if operation.method == "GET" else (Nothing, parameters)
 
-    async def run(request: ApiRequest[Any, Any]) -> Struct | None:
+    async def run(request: ApiRequest[Any, Any]) -> Response:
         caller = request.caller
         values = msgspec.structs.asdict(request.query) | msgspec.structs.asdict(request.body) | request.path
         try:
@@ -482,7 +482,10 @@ def _route(
         # Checking the credential at the commit locks its row, so a sender's short, concurrent calls skip the check.
         if role is Role.OPERATOR or not operation.atomic:
             operator.credential_id = caller.credential_id
-        return await operation(operator, arguments)
+        response = json_response(await operation(operator, arguments), operation.status)
+        # Warnings are headers because many operations respond without a body.
+        warnings = [(b"postseal-warning", each.encode("unicode_escape")) for each in sorted(operator.warnings)]
+        return msgspec.structs.replace(response, headers=(*response.headers, *warnings))
 
     run.__doc__ = operation.description
     return router.route(

@@ -303,7 +303,7 @@ class Operator:
         self.audited: list[str] = []
         """The actions that the current transaction has written to the audit log."""
         self.warnings: set[str] = set()
-        """Messages that a local command or the console shows after the operation has succeeded."""
+        """Messages for the operator after a success. The admin API sends each in a `Postseal-Warning` header."""
         self._connection: Connection | None = None
 
     @property
