@@ -69,8 +69,8 @@ def rows_of(access: Access, tenant: str = "acme") -> dict[str, list[str]]:
     tables = contents(access)
     del tables["fences"], tables["platform_audit_events"]
     found = {name: [row for row in rows if tenant in row[1:].split(",")] for name, rows in tables.items()}
-    # The last column, the timeline, belongs to the cell.
-    for name in ("credentials", "destinations"):
+    # A move sets the last column, which records lost commits.
+    for name in ("credentials", "destinations", "tenants"):
         found[name] = [row.rpartition(",")[0] for row in found[name]]
     return {name: rows for name, rows in found.items() if rows}
 

@@ -42,6 +42,7 @@ from postseal.registry import counters
 from postseal.registry.authentication import TokenVerifier
 from postseal.registry.enrolment import recover_credential
 from postseal.registry.feed import FeedKey
+from postseal.registry.streams import NewFloor, raise_floor
 from postseal.registry.tenants import NewProject, create_project
 from postseal.service.compose import running_service
 from postseal.service.worker import composed_worker
@@ -231,6 +232,37 @@ async def test_the_rows_in_the_source_can_be_used_if_the_target_has_lost_the_cop
     assert rows_of(active) == before
     assert not execute(active, "SELECT FROM destinations WHERE tenant = 'acme' AND timeline > 0")  # They skip ahead.
     assert [await recovers(active, device) for _ in range(2)] == [True, False]  # The target may have renewed it.
+
+
+async def floor_needs_force(access: Access, device: Device) -> bool:
+    """Whether `stream raise-floor` names lost events when it refuses to close a sequence that has not arrived."""
+    async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
+        with pytest.raises(AdminError, match="--force") as refusal:
+            await raise_floor(local_operator(admin, device.tenant), NewFloor("apollo", device.name, 1, "lost"))
+    return "may have lost acknowledged events" in str(refusal.value)
+
+
+@pytest.mark.parametrize("abort", [False, True])
+async def test_closing_sequences_after_a_forced_move_needs_force(cells: Cells, *, abort: bool) -> None:
+    """Regression: a floor closed the events that only the target had accepted, before the device resent them."""
+    device, neighbour = enrol(cells.source, "sensor"), enrol(cells.source, "sensor", tenant="umbra")
+    await cells.stop_at("switched")
+    execute(cells.target, "UPDATE fences SET move = gen_random_uuid()")
+    await replace(cells, is_forced=True).move(abort=abort)
+    [active] = cells.active()
+    assert await floor_needs_force(active, device)
+    assert not await floor_needs_force(cells.source, neighbour)
+    execute(active, "UPDATE tenants SET went_back_at = went_back_at - interval '8 days'")
+    assert not await floor_needs_force(active, device)
+
+
+async def test_the_guard_of_the_floor_after_a_restore_follows_the_tenant(cells: Cells) -> None:
+    device = enrol(cells.source, "sensor")
+    await cells.move()
+    assert not await floor_needs_force(cells.target, device)
+    await record_restore(cells.target)
+    await cells.reverse().move()
+    assert await floor_needs_force(cells.source, device)
 
 
 async def test_force_does_not_activate_a_second_cell_or_a_cell_without_rows(cells: Cells) -> None:

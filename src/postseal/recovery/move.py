@@ -30,7 +30,7 @@ from psycopg.rows import TupleRow
 
 from postseal.database.migrate import find_durability_problem
 from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment_key_file, read_fingerprint
-from postseal.delivery.failover import READ_TIMELINE, check_timeline
+from postseal.delivery.failover import READ_TIMELINE, check_timeline, last_rollback
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import AdminError, Reason
 from postseal.recovery.backup import FOREIGN_TABLE, sort_tables
@@ -240,7 +240,8 @@ class Move:
             return
         async with source.transaction():
             await _set_fence(source, self.account, Fence("leaving", uuid4(), self.target.number))
-            # The target may have assigned sequences and renewed credentials. They are lost, as after a restore.
+            # The target's events, sequences and renewed credentials are lost, as after a restore.
+            await source.query("UPDATE tenants SET went_back_at = now() WHERE tenant = %(tenant)s")
             for table in TIMELINE_TABLES:
                 await _change_rows(source, table, "UPDATE {} SET timeline = 0")
 
@@ -272,6 +273,7 @@ class Move:
         source, target = self.source, self.target
         tables = await _list_tables(source)
         old_timeline, new_timeline = await _read_timeline(source), await _read_timeline(target)
+        went_back_at = await last_rollback(source.connection)
         async with target.transaction():
             # A custom credential verifier can leave audit events for a tenant that is not here yet, so delete first. If
             # a tenant of this name was created since the checks, its row in `tenants` makes the whole transaction fail.
@@ -289,6 +291,7 @@ class Move:
                     raise conflict(f"The table {table} differs from its copy. Repeat the move, or abort it.")
             for table in TIMELINE_TABLES:
                 await _change_rows(target, table, MAP_TIMELINE, old=old_timeline, new=new_timeline)
+            await target.query(KEEP_ROLLBACK, at=went_back_at)
             for table, column, sequence in await target.query(IDENTITY_COLUMNS, tables=tables):
                 advance = sql.SQL(ADVANCE_SEQUENCE).format(sql.Identifier(column), sql.Identifier(table))
                 await target.query(advance, sequence=sequence)
@@ -363,6 +366,9 @@ FROM {} AS t WHERE tenant = %(tenant)s
 """
 # Each cell counts its own timelines. A row is behind in the target only if it was behind in the source.
 MAP_TIMELINE: LiteralString = "UPDATE {} SET timeline = CASE WHEN timeline < %(old)s THEN 0 ELSE %(new)s END"
+KEEP_ROLLBACK: LiteralString = """
+UPDATE tenants SET went_back_at = greatest(went_back_at, %(at)s) WHERE tenant = %(tenant)s
+"""
 IDENTITY_COLUMNS: LiteralString = """
 SELECT relname, attname, pg_get_serial_sequence(relname::text, attname)
 FROM pg_class c JOIN pg_attribute ON attrelid = c.oid

@@ -228,10 +228,11 @@ SET_CURSOR: LiteralString = """
 UPDATE streams SET floor = %s, contiguous = %s, highest = %s, above = %s WHERE tenant = %s AND stream = %s
 """
 # Devices keep acknowledged events for a week, and resend the events that the database has lost.
-FIND_RECENT_ROLLBACK: LiteralString = (
-    "SELECT FROM timelines WHERE timeline > 1 AND began_at > now() - '7 days'::interval"
-)
-RECENT_ROLLBACK: Final = "a restore or failover in the last week may have lost acknowledged events"
+FIND_RECENT_ROLLBACK: LiteralString = """
+SELECT FROM tenants WHERE tenant = %(tenant)s
+  AND greatest(went_back_at, (SELECT max(began_at) FROM timelines WHERE timeline > 1)) > now() - interval '7 days'
+"""
+RECENT_ROLLBACK: Final = "a forced move, restore or failover in the last week may have lost acknowledged events"
 
 
 @operation(

@@ -59,7 +59,10 @@ CREATE TABLE tenants (
     -- The number of days after a credential's expiry in which the device can still get a new one with its key.
     recovery_days     integer NOT NULL DEFAULT 730 CHECK (recovery_days >= 0),
     -- Never written. The sweep locks this row, and PostgreSQL requires an UPDATE privilege for that.
-    sweep_lock        boolean
+    sweep_lock        boolean,
+    -- When the tenant last lost commits that this cell's `timelines` does not show: in a forced move, or in a restore
+    -- or failover of an earlier cell. Only `postseal tenant move` writes this.
+    went_back_at      timestamptz
 );
 GRANT SELECT, INSERT (tenant), UPDATE (payload_retention, recovery_days) ON tenants TO {prefix}_admin;
 GRANT SELECT ON tenants TO {prefix}_ingest;
