@@ -44,6 +44,22 @@ def test_backup_and_restore_round_trip(
         assert "device-01" in on_database("device", "list", "acme").text
 
 
+def test_a_restore_names_the_fleet_codes_that_are_valid(on_database: Cli, access: Access, tmp_path: Path) -> None:
+    """A code that was revoked or used up after the backup enrols devices again."""
+    enrol(access)
+    with as_owner(access) as owner:
+        owner.execute("""
+            INSERT INTO fleet_codes (tenant, fleet, code_hash, projects, max_devices, enrolled, expires_at, revoked_at)
+            SELECT 'acme', name, sha256(name::bytea), '{apollo}', 2, enrolled, now() + days * interval '1 day', revoked
+            FROM (VALUES ('valid', 1, 1, NULL), ('full', 2, 1, NULL), ('old', 0, -1, NULL), ('revoked', 0, 1, now()))
+                 AS codes (name, enrolled, days, revoked)""")
+    on_database("backup", "--to", tmp_path / "archive")
+    with empty_database(access) as target:
+        text = on_database("restore", "--from", tmp_path / "archive", "--database-url", target.owner).text
+    assert ["validFleetCodes", "acme/valid"] in [line.split() for line in text.splitlines()]
+    assert "postseal fleet-code revoke" in text
+
+
 def test_a_restore_with_violations_exits_with_3(on_database: Cli, access: Access, tmp_path: Path) -> None:
     enrol(access)
     with as_owner(access) as owner:

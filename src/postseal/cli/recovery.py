@@ -123,6 +123,7 @@ def restore_database(
         "schemaVersion": manifest.schema_version,
         "rows": manifest.rows if session.as_json else sum(manifest.rows.values()),
         "missingLogins": restored.missing_logins,
+        "validFleetCodes": restored.fleet_codes,
     }
     if session.as_json:
         print_json(result | _findings(report))
@@ -130,6 +131,8 @@ def restore_database(
         print_record(result)
         echo("Changes made after the backup are lost. Run `postseal recover` for a report.")
         echo("Repeat later legal holds and revocations before `postseal serve`, which deletes expired payloads.")
+        if restored.fleet_codes:
+            echo("Run `postseal fleet-code revoke` for each fleet code that was revoked or used up after the backup.")
         if not report.holds:
             echo("The archive has these violations:")
             _print_report(report)

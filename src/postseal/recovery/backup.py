@@ -343,6 +343,13 @@ UPDATE credentials SET timeline = 0 WHERE timeline > (TABLE newest)
 WITHDRAW_INVITATIONS: LiteralString = """
 UPDATE invitations SET expires_at = 'epoch' WHERE keyid IS NULL AND clock_timestamp() < expires_at
 """
+# A fleet code can be part of an installer or an image and cannot be issued again, so the operator decides.
+VALID_FLEET_CODES: LiteralString = """
+SELECT tenant || '/' || fleet FROM fleet_codes
+WHERE revoked_at IS NULL AND clock_timestamp() < expires_at AND enrolled < max_devices
+  AND tenant NOT IN (SELECT tenant FROM fences WHERE state = 'moved')
+ORDER BY tenant, fleet
+"""
 
 SEQUENCE_NAMES: LiteralString = "SELECT sequencename FROM pg_sequences WHERE schemaname = 'postseal'"
 COLUMN_NAMES: LiteralString = "SELECT attname FROM pg_attribute WHERE attrelid = quote_ident(%s)::regclass"
@@ -355,6 +362,7 @@ class Restored:
     manifest: Manifest
     database: str
     missing_logins: list[str]  # application logins that are void, because their role was dropped or is missing
+    fleet_codes: list[str]  # each valid `tenant/name`, which may have been revoked or used up since the backup
     skipped: list[str]  # each `table` and `table.column` that an administrator had added to postseal's schema
     report: Report
 
@@ -478,11 +486,12 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
             }
             await record_event(connection, tenant=None, account=account, action="database.restore", detail=detail)
             missing_logins = [login async for (login,) in await connection.execute(MISSING_LOGINS)]
+            fleet_codes = [name async for (name,) in await connection.execute(VALID_FLEET_CODES)]
             # A service may have reconnected during the load.
             _require_no_service(access, await (await connection.execute(CONNECTED_ROLES)).fetchall())
             with reporting_slow_commit():
                 witness.require_commit((await connection.execute("COMMIT")).statusmessage)
-        return Restored(manifest, connection.info.dbname, missing_logins, skipped, report)
+        return Restored(manifest, connection.info.dbname, missing_logins, fleet_codes, skipped, report)
 
 
 async def _replace_tables(connection: Connection, archive: Path, manifest: Manifest) -> list[str]:
