@@ -20,9 +20,12 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.retirement import retire_device
-from postseal.device import Device
+from postseal.device import Device, repair
+from postseal.device.database import create
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
+from postseal.device.identity import KeyStore
+from postseal.device.store import Store
 from postseal.http.server import bind, listening
 from postseal.registry import keys
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device
@@ -60,6 +63,16 @@ def pending(device: Device) -> list[int]:
 def set_url(device: Device, url: str) -> None:
     """Point the device at another URL."""
     device._store.write("UPDATE device SET url = ?", url)
+
+
+def open_store(home: Path) -> Store:
+    """Open only the database of a home."""
+    return Store(home / "device.db", KeyStore(Home(home)).is_signature_wrong)
+
+
+def rebuild(file: Path) -> None:
+    """Repair a database, even if no read would find its damage."""
+    repair.rebuild(file, create, KeyStore(Home(file.parent)).is_signature_wrong, keeps_acknowledged=True)
 
 
 def program(home: Path, code: str) -> list[str]:

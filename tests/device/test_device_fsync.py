@@ -10,12 +10,12 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from plane import Opened, Plane, pending, require_once, run_program, send
+from plane import Opened, Plane, open_store, pending, require_once, run_program, send
 
 from disks import build_sync_shim
 from postseal.device import Device, OutboxFull
 from postseal.device.database import connect
-from postseal.device.store import WAL_FAILED, Store
+from postseal.device.store import WAL_FAILED
 
 FAILS_TO_SYNC = """
 device = Device(home)
@@ -65,7 +65,7 @@ def test_a_wal_in_doubt_is_rewritten_while_a_reader_needs_it(
 ):
     monkeypatch.setattr("postseal.device.store.rewrite_in_place", (rewritten := list[Path]()).append)
     fail_to_sync(home, SYNC_EXITS="1")
-    with closing(Store(home / "device.db")) as other, other.reading():
+    with closing(open_store(home)) as other, other.reading():
         send(device, 4, 5)
     assert (pending(device), rewritten) == ([2, 4, 5], [home / "device.db-wal"])
 
@@ -75,7 +75,7 @@ def test_a_failed_fsync_moves_all_events_to_a_new_file(plane: Plane, home: Path,
     sent = send(device, 1)
     device.sync()
     files, inode = set(home.iterdir()), (home / "device.db").stat().st_ino
-    with closing(Store(home / "device.db")) as other:
+    with closing(open_store(home)) as other:
         os.truncate(home / "writing", WAL_FAILED)
         with other.reading():
             sent |= send(device, 2)
@@ -143,9 +143,8 @@ def test_files_stay_untouched_after_a_failed_fsync_until_a_copy_fits(home: Path,
                 device._store.finish_enrolment()
         device.close()
     if ending == "exit":
-        run_program(
-            home, "import pathlib, postseal.device.store as store\nkept = store.Store(pathlib.Path(home, 'device.db'))"
-        )
+        opens = "kept = store.Store(pathlib.Path(home, 'device.db'), lambda *_: False)"
+        run_program(home, f"import pathlib, postseal.device.store as store\n{opens}")
     assert (home / "device.db-wal").read_bytes() == wal
     send(device := opened(home), 3)
     assert pending(device) == [1, 3]

@@ -4,10 +4,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from plane import Opened, Plane, send
+from plane import Opened, Plane, rebuild, send
 
 from postseal.device import Device, Event, repair
-from postseal.device.database import create
 from postseal.device.store import Store
 
 UNKNOWN = Event("acme.unknown", {"text": "x" * 1_000})
@@ -39,7 +38,7 @@ def test_a_dropped_event_does_not_replace_a_lost_one(home: Path, opened: Opened)
         device.sync()
     opened(home).outbox.drop(1)
     erase_page(file := crash(home), b"acme.middle")
-    repair.rebuild(file, create, keeps_acknowledged=True)
+    rebuild(file)
     numbers = [entry.number for entry in opened(file.parent).outbox.entries("rejected")]
     assert (1 in numbers, repair.list_losses(file)) == (False, [20 - len(numbers)])
 
@@ -49,7 +48,7 @@ def test_a_damaged_wal_does_not_undo_a_drop_of_all_rejected_events(home: Path, d
     device.sync()
     device.outbox.drop(1)
     damage_first_frame(file := crash(home))
-    repair.rebuild(file, create, keeps_acknowledged=True)
+    rebuild(file)
     assert opened(file.parent).outbox.entries("rejected") == []
 
 
@@ -63,7 +62,7 @@ def test_a_dropped_event_does_not_come_back_from_its_pending_copy(home: Path, op
     device.outbox.drop(1)
     device._store.write("UPDATE streams SET contiguous = 0")  # As if the stream had an earlier gap.
     device._store.write("DELETE FROM events WHERE is_filler")
-    repair.rebuild(file := crash(home), create, keeps_acknowledged=True)
+    rebuild(file := crash(home))
     [stream] = opened(file.parent).outbox.streams()
     assert (stream.pending, stream.rejected) == (0, 0)
 
@@ -98,7 +97,7 @@ def test_an_outdated_snapshot_causes_no_report_of_a_loss(home: Path, device: Dev
     file = crash(home)
     Path(f"{file}-copy").write_bytes(outdated)
     erase_page(file, b"SQLite format")
-    repair.rebuild(file, create, keeps_acknowledged=True)
+    rebuild(file)
     assert repair.list_losses(file) == []
 
 
@@ -116,7 +115,7 @@ def test_a_retry_after_a_rename_is_not_undone(plane: Plane, home: Path, opened: 
         file = crash(home)
     if is_wal_damaged:
         damage_first_frame(file)
-    repair.rebuild(file, create, keeps_acknowledged=True)
+    rebuild(file)
     [stream] = opened(file.parent).outbox.streams()
     assert (stream.pending, stream.rejected, repair.list_losses(file)) == (2, 0, [])
 
@@ -137,6 +136,6 @@ def test_an_unfinished_enrolment_brings_back_nothing_of_the_previous_tenant(
         erase_page(file, plane.url.encode())
     else:
         damage_first_frame(file)
-    repair.rebuild(file, create, keeps_acknowledged=True)
+    rebuild(file)
     select = "SELECT (SELECT count(*) FROM received), (SELECT count(*) FROM events)"
     assert opened(file.parent)._store.query(select) == [(0, 0)]

@@ -10,11 +10,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from plane import Opened, Plane, beat, pending, run_program, send
+from plane import Opened, Plane, beat, pending, rebuild, run_program, send
 
 from disks import in_own_namespace, mounted, with_bad_blocks, with_failing_calls
 from postseal.device import Device, DeviceError, Event, repair
-from postseal.device.database import create
 from postseal.device.identity import read_identity
 from postseal.device.store import WAL_FAILED
 
@@ -92,7 +91,7 @@ def test_a_repair_counts_the_rejected_events_that_it_loses(home: Path, opened: O
     scribble(file, next(n for n in range(len(content) // 4096) if b"kind_unknown" in content[n * 4096 :][:4096]))
     if snapshot != "current":
         copy.write_bytes(stale if snapshot == "stale" else b"")
-    repair.rebuild(file, create, keeps_acknowledged=True)
+    rebuild(file)
     device = opened(home)
     saved = len(device.outbox.entries("rejected"))
     assert saved < 40
@@ -130,7 +129,7 @@ def test_a_flipped_salt_after_a_damaged_header_costs_only_its_frame(home: Path, 
     content[0] ^= 1
     content[repair.WAL_HEADER + 8] ^= 1
     wal.write_bytes(content)
-    repair.rebuild(file := home / "device.db", create, keeps_acknowledged=True)
+    rebuild(file := home / "device.db")
     assert (opened(home).status().streams[0].pending, repair.list_losses(file)) == (60, [])
 
 
@@ -204,7 +203,7 @@ def test_a_repair_after_a_shrink_restores_no_dropped_event_and_loses_none(
             reader.executescript("PRAGMA wal_checkpoint")  # This ends the reader's transaction first.
             shutil.copy(home / "device.db", file)
     Path(f"{file}-wal").write_bytes(log.replace(b'"sequence":29', b'"sequence":??') if wal == "damaged" else log)
-    repair.rebuild(file, create, keeps_acknowledged=True)
+    rebuild(file)
     with closing(sqlite3.connect(file)) as database:
         rejected = {number for [number] in database.execute("SELECT id FROM events WHERE state = 'rejected'")}
         [last] = database.execute("SELECT max(sequence) FROM events").fetchone()
@@ -238,7 +237,7 @@ def test_the_old_copy_of_a_moved_page_does_not_replace_newer_rows(
         retried = device.outbox.retry(60)
         shutil.copytree(home, file.parent)
     damage(Path(f"{file}-wal"))
-    repair.rebuild(file, create, keeps_acknowledged=True)
+    rebuild(file)
     with closing(sqlite3.connect(file)) as database:
         waiting = database.execute("SELECT sequence FROM events WHERE state = 'pending'").fetchall()
     assert waiting == [(retried.sequence,)]
@@ -255,7 +254,7 @@ def test_an_outdated_list_of_free_pages_hides_no_rows(home: Path, tmp_path: Path
         device.send_all(events * 2)
         shutil.copytree(home, file.parent)
     damage_first_page(Path(f"{file}-wal"))
-    repair.rebuild(file, create, keeps_acknowledged=True)
+    rebuild(file)
     with closing(sqlite3.connect(file)) as database:
         assert database.execute("SELECT count(*) FROM events").fetchone() == (60,)
 

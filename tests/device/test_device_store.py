@@ -13,11 +13,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from plane import Opened, Plane, beat, program, run_program, send
+from plane import Opened, Plane, beat, open_store, program, run_program, send
 
 from postseal.device import Device, Event, HomeUnusable, NotEnrolled
 from postseal.device.database import create
-from postseal.device.store import Store
 from until import WAIT_LIMIT_S, until
 
 
@@ -172,7 +171,7 @@ def test_database_creation_tolerates_leftovers_and_never_overwrites(tmp_path: Pa
     for end in ("", "-wal", "-journal"):
         (tmp_path / f"device.db.new{end}").write_bytes(b"left over")
     create(tmp_path / "device.db")
-    Store(tmp_path / "device.db").close()
+    open_store(tmp_path).close()
     assert [file.name for file in tmp_path.iterdir()] == ["device.db"]
     before = (tmp_path / "device.db").read_bytes()
     with pytest.raises(HomeUnusable, match="exists"):
@@ -294,5 +293,5 @@ def test_copy_on_write_is_turned_off_before_the_files_are_created(tmp_path: Path
     monkeypatch.setattr("fcntl.ioctl", ioctl)
     (home := tmp_path / "home").mkdir()
     create(home / "device.db")
-    Store(home / "device.db").close()
+    open_store(home).close()
     assert calls == [(no_atime | no_cow, []), (no_atime | no_cow, ["device.db"])]

@@ -252,7 +252,8 @@ def _init(args: Namespace) -> None:
 
 def _find_identity(home: Home) -> Identity | None:
     if can_repair(home.database):
-        with suppress(NotEnrolled), closing(Store(home.database)) as store:
+        # A repair here checks no signatures, because this lookup must also work while the keyring is unusable.
+        with suppress(NotEnrolled), closing(Store(home.database, lambda _payload, _keyid, _signature: False)) as store:
             return read_identity(store)
     return None
 

@@ -117,7 +117,7 @@ class _Probe(NamedTuple):
 class Store:
     """One connection, used by one thread at a time. Operations raise HomeUnusable, OutboxFull and Repaired."""
 
-    def __init__(self, file: Path, is_signature_wrong: repair.SignatureCheck | None = None) -> None:
+    def __init__(self, file: Path, is_signature_wrong: repair.SignatureCheck) -> None:
         self._is_signature_wrong = is_signature_wrong
         self._file, self._wal, self._wal_index = file, Path(f"{file}-wal"), Path(f"{file}-shm")
         self._folder, self._snapshot_file = file.parent, Path(f"{file}-copy")
