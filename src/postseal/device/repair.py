@@ -6,12 +6,11 @@
    the pages, because a WAL can lose its last frames without a trace. Those versions also hold deleted rows.
 4. Put the new database in place, and rename the folder to `damaged-1`, `damaged-2` and so on.
 
-If the disk has no room for all rows, the acknowledged events are left out.
+If the disk has no room for all rows, the acknowledged events are left out. The table `omitted` lists their sequences.
 The next repair resumes an interrupted one. The tables `device` and `streams` also have a snapshot in a separate file,
 so the device keeps its identity and never assigns a sequence twice. Format: https://www.sqlite.org/fileformat2.html
 
-An enrolment removes the previous identity from all three files. If one of them is outdated anyway, the identity with
-the higher generation wins.
+An enrolment removes the previous identity from all three files. If one file still has it, the higher generation wins.
 """
 
 import errno
@@ -53,6 +52,7 @@ DEVICE_PAGE: Final = 3  # The root of the first table in the schema.
 WRITE_VERSION: Final = 18  # An offset in the header.
 WAL_HEADER: Final = 32
 FRAME_HEADER: Final = 24
+FRAME: Final = FRAME_HEADER + PAGE
 TABLE_LEAF: Final = 0x0D
 MAX_LOCAL: Final = PAGE - 35  # A longer record continues on overflow pages,
 MIN_LOCAL: Final = (PAGE - 12) * 32 // 255 - 23  # and keeps at least this many bytes in the leaf.
@@ -73,8 +73,16 @@ class _Report(msgspec.Struct, frozen=True):
     lost: int | None  # An upper bound for the missing pending and rejected events. None means unknown.
 
 
+class _Frame(msgspec.Struct, frozen=True):
+    number: int  # The page's number.
+    page_count: int  # The database's size if the frame ends a commit, or else 0.
+    salt: bytes  # Separates current frames from stale ones that may follow.
+    page: memoryview
+    is_valid: bool  # Whether the checksum matches. It continues the previous checksum, and does not cover the salt.
+
+
 class _Log(msgspec.Struct, frozen=True):
-    frames: list[tuple[int, bytes]]  # The intact committed pages and their numbers, oldest first.
+    frames: list[tuple[int, bytes]]  # The numbers and contents of the intact committed pages, oldest first.
     page_count: float  # The database's last size, or infinity if it is in doubt.
     has_gap: bool
 
@@ -82,7 +90,7 @@ class _Log(msgspec.Struct, frozen=True):
 class _Stream(msgspec.Struct, frozen=True):
     wants_events: bool  # Other versions of the pages may have events that the stream has lost.
     wants_rejected: bool  # The same for rejected events, which a user may have dropped instead.
-    contiguous: int
+    contiguous: int  # The service has acknowledged all sequences up to this one.
 
 
 class _Pages:
@@ -232,11 +240,7 @@ def is_next_plausible(database: sqlite3.Connection, saved: Row) -> bool:
 
 
 def rebuild(
-    file: Path,
-    create_empty: Callable[[Path], None],
-    is_signature_wrong: SignatureCheck | None = None,
-    *,
-    keeps_acknowledged: bool,
+    file: Path, create: Callable[[Path], None], is_signature_wrong: SignatureCheck, *, keeps_acknowledged: bool
 ) -> Condition:
     """Replace the damaged database. The caller holds the write lock. Raises OSError, HomeUnusable, sqlite3.Error."""
     folder, rebuilt = file.with_name("damaged"), Path(f"{file}.repaired")
@@ -245,12 +249,12 @@ def rebuild(
         _move_aside(file, damaged)
         with ExitStack() as stack:
             paths = (damaged, Path(f"{damaged}-wal"), Path(f"{file}-copy"))
-            pages, wal, snapshot = (stack.enter_context(closing(_Pages(path))) for path in paths)
-            _wait_until_readable(file, folder, [pages, wal, snapshot])
+            pages, wal, snapshot_file = (stack.enter_context(closing(_Pages(path))) for path in paths)
+            _wait_until_readable(file, folder, [pages, wal, snapshot_file])
             log = _read_log(wal.read_all(), len(pages.list_numbers()))
-            saved = _decode_snapshot(snapshot.read_all()) or {}
+            snapshot = _decode_snapshot(snapshot_file.read_all()) or {}
             delete_unfinished(file)
-            create_empty(rebuilt)
+            create(rebuilt)
             database = stack.enter_context(closing(sqlite3.connect(rebuilt, isolation_level=None)))
             # A WAL would need the space twice, and on a full disk its rows would not reach the renamed file.
             database.executescript("""
@@ -261,11 +265,11 @@ def rebuild(
                 BEGIN""")
             copier = _Copier(database, pages, log, is_signature_wrong, keeps_acknowledged=keeps_acknowledged)
             copier.copy_current_pages()
-            saved = _drop_older_identity(database, saved)
-            is_in_doubt = log.has_gap or _is_behind(database, saved)
-            copier.copy_other_versions(saved, is_in_doubt=is_in_doubt)
-            _apply_snapshot(database, saved)
-            report = _reconcile(database, has_snapshot=bool(saved), is_in_doubt=is_in_doubt)
+            snapshot = _drop_older_identity(database, snapshot)
+            is_in_doubt = log.has_gap or _is_behind(database, snapshot)  # Whether the WAL lacks committed changes.
+            copier.copy_other_versions(snapshot, is_in_doubt=is_in_doubt)
+            _apply_snapshot(database, snapshot)
+            report = _reconcile(database, has_snapshot=bool(snapshot), is_in_doubt=is_in_doubt)
             database.execute("COMMIT")
             database.execute("PRAGMA main.journal_mode = WAL")
         replace_private(folder / "report.json", msgspec.json.encode(report))
@@ -293,11 +297,6 @@ def replace(file: Path, copy: Path) -> None:
     shutil.rmtree(folder)
 
 
-def has_gap(wal: Path) -> bool:
-    """Whether a committed frame is damaged. Raises OSError."""
-    return _read_log(read_file(wal)[0], 0).has_gap
-
-
 def _move_aside(file: Path, damaged: Path) -> None:
     make_private_folder(damaged.parent)
     if exists(file):
@@ -315,8 +314,9 @@ def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
     *_, snapshot = files
     until_s, count_before = time.monotonic() + READ_RETRY_S, math.inf
     while count := sum(each.retry() for each in files):
-        waited_s, is_improving, count_before = measure_wait_s(folder), count < count_before, count
-        if is_improving:
+        waited_s = measure_wait_s(folder)
+        if count < count_before:
+            count_before = count
             continue
         # Without both copies of the identity, the repair drops all events.
         may_lose_many = count > MAX_BAD_BLOCKS or 0 < len(snapshot.unreadable) < count
@@ -330,49 +330,58 @@ def _wait_until_readable(file: Path, folder: Path, files: list[_Pages]) -> None:
     end_wait(folder)  # If this repair fails, the next fault gets a wait of its own.
 
 
+def has_gap(wal: Path) -> bool:
+    """Whether a committed frame is damaged. Raises OSError."""
+    return _read_log(read_file(wal)[0], 0).has_gap
+
+
 def read_frame_headers(wal: Path) -> dict[int, bytes]:
     """Return the header of each frame, by the offset at which the frame ends. Raises OSError."""
     with wal.open("rb") as opened:
-        frames = range(WAL_HEADER, wal.stat().st_size, FRAME_HEADER + PAGE)
-        return {frame + FRAME_HEADER + PAGE: read_at(opened.fileno(), frame, FRAME_HEADER) for frame in frames}
+        starts = range(WAL_HEADER, wal.stat().st_size, FRAME)
+        return {start + FRAME: read_at(opened.fileno(), start, FRAME_HEADER) for start in starts}
 
 
 def _read_log(wal: bytes, file_pages: int) -> _Log:
-    """Return the committed content of a WAL.
-
-    Each checksum depends on the previous one, so the frame after a damaged frame may fail its check too.
-    That frame counts as intact if its page number is plausible.
-    """
-    frames = range(WAL_HEADER, len(wal) - FRAME_HEADER - PAGE + 1, FRAME_HEADER + PAGE)
-    headers = [struct.unpack_from(">II8s8s", wal, frame) for frame in frames]
-    # One flipped bit would change the byte order that the header states. SQLite writes the machine's own order.
-    order = next((each for each in "<>" if _checksum(bytes(8), wal[:24].ljust(24), each) == wal[24:32]), "=")
-
-    def is_valid(index: int) -> bool:
-        frame, previous = frames[index], headers[index - 1][3] if index else wal[24:32]
-        content = wal[frame : frame + 8] + wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]
-        return headers[index][0] > 0 and _checksum(previous, content, order) == headers[index][3]
-
-    # The salt separates current frames from stale ones that may follow. The WAL header may be damaged too.
-    salt = wal[16:24]
-    if follows_damage := not (any(salt) and order != "="):
-        # No checksum covers a frame's salt. Frames that are linked by their checksums have the same one, so they vote.
-        first = next(filter(is_valid, range(len(frames))), len(frames))
-        salts = [headers[index][2] for index in takewhile(is_valid, range(first, len(frames)))]
-        salts += [headers[first - 1][2] if first else salt] if salts else []
-        salt = max(salts, key=salts.count, default=None)
-    commits = [index for index, (_, pages, frame_salt, _) in enumerate(headers) if pages and frame_salt == salt]
-    last_page = max((headers[index][1] for index in commits), default=0)
-    committed, intact = frames[: commits[-1] + 1 if commits else 0], list[tuple[int, bytes]]()
-    for index, frame in enumerate(committed):
-        page, _, frame_salt, _ = headers[index]
-        is_current = frame_salt == salt and 0 < page <= last_page
-        is_intact = is_current and ((follows_damage and page <= file_pages + len(frames)) or is_valid(index))
-        if is_intact:
-            intact.append((page, wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]))
+    """Return the committed content of a WAL. `file_pages` is the number of pages in the database file."""
+    # Try both byte orders, because one flipped bit would change the order that the header states.
+    order = next((each for each in "<>" if _checksum(bytes(8), wal[:24].ljust(24), each) == wal[24:32]), None)
+    header_salt = wal[16:24]
+    is_header_intact = order is not None and any(header_salt)  # A header of zeros matches its checksum too.
+    frames = list(_parse_frames(wal, order or "="))  # SQLite writes the machine's own order.
+    salt = header_salt if is_header_intact else _vote_on_salt(frames, header_salt)
+    commits = [index for index, frame in enumerate(frames) if frame.page_count and frame.salt == salt]
+    committed = frames[: commits[-1] + 1] if commits else []
+    last_page = max((frames[index].page_count for index in commits), default=0)
+    intact, follows_damage = list[tuple[int, bytes]](), not is_header_intact
+    for frame in committed:
+        # Damage can also invalidate the checksum of the next frame. That frame needs only a plausible page number.
+        is_trusted = frame.is_valid or (follows_damage and frame.number <= file_pages + len(frames))
+        if is_intact := is_trusted and frame.salt == salt and 0 < frame.number <= last_page:
+            intact.append((frame.number, bytes(frame.page)))
         follows_damage = not is_intact
     is_partial = 0 < len(intact) < len(committed)
-    return _Log(intact, headers[commits[-1]][1] if intact and not is_partial else math.inf, is_partial)
+    return _Log(intact, committed[-1].page_count if intact and not is_partial else math.inf, has_gap=is_partial)
+
+
+def _parse_frames(wal: bytes, order: str) -> Iterator[_Frame]:
+    previous = wal[24:32]  # The header's checksum.
+    for start in range(WAL_HEADER, len(wal) - FRAME + 1, FRAME):
+        number, page_count, salt, checksum = struct.unpack_from(">II8s8s", wal, start)
+        page = memoryview(wal)[start + FRAME_HEADER : start + FRAME]
+        is_valid = number > 0 and _checksum(previous, wal[start : start + 8] + page, order) == checksum
+        yield _Frame(number, page_count, salt, page, is_valid)
+        previous = checksum
+
+
+def _vote_on_salt(frames: list[_Frame], header_salt: bytes) -> bytes | None:
+    """Return the most common salt in the first run of valid frames. Frames with linked checksums share their salt."""
+    for first, frame in enumerate(frames):
+        if frame.is_valid:
+            votes = [each.salt for each in takewhile(lambda each: each.is_valid, frames[first:])]
+            votes.append(frames[first - 1].salt if first else header_salt)  # The run is linked to this checksum too.
+            return max(votes, key=votes.count)
+    return None
 
 
 def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
@@ -387,16 +396,10 @@ class _Copier:
     """Copies rows from the damaged files into the new database."""
 
     def __init__(
-        self,
-        database: sqlite3.Connection,
-        pages: _Pages,
-        log: _Log,
-        is_signature_wrong: SignatureCheck | None,
-        *,
-        keeps_acknowledged: bool,
+        self, database: sqlite3.Connection, pages: _Pages, log: _Log, check: SignatureCheck, *, keeps_acknowledged: bool
     ) -> None:
-        self._is_signature_wrong = is_signature_wrong
-        self._database, self._pages, self._log, self._keeps_acknowledged = database, pages, log, keeps_acknowledged
+        self._database, self._pages, self._log = database, pages, log
+        self._is_signature_wrong, self._keeps_acknowledged = check, keeps_acknowledged
         names = ("device", "streams", "events", "received")
         self._tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
         self._last_frames = dict(log.frames)
@@ -409,7 +412,7 @@ class _Copier:
         # Without the order by id, the new database's pages would be half empty.
         for number in sorted(numbers, key=lambda number: (_read_first_id(read(number)), number)):
             page = read(number)
-            rows = list(self._read_unmixed(page, read)) if number <= self._log.page_count else []
+            rows = list(self._read_rows(page, read)) if number <= self._log.page_count else []
             if len(rows) < len(_find_cells(page)):
                 self._unread.add(number)
             for table, row in rows:
@@ -429,8 +432,9 @@ class _Copier:
         has_one_identity = all(row["generation"] == file_generation for row in devices)
         file_streams = [row for table, row in self._read_file() if table == "streams"]
         streams = _summarise_streams(self._database, snapshot, file_streams, is_in_doubt=is_in_doubt)
+        in_wal = chain.from_iterable(self._read_rows(page, self._read_current) for _, page in self._log.frames[::-1])
         # The file comes first. After a checkpoint, it is newer than a WAL that has lost its last frames.
-        for table, row in chain(self._read_file(), self._read_frames() if is_in_doubt else ()):
+        for table, row in chain(self._read_file(), in_wal if is_in_doubt else ()):
             if table == "received" and has_one_identity:
                 _insert(self._database, table, row, "IGNORE")
             elif table == "events" and row["keyid"] in keyids:  # Each enrolment has a new key.
@@ -443,18 +447,28 @@ class _Copier:
 
     def _read_file(self) -> Iterator[tuple[str, Row]]:
         for number in sorted(self._unread):
-            yield from self._read_unmixed(self._pages.read(number), self._pages.read)
+            yield from self._read_rows(self._pages.read(number), self._pages.read)
 
-    def _read_frames(self) -> Iterator[tuple[str, Row]]:
-        for _, page in reversed(self._log.frames):
-            yield from self._read_unmixed(page, self._read_current)
+    def _read_rows(self, page: bytes, read: Callable[[int], bytes]) -> Iterator[tuple[str, Row]]:
+        """Yield the intact rows of a page, and their tables. `read` returns an overflow page."""
+        for rowid, values in _read_cells(page, read):
+            for table, columns in self._tables.items():
+                if (row := _match_row(columns, rowid, values)) and (table != "events" or self._is_intact(row)):
+                    yield table, row
 
-    def _read_unmixed(self, page: bytes, read: Callable[[int], bytes]) -> Iterator[tuple[str, Row]]:
-        """Only the signature shows that a page in the middle of a long payload belongs to another event."""
-        for table, row in _read_rows(self._tables, page, read):
-            check = self._is_signature_wrong if table == "events" and len(row["payload"]) > PAGE else None
-            if not (check and check(row["payload"], row["keyid"], row["signature"])):
-                yield table, row
+    def _is_intact(self, event: Row) -> bool:
+        """Whether the payload agrees with the event's columns. A long payload must also match its signature."""
+        try:
+            payload = msgspec.json.decode(raw := event["payload"], type=Row)
+            signed = (payload["route"]["project"], payload["sequence"], payload["idempotencyKey"])
+        except (ValueError, LookupError, TypeError):
+            return False
+        # An acknowledged repeat has a negated sequence. See `EventWriter.settle`.
+        sequence = abs(event["sequence"]) if event["state"] == "acknowledged" else event["sequence"]
+        if signed != (event["project"], sequence, event["idempotency_key"]) or {"data", "eventId"} - payload.keys():
+            return False
+        # Only the signature shows that a page in the middle of a payload belongs to another event.
+        return len(raw) <= PAGE or not self._is_signature_wrong(raw, event["keyid"], event["signature"])
 
     def _add_event(self, event: Row) -> bool:
         """Return False if the id is invalid, or if another row has the same id, sequence or idempotency key."""
@@ -473,24 +487,24 @@ def _is_behind(database: sqlite3.Connection, snapshot: Snapshot) -> bool:
 def _summarise_streams(
     database: sqlite3.Connection, snapshot: Snapshot, file_streams: list[Row], *, is_in_doubt: bool
 ) -> dict[str, _Stream]:
-    """Combine the copied rows with the snapshot, by project."""
+    """Decide by project which events to take from the other versions of the pages."""
     count = "SELECT project, count(*) FROM events WHERE state = 'rejected' GROUP BY project"
     found: dict[str, int] = dict(database.execute(count).fetchall())
     versions = (select_all(database, "streams"), snapshot.get("streams", []), file_streams)
-    stored, saved, in_file = ({row["project"]: row for row in rows} for rows in versions)
+    copied_rows, saved_rows, file_rows = ({row["project"]: row for row in rows} for rows in versions)
     streams = dict[str, _Stream]()
-    for project, row in (stored | saved).items():
-        current = stored.get(project, row)
-        other = in_file.get(project, current)
+    for project, saved in (copied_rows | saved_rows).items():  # A missing version is replaced by another one.
+        copied = copied_rows.get(project, saved)
+        in_file = file_rows.get(project, copied)
         # If the WAL has lost only a drop, the file agrees with the snapshot.
-        has_same_rejected = other["rejected"] in (current["rejected"], row["rejected"])
-        is_file_current = other["next"] > current["next"] or (other["next"] == current["next"] and has_same_rejected)
+        has_same_rejected = in_file["rejected"] in (copied["rejected"], saved["rejected"])
+        is_file_current = in_file["next"] > copied["next"] or (in_file["next"] == copied["next"] and has_same_rejected)
         streams[project] = _Stream(
             # A user can drop every event of a project that the device has left.
-            wants_events=row["open"] and (is_in_doubt or is_file_current),
+            wants_events=saved["open"] and (is_in_doubt or is_file_current),
             # If the WAL is in doubt, the copied events may include dropped ones, so their count proves nothing.
-            wants_rejected=row["rejected"] > (0 if is_in_doubt else found.get(project, 0)),
-            contiguous=max(row["contiguous"], current["contiguous"]),
+            wants_rejected=saved["rejected"] > (0 if is_in_doubt else found.get(project, 0)),
+            contiguous=max(saved["contiguous"], copied["contiguous"]),
         )
     return streams
 
@@ -511,7 +525,7 @@ def _was_deleted(database: sqlite3.Connection, event: Row, stream: _Stream | Non
 def _replace_outdated(database: sqlite3.Connection, event: Row) -> None:
     """Store an event unless a conflicting row is at least as new.
 
-    A retry raises the sequence. A rejected or repeated event leaves its sequence to a filler.
+    A retry raises the sequence. A rejected event or a repeat (negative sequence) leaves its sequence to a filler.
     """
     same_event = """
         idempotency_key = :idempotency_key
@@ -525,6 +539,7 @@ def _replace_outdated(database: sqlite3.Connection, event: Row) -> None:
 
 
 def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> None:
+    """Replace the copied identity and streams with the snapshot's. Higher counters stay if they are plausible."""
     streams = {row["project"]: row for row in select_all(database, "streams")}
     for table, rows in snapshot.items():
         for row in rows:
@@ -538,29 +553,30 @@ def _apply_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> None:
 
 
 def _drop_older_identity(database: sqlite3.Connection, snapshot: Snapshot) -> Snapshot:
-    """If the saved rows and the snapshot describe two devices, drop the older one. Return the snapshot to use."""
+    """If the copied rows and the snapshot describe two devices, drop the older one. Return the snapshot to use."""
     for stored, saved in zip(select_all(database, "device"), snapshot.get("device", []), strict=False):
         # Each enrolment has a new key. With the same key, the generation is only damaged.
-        if stored["keyid"] != saved["keyid"] and stored["generation"] > saved["generation"]:
+        if stored["keyid"] == saved["keyid"] or stored["generation"] == saved["generation"]:
+            break
+        if stored["generation"] > saved["generation"]:
             return {}
-        if stored["keyid"] != saved["keyid"] and stored["generation"] < saved["generation"]:
-            database.execute("DELETE FROM streams")
-            database.execute("DELETE FROM received")
-            database.execute("DELETE FROM omitted")
-            keyids = f"{saved['keyid']} {saved['keyid_before']}"  # Two services may use the same names.
-            database.execute("DELETE FROM events WHERE NOT instr(?, keyid)", [keyids])
+        for table in ("streams", "received", "omitted"):
+            database.execute(f"DELETE FROM {table}")  # noqa: S608 - constants
+        keyids = f"{saved['keyid']} {saved['keyid_before']}"  # Two services may use the same names.
+        database.execute("DELETE FROM events WHERE NOT instr(?, keyid)", [keyids])
     return snapshot
 
 
 def _match_row(columns: list[Any], rowid: int, values: list[Any]) -> Row | None:
-    """A record belongs to a table if the number and types of its values match the columns."""
+    """Return the record as a row, or None unless the number and the types of its values match the columns."""
     if len(values) != len(columns):
         return None
     row: Row = {}
     for (_, name, declared, is_required, _, is_key), value in zip(columns, values, strict=True):
         expected = COLUMN_TYPES[declared.lower()]
         is_rowid = is_key and expected is int  # SQLite stores NULL for this column.
-        if not (value is None if is_rowid else isinstance(value, expected) or (value is None and not is_required)):
+        is_allowed = (is_rowid or not is_required) if value is None else (isinstance(value, expected) and not is_rowid)
+        if not is_allowed:
             return None
         row[name] = rowid if is_rowid else value
     return row
@@ -572,17 +588,6 @@ def _insert(database: sqlite3.Connection, table: str, row: Row, on_conflict: str
     with suppress(sqlite3.IntegrityError, OverflowError):  # The row is damaged.
         return database.execute(statement, list(row.values())).rowcount > 0
     return False
-
-
-def _is_intact(event: Row) -> bool:
-    try:
-        payload = msgspec.json.decode(event["payload"], type=Row)
-        signed = (payload["route"]["project"], payload["sequence"], payload["idempotencyKey"])
-    except (ValueError, LookupError, TypeError):
-        return False
-    sequence = abs(event["sequence"]) if event["state"] == "acknowledged" else event["sequence"]  # See `events.py`.
-    stored = (event["project"], sequence, event["idempotency_key"])
-    return signed == stored and payload.keys() >= {"data", "eventId"}
 
 
 def _read_route(payload: bytes, member: str) -> str:
@@ -600,9 +605,9 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool, is_in_doubt:
             database.execute(f"DELETE FROM {table}")  # noqa: S608 - constants
         return _Report(saved=0, lost=None)
     # Fillers have the sequences of rejected events, so only this counter shows that a rejected event is missing.
-    [rejected] = database.execute("SELECT total(rejected) FROM streams").fetchone()
-    # A rename moves only the pending events, so a rejected event may still have the previous name.
+    [rejected_before] = database.execute("SELECT total(rejected) FROM streams").fetchone()
     database.create_function("route", 2, _read_route)
+    # A rename moves only the pending events, so a rejected event may still have the previous name.
     database.execute("""
         DELETE FROM events WHERE route(payload, 'tenant') <> (SELECT tenant FROM device)
             OR (route(payload, 'producer') <> (SELECT device FROM device) AND state <> 'rejected')""")
@@ -610,9 +615,8 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool, is_in_doubt:
     for [keyid] in database.execute("SELECT DISTINCT keyid FROM events").fetchall():
         if not KEYID.fullmatch(keyid):
             database.execute("UPDATE events SET keyid = (SELECT keyid FROM device) WHERE keyid = ?", [keyid])
-    database.execute(
-        "INSERT OR IGNORE INTO streams (project) SELECT project FROM events UNION SELECT project FROM omitted"
-    )
+    database.execute("""
+        INSERT OR IGNORE INTO streams (project) SELECT project FROM events UNION SELECT project FROM omitted""")
     database.execute("""
         UPDATE streams SET
             next = max(next,
@@ -624,28 +628,15 @@ def _reconcile(database: sqlite3.Connection, *, has_snapshot: bool, is_in_doubt:
     # If the snapshot is stale too, the service may already have a sequence. Allow its event to be renumbered.
     database.execute("UPDATE streams SET overtaken_below = next")
     [saved] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged' AND NOT is_filler").fetchone()
-    select = """
-        SELECT max(0, ? - ? * total(rejected)) + total(max(0, next - 1 - contiguous - (
+    [lost_pending, rejected] = database.execute("""
+        SELECT total(max(0, next - 1 - contiguous - (
             SELECT count(*) FROM (
                 SELECT project, sequence FROM events WHERE state <> 'rejected' UNION SELECT * FROM omitted
             ) e WHERE e.project = s.project AND sequence > contiguous
-        ))) FROM streams s"""
+        ))), total(rejected) FROM streams s""").fetchone()
     # If the WAL lacks changes, a dropped event may have come back, and would hide the loss of a rejected one.
-    [lost] = database.execute(select, [rejected, not is_in_doubt]).fetchone()
-    return _Report(saved, int(lost) if has_snapshot else None)
-
-
-def _read_rows(tables: dict[str, list[Any]], page: bytes, read: Callable[[int], bytes]) -> Iterator[tuple[str, Row]]:
-    """Yield the intact rows of a page, and their tables. `read` returns an overflow page.
-
-    The list of free pages may be outdated, and is not needed: `secure_delete` empties a free page.
-    """
-    for offset in _find_cells(page):
-        with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
-            rowid, values = _read_cell(read, page, offset)
-            for table, columns in tables.items():
-                if (row := _match_row(columns, rowid, values)) and (table != "events" or _is_intact(row)):
-                    yield table, row
+    lost_rejected = max(0, rejected_before if is_in_doubt else rejected_before - rejected)
+    return _Report(saved, int(lost_pending + lost_rejected) if has_snapshot else None)
 
 
 def _read_first_id(page: bytes) -> int:
@@ -663,10 +654,17 @@ def _find_cells(page: bytes) -> tuple[int, ...]:
     return struct.unpack_from(f">{min(count, (PAGE - 8) // 2)}H", page, 8)
 
 
-def _read_cell(read: Callable[[int], bytes], page: bytes, offset: int) -> tuple[int, list[Any]]:
+def _read_cells(page: bytes, read: Callable[[int], bytes]) -> Iterator[tuple[int, list[Any]]]:
+    """Yield the id and the values of each readable row. A free page has none, because `secure_delete` empties it."""
+    for offset in _find_cells(page):
+        with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
+            yield _read_cell(page, offset, read)
+
+
+def _read_cell(page: bytes, offset: int, read: Callable[[int], bytes]) -> tuple[int, list[Any]]:
     size, offset = _read_varint(page, offset)
     rowid, offset = _read_varint(page, offset)
-    local = size
+    local = size  # The part of the record that is in the leaf.
     if size > MAX_LOCAL:
         local = MIN_LOCAL + (size - MIN_LOCAL) % (PAGE - 4)
         local = local if local <= MAX_LOCAL else MIN_LOCAL
