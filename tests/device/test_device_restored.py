@@ -2,11 +2,12 @@
 
 import shutil
 import socket
+import sqlite3
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,7 +15,7 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
-from plane import PROJECT, Opened, Plane, require_once, running_plane, send, set_url
+from plane import PROJECT, Opened, Plane, problems, require_once, running_plane, send, set_url
 
 from databases import copied
 from fleet import as_owner
@@ -24,6 +25,7 @@ from postseal.device import Command, Device, DeviceError, background, batches, h
 from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import FileLock, Home
+from postseal.device.repair import PAGE
 from postseal.device.store import Store
 from postseal.errors import EventConflict, NotEnrolled, OutboxFull, Unreachable
 from postseal.registry.fleet_codes import NewFleetCode, create_fleet_code
@@ -81,6 +83,67 @@ def test_restored_service_recovers_lost_events_key_and_credential(
             plane.deliver("sensor")  # with a sequence that the device has seen
             assert device.receive(kept.append).handled == 1
             assert [event.sequence for event in kept] == [1, 2, 2]
+
+
+@pytest.mark.parametrize("then", ["sync", "recover", "restore"])
+def test_a_repaired_device_goes_on_and_reports_its_losses(
+    access: Access, running: Running, tmp_path: Path, opened: Opened, then: str
+):
+    """Each device loses its pending events and its record of a command. Two also lose their sequence counters."""
+    names, runs = ("events", "counters", "project"), list[str]()
+    with running(access) as fresh:
+        plane = fresh.with_tenant()
+        for name in names:
+            plane.enrol(tmp_path / name, name)
+            plane.deliver(name)
+    with copied(access) as older:
+        with running(access):
+            for name in names:
+                with Device(tmp_path / name) as device:
+                    send(device, *range(1, 11))
+                    device.receive(lambda _, name=name: runs.append(name))
+                    device.sync()
+                    send(device, 11, 12)
+                lose_pages(tmp_path / name, keeps_counters=name == "events", keeps_first_events=name != "project")
+        with running(database := older if then == "restore" else access):
+            plane = replace(plane, access=database)
+            for name in names:
+                device, before = opened(tmp_path / name), plane.retained(name)
+                [repaired] = [str(each) for each in device.status().conditions]
+                if name == "project":  # Only an enrolment tells a device its projects.
+                    assert (device.status().streams, "device invite --add-key" in repaired) == ([], True)
+                    plane.enrol(tmp_path / name, name, adds_key=True)
+                if then == "recover":
+                    device.recover()
+                sent = send(device, 13)  # Without the counter, this can take a sequence that the service has.
+                if (name, then) == ("counters", "sync"):
+                    assert device.sync().blocked == {PROJECT: "sequence_conflict"}
+                    device.recover()
+                plane.deliver(name)
+                device.receive(lambda _, name=name: runs.append(name))
+                assert (device.sync().pending, problems(device)) == (0, {"database": "database_repaired"})
+                after, numbers = plane.retained(name), [number for number in plane.numbers(name) if number]
+                assert before.items() <= after.items()
+                assert plane.cursor(name) == (len(after), len(after))
+                assert numbers == sorted(set(numbers))
+                assert sent.keys() <= {payload["eventId"] for payload in after.values()}
+                assert plane.states(name) == ["delivered"] * 2
+                assert runs.count(name) == (3 if then == "restore" else 2)
+                assert "A command can run again" in repaired
+
+
+def lose_pages(home: Path, *, keeps_counters: bool, keeps_first_events: bool) -> None:
+    """Erase the records of commands and the later events."""
+    with closing(sqlite3.connect(file := home / "device.db")) as database:
+        roots = dict(database.execute("SELECT name, rootpage - 1 FROM sqlite_master"))
+    content = file.read_bytes()
+    pages = [content[at : at + PAGE] for at in range(0, len(content), PAGE)]
+    lost = {number for number, page in enumerate(pages) if b"controlplane/v1" in page}
+    lost -= {number for number in lost if keeps_first_events and b'"sequence":1}' in pages[number]}
+    lost |= {roots["received"]} if keeps_counters else {roots["received"], roots["streams"]}
+    file.write_bytes(b"".join(bytes(PAGE) if number in lost else page for number, page in enumerate(pages)))
+    if not keeps_counters:
+        (home / "device.db-copy").unlink()
 
 
 def test_the_device_logs_events_that_a_floor_closed_after_a_restore(

@@ -152,10 +152,12 @@ def _describe(folder: Path) -> Condition:
     report = msgspec.json.decode((folder / "report.json").read_bytes(), type=_Report)
     lost = "an unknown number" if report.lost is None else f"up to {report.lost}"
     result = f"{report.saved} waiting events were saved, {lost} may be lost"
-    text = f"the device's database was damaged and is repaired: {result}"
+    text = f"the device's database was damaged and is repaired: {result}. A command can run again if its record is lost"
     advice = f"The damaged files are in {folder}: delete this folder when you no longer need it."
     if not any(folder.glob("*.db")):
         advice = f"The damaged files were deleted, because the disk was full. Delete {folder} to end this message."
+    if report.lost is None:  # The snapshot is lost, and only an enrolment tells a device its projects.
+        advice += " If the status lacks a project, enrol again with a code from `postseal device invite --add-key`."
     if report.lost != 0:
         advice += " The service's alert `events_lost` lasts while the folder exists."
     return Condition("database", "database_repaired", text, advice)
