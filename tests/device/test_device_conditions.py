@@ -28,6 +28,7 @@ from postseal.device import Command, Device, HomeUnusable, OutboxFull, Unreachab
 from postseal.device import home as home_module
 from postseal.device.home import Conditions
 from postseal.device.identity import read_identity
+from postseal.device.status import LOGGED_CODES
 from until import until
 
 
@@ -643,6 +644,14 @@ def test_conditions_that_no_call_reports_are_logged_once(
     for _ in range(2):
         run()
     assert [caplog.messages.count(str(each)) for each in device.status().conditions] == [1, 1, 1]
+
+
+def test_the_status_log_skips_each_condition_that_another_module_builds_and_logs():
+    """If this fails for a new condition, log it where it arises and add its code to LOGGED_CODES."""
+    files = [file for file in Path(store.__file__).parent.glob("*.py") if file.stem not in ("home", "status")]
+    codes = {code for file in files for code in re.findall(r'\bCondition\([^,]+,\s+"?([\w.]+)', file.read_text())}
+    codes = {OutboxFull.code if code == "OutboxFull.code" else code for code in codes}
+    assert codes == {*LOGGED_CODES, "handler_hangs"}  # Only the status finds a hang that its receiver cannot report.
 
 
 def test_a_short_process_does_not_log_the_status(
