@@ -127,7 +127,7 @@ class _Reader:
         self._reader: str | None = None
         self._reader_pid = 0
         self._is_open = self._has_warned = False
-        self._is_at_head: bool = False
+        self._is_at_head: bool = False  # The type checker cannot infer this, because each page depends on it.
         self._buffer = deque[Event | Missing]()
         self._next_read_s = self._next_ack_s = 0.0
         # A position passes these four stages in order.
