@@ -26,7 +26,6 @@ from postseal.device.responses import Response
 from postseal.errors import (
     INVALID_JSON,
     RETRIES,
-    TENANT_FENCED,
     Reason,
     Refused,
     RequestLost,
@@ -45,6 +44,7 @@ QUICK_REPEATS: Final = 2  # After this many quick losses in a row, further losse
 RATE_LIMITS: Final = (Reason.PEER_RATE_LIMITED, Reason.SYNC_RATE_LIMITED)
 BODY_DAMAGED: Final = "request damaged in transit"  # Replaces `request_invalid`, because a retry can succeed.
 BODY_FAULTS: Final = (BODY_DAMAGED, Reason.REQUEST_TIMEOUT)
+BODY_ADVICE: Final = f"{RETRIES} look for a slow link, or a proxy that drops request bodies."
 ADDRESS_REFUSALS: Final = (Reason.UNAUTHENTICATED, Reason.UNSUPPORTED_MEDIA_TYPE, *BODY_FAULTS)
 log: Final = get_logger("postseal.consumer")
 cancellation: Final = ContextVar[threading.Event | None]("cancellation", default=None)
@@ -176,7 +176,7 @@ class Transport:
             scaled |= {"wait": math.ceil(poll_s)} if wait_s else {}
             parameters = urlencode({name: value for name, value in (query or {}).items() if value is not None} | scaled)
             target = self._prefix + quote(path) + (parameters and f"?{parameters}")
-            reason, detail, started_s = "", "", time.monotonic()
+            reason, is_fenced, started_s = "", False, time.monotonic()
             left_s = max(deadline_s - started_s, 0.0) if deadline_s else self._retry_for_s
             self._client.max_extra_s = left_s if retries else 0.0  # An outage must not hold a caller for long.
             try:
@@ -191,9 +191,9 @@ class Transport:
                 # A full queue empties only when its device returns. Waiting would delay the calls for other devices.
                 if not (problem.retryable or is_temporary) or problem.reason == Reason.DESTINATION_FULL:
                     raise _refusal(problem.reason, problem.detail, doubt)
-                reason, detail = problem.reason, problem.detail and f" ({problem.detail.rstrip('.')})"
-                advice = f"{RETRIES} look for a slow link, or a proxy that drops request bodies."
-                advice = advice if reason in BODY_FAULTS else ""
+                reason, is_fenced = problem.reason, problem.tenant_fenced
+                detail = problem.detail and f" ({problem.detail.rstrip('.')})"
+                advice = BODY_ADVICE if reason in BODY_FAULTS else ""
                 raise Unreachable(f"the service responded with {reason}{detail}", response.retry_after_s, advice)
             except Unreachable as error:
                 if isinstance(error, RequestLost) or reason == Reason.UNAVAILABLE:
@@ -208,7 +208,7 @@ class Transport:
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0 or not (retries or reason in RATE_LIMITS):
                     advice = f"{advice} {doubt}" if doubt else f"Try again. {advice}"
-                    raise Unavailable(f"{error.problem}. {advice}", is_fenced=TENANT_FENCED in detail) from None
+                    raise Unavailable(f"{error.problem}. {advice}", is_fenced=is_fenced) from None
                 log.log(level, "postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
             finally:

@@ -34,13 +34,14 @@ T = TypeVar("T")
 Unsigned = Annotated[int, msgspec.Meta(ge=0, le=MAX_INTEGER)]
 
 
-class _Problem(msgspec.Struct, frozen=True):
+class _Problem(msgspec.Struct, frozen=True, rename="camel"):
     type: str
     reason: Annotated[str, msgspec.Meta(pattern=r"^[a-z_]{1,64}\Z")]
     status: int | None = None
     retryable: bool = False
     highest: Unsigned = 0
     detail: str = ""
+    tenant_fenced: bool = False
 
 
 @dataclass(frozen=True, slots=True)
