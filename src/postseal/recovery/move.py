@@ -405,7 +405,8 @@ async def resume(source: Cell, account: str) -> None:
         raise conflict(f"Tenant {source.tenant} was deleted. Only a backup still has its data.")
     if fence.state not in ("leaving", "deleting"):
         raise conflict(
-            f"Tenant {source.tenant} belongs to cell {fence.peer}. Repeat or abort the move in its source, with --to."
+            f"Tenant {source.tenant} belongs to cell {fence.peer}. Repeat or abort the move in its source, with --to. "
+            "After the switch, the target must be running. If the target is lost, name a new cell with its number."
         )
     async with source.transaction():
         await source.query(DELETE_FENCE)
