@@ -398,6 +398,24 @@ def test_values_that_a_service_role_forged_do_not_prevent_a_restore(access: Acce
         assert set(owner.execute(behind)) == {(True,)}
 
 
+def test_a_forged_timeline_does_not_prevent_a_restore_on_an_earlier_clock(
+    access: Access, archive: Path, target: Access
+):
+    """Regression: the timeline after the forged one exceeded the limit until the clock had caught up."""
+    enrol(access)
+    new_destination(access)
+    with as_owner(access) as owner:
+        owner.execute("""
+            INSERT INTO timelines (timeline, server, began_at)
+            SELECT extract(epoch FROM at) * 1000000, '', at FROM (SELECT now() + interval '1 year') AS clock (at);
+            UPDATE destinations SET timeline = (SELECT max(timeline) FROM timelines)""")
+    back_up(access, archive)
+    assert restore(target, archive, "os:tester").report.holds
+    with as_owner(target) as owner:
+        behind = "SELECT timeline < (SELECT max(timeline) FROM timelines) FROM destinations"
+        assert set(owner.execute(behind)) == {(True,)}
+
+
 def test_a_failed_restore_is_neither_backed_up_nor_verified(inconsistent: Path, target: Access, tmp_path: Path):
     """Regression: a scheduled job verified the empty database, and its backup could replace a good one."""
     with pytest.raises(ArchiveError, match="violations"):

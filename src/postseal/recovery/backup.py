@@ -333,6 +333,8 @@ ALTER TABLE enqueue_logins ALTER role TYPE regrole USING CASE WHEN role = quote_
 """
 MISSING_LOGINS: LiteralString = "SELECT DISTINCT login FROM enqueue_logins WHERE role IS NULL ORDER BY login"
 
+# The delivery role chooses a timeline's number. If this server's clock is earlier, the schema may refuse the next one.
+DROP_FORGED_TIMELINES: LiteralString = "DELETE FROM timelines WHERE timeline >= extract(epoch FROM now()) * 1000000"
 # A service role can write a timeline that has not begun. Such a row would not count as behind after the restore.
 RESET_FORGED_TIMELINES: LiteralString = """
 WITH newest AS (SELECT coalesce(max(timeline), 1) FROM timelines),
@@ -472,6 +474,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
                     )
                 [[advance]] = await (await connection.execute(ADVANCE_SEQUENCES)).fetchall()
                 await connection.execute(advance)
+            await connection.execute(DROP_FORGED_TIMELINES)
             await connection.execute(RESET_FORGED_TIMELINES)
             await begin_timeline(connection)
             await skip_stream_ids(connection)
