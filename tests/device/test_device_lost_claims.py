@@ -549,6 +549,49 @@ def test_a_long_poll_that_a_gateway_abandons_takes_no_command(plane: Plane, devi
     assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
 
 
+@pytest.mark.parametrize("repeater", ["device", "gateway"])
+def test_a_long_poll_that_outlasts_its_wait_on_the_device_takes_no_command(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, repeater: str
+):
+    """Regression: the service's wait starts later, so the abandoned claim leased a command that nobody received."""
+    polls = list[bytes]()
+
+    def cut(request: bytes) -> bytes | None:
+        if polls or b'"wait":30' not in request:
+            return None
+        polls.append(request)
+        upstream.sendall(request)
+        until(lambda: plane.query("SELECT 1 FROM claim_numbers WHERE tenant = %s") != [])
+        monkeypatch.setattr(claims, "uptime_s", lambda: uptime_s() + 30)
+        return THROTTLED if repeater == "device" else None
+
+    with (
+        socket.create_connection(("127.0.0.1", urlsplit(plane.url).port)) as upstream,
+        listening(between(plane.url, cut)) as port,
+    ):
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.receive(print, wait_s=30)
+        plane.deliver("sensor")
+        assert b"claim_repeated" in read_request(upstream)
+        assert device.receive(print).handled == 1
+    assert device._workers.receiver._claims.max_wait_s == (15 if repeater == "device" else 30)
+    assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)]
+
+
+def test_a_proxy_that_repeats_every_request_causes_no_rapid_polling(plane: Plane, device: Device):
+    sent = list[bytes]()
+
+    def repeat(request: bytes) -> bytes:
+        sent.extend([request] if b"/claim" in request else [])
+        return forward(plane.url, request) and forward(plane.url, request)
+
+    with listening(between(plane.url, repeat)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print, wait_s=1).claimed == 0
+    assert len(sent) <= 4  # The long poll, its recovery, and two tries of a claim that does not wait.
+    assert device._workers.receiver._claims.max_wait_s == claims.MAX_WAIT_S
+
+
 def test_a_command_that_arrives_too_late_to_start_is_reported(plane: Plane, device: Device):
     """On a slow link the device released the command again and again, and reported nothing."""
 

@@ -134,10 +134,11 @@ class Claims:
             else:
                 response = self._post_claim(request, projects, wait_s)
             if response.problem and response.problem.highest == self._number:
-                # A proxy or the HTTP client repeated the claim. After a gateway's timeout, the first one still waits.
-                if is_early := uptime_s() - started_s < wait_s:
+                # A proxy or the HTTP client repeated the claim. The first one may still wait: its wait started later.
+                elapsed_s = uptime_s() - started_s
+                if wait_s and (elapsed_s < wait_s or self._http.failed_s > failed_s):  # Some proxies repeat every poll.
                     self.max_wait_s = max(1, wait_s // 2)
-                if is_early or uptime_s() - started_s > self.lease_s:  # A suspension may have outlasted the leases.
+                if wait_s or elapsed_s > self.lease_s:  # A suspension may have outlasted the leases.
                     self.lost = _SentClaim(request, started_s)
                 return None
             if response.reason == Reason.UNAVAILABLE or (response.problem and self._http.failed_s > failed_s):
