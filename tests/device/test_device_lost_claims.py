@@ -553,7 +553,7 @@ def test_a_long_poll_that_a_gateway_abandons_takes_no_command(plane: Plane, devi
 def test_a_long_poll_that_outlasts_its_wait_on_the_device_takes_no_command(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, repeater: str
 ):
-    """Regression: the service's wait starts later, so the abandoned claim leased a command that nobody received."""
+    """Regression: the service's wait starts later, so the abandoned claim leased a command, which then stalled."""
     polls = list[bytes]()
 
     def cut(request: bytes) -> bytes | None:

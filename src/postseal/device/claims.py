@@ -136,7 +136,9 @@ class Claims:
             if response.problem and response.problem.highest == self._number:
                 # A proxy or the HTTP client repeated the claim. The first one may still wait: its wait started later.
                 elapsed_s = uptime_s() - started_s
-                if wait_s and (elapsed_s < wait_s or self._http.failed_s > failed_s):  # Some proxies repeat every poll.
+                # Only a poll that was cut shortens the wait. Some proxies also repeat every poll that has finished.
+                was_cut = elapsed_s < wait_s or self._http.failed_s > failed_s
+                if wait_s and was_cut:
                     self.max_wait_s = max(1, wait_s // 2)
                 if wait_s or elapsed_s > self.lease_s:  # A suspension may have outlasted the leases.
                     self.lost = _SentClaim(request, started_s)
