@@ -191,10 +191,11 @@ def broadcast(mouse: Mouse, _: Tenant):
     mouse.read("progress of a broadcast", "Idempotency key")
 
 
-@walk("login allow acme billing --project apollo", "login disallow acme billing")
+@walk("login allow acme billing --project apollo", "login list acme", "login disallow acme billing")
 def allow_and_disallow_a_login(mouse: Mouse, tenant: Tenant):
     with new_application(tenant.site.access) as application:
         mouse.change("Credentials", "Allow database login", login=application.login)
+        expect(mouse.page.locator("tr", has_text=application.login)).to_contain_text("valid", ignore_case=True)
         mouse.change("Disallow", row=application.login, shows="may no longer insert intents")
 
 
