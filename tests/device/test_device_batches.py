@@ -413,6 +413,23 @@ def test_batches_stay_below_a_size_that_hangs(plane: Plane, device: Device, monk
     assert max(sizes) > 5_000
 
 
+def test_batches_grow_at_once_after_a_stall_on_a_quiet_device(simulated: SimpleNamespace, plane: Plane, device: Device):
+    """Regression: only single events had arrived, so each request carried one event for the next five minutes."""
+    stalls = iter([30])
+
+    def stall_once(_body: bytes) -> bytes | None:
+        simulated.now_s += (stall_s := next(stalls, 0))
+        return b"" if stall_s else None
+
+    device.send_all([Event("heartbeat", beat(1))])
+    device.sync()
+    device.send_all([Event("heartbeat", beat(number)) for number in range(2, 102)])
+    with through(device, plane, stall_once) as sizes:
+        assert device.sync().acknowledged == 100
+    assert simulated.now_s == 30
+    assert len(sizes) < 25
+
+
 def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
     """The event is reported with a remedy, and is sent once it can get through."""
     for number in range(1, 30):

@@ -116,7 +116,7 @@ class BatchSize:
 
     1. The limit doubles while full batches arrive quickly. Above half the size of a lost batch, it grows slowly.
     2. A batch that fails quickly is repeated, and then shrinks to a quarter. The first 429s only pause the project.
-    3. After a timeout the limit starts again at its minimum, and for a while it does not exceed a size that worked.
+    3. After a timeout the limit starts again at its minimum. For a while it does not exceed a similar size that worked.
     4. If even a probe times out or is throttled, the size was not the cause, and the earlier limit returns.
     5. On a link with high latency, a batch counts as quick if it takes at most a second longer than `latency_s`.
     """
@@ -172,7 +172,7 @@ class BatchSize:
         elif is_batch and (is_timeout or is_at_limit or self._failures > QUICK_REPEATS):
             self.max_bytes, self._threshold_bytes, self._hold_until_s = size_bytes // 4, size_bytes // 2, 0.0
         if is_batch and is_timeout:  # Each further step would cost another timeout.
-            if 0 < self.arrived_bytes < size_bytes:
+            if size_bytes / 4 <= self.arrived_bytes < size_bytes:  # A far smaller batch says nothing about the limit.
                 self._threshold_bytes = self.arrived_bytes
                 self._hold_until_s = time.monotonic() + HOLD_FACTOR * elapsed_s
             self.max_bytes, self.arrived_bytes = min(self.max_bytes, SMALLEST_BATCH_BYTES), 0
