@@ -183,6 +183,13 @@ def test_a_used_up_connection_limit_is_reported_with_a_remedy(empty: Access):
         empty.check()
 
 
+def test_a_pooler_that_replaces_the_login_is_refused(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
+    """Regression: the service ran with the owner's privileges, so it could have changed the audit log."""
+    monkeypatch.setattr(Access, "of", lambda access, _part: access.owner)
+    with pytest.raises(StartupError, match=r"run as '\w+' instead of '\w+': remove `user=`"):
+        shared_access.check(needs_durability=False)
+
+
 @pytest.mark.parametrize(
     ("refusal", "advice"),
     [

@@ -80,6 +80,12 @@ class Access:
             raise StartupError(f"{self.passfile} has no passwords of the service's roles: run `postseal migrate`")
         for part in COMMITTING_PARTS:
             with connect_at_startup(self.of(part)) as connection:
+                [(login,)] = connection.execute("SELECT session_user")
+                if login != (role := f"{self.prefix}_{part}"):  # That login may have more privileges.
+                    raise StartupError(
+                        f"the service's sessions run as {login!r} instead of {role!r}: "
+                        "remove `user=` from the database's entry in the pooler's configuration"
+                    )
                 if part is Part.ADMIN:
                     require_schema_owner(connection, self.prefix)
                     require_current_schema(connection)
