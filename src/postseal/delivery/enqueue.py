@@ -90,7 +90,7 @@ _NOT_A_DEVICE = (
     "has the same name, run `postseal destination delete`, then `postseal destination create` with `--mode pull`"
 )
 _RETIRED = "the destination's device is retired"
-_NO_KEY = "the tenant has no active signing key: run `postseal key create`"
+_NO_KEY = "the tenant has no active signing key: run `postseal key create`, or `key rotate` if it has a next key"
 _UNUSABLE_KEY = (
     "the tenant's signing key is missing or cannot be used: copy the active key's file to `signing_keys_dir` on every "
     "machine. Only if every copy is lost, run `postseal key rotate`"

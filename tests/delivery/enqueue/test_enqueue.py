@@ -165,6 +165,7 @@ async def test_nothing_crosses_tenants_or_projects(
     new_destination(access, tenant="beta")
     result = await enqueue_one(outbox, delivery_request(), tenant="beta")
     assert code(result) is EnqueueCode.SIGNING_KEY_MISSING
+    assert "`key rotate` if it has a next key" in repr(result)  # In that state, `key create` is refused.
     assert destination.highest() == 0
 
 
