@@ -52,6 +52,7 @@ from postseal.http.request import Request
 from postseal.limits import Rate
 from postseal.registry import authentication
 from postseal.registry.kind_schemas import infer_schema
+from postseal.registry.operation import load_operations
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import wrap
 from postseal.wire.identity import generate_credential, recovery_code
@@ -161,6 +162,22 @@ def test_problem_schema_lists_every_reason(document: dict[str, Any]) -> None:
     assert set(schemas["Reason"]["enum"]) == {str(reason) for reason in Reason}
     described = set(re.findall(r"`([a-z_]+)`", json.dumps(document["paths"])))
     assert {str(reason) for reason in Reason} - described == {"method_not_allowed"}
+
+
+def test_the_success_of_every_operation_lists_the_warning_header(document: dict[str, Any]) -> None:
+    listed = {
+        (method.upper(), path, int(status))
+        for path, item in document["paths"].items()
+        for method, operation in item.items()
+        for status, response in operation["responses"].items()
+        if "Postseal-Warning" in response.get("headers", {})
+    }
+    assert listed == {
+        (each.method, path.replace("/v1/admin/", prefix), each.status if each.result_type else 204)
+        for each in load_operations()
+        for path in each.paths
+        for prefix in (["/v1/admin/", "/v1/"] if each.for_senders else ["/v1/admin/"])
+    }
 
 
 def test_protocol_section_10_matches_the_routes_and_roles(document: dict[str, Any]) -> None:

@@ -163,12 +163,14 @@ def _responses(route: Route) -> dict[int, Json]:
     for status in {status_of(reason) for reason in reasons}:
         names = ", ".join(f"`{reason}`" for reason in Reason if reason in reasons and status_of(reason) == status)
         responses[status] = {"description": names, "content": problem}
-        for name, text in ERROR_HEADERS.get(status, {}).items():
-            responses[status].setdefault("headers", {})[name] = {"description": text, "schema": {"type": "string"}}
     for status, contents in route.responses.items():
         responses[status] = {"description": HTTPStatus(status).phrase}
         if contents:
             responses[status]["content"] = _content(contents)
+    for status, response in responses.items():
+        headers = route.response_headers if status in route.responses else ERROR_HEADERS.get(status, {})
+        for name, text in headers.items():
+            response.setdefault("headers", {})[name] = {"description": text, "schema": {"type": "string"}}
     return responses
 
 

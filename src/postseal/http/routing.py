@@ -7,7 +7,7 @@ signature. The admin API has one route for each path of each operation.
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial, reduce
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get_origin
@@ -54,6 +54,7 @@ LISTED_NAME_BYTES: Final = 80  # with quotes and indentation
 DATA_EXPANSION: Final = 4
 """Escapes and white space may make `data` this many times as long as the largest payload."""
 MAX_PARAMETERS: Final = 64
+WARNING_HEADER: Final = "Postseal-Warning"
 QUOTED_PARAMETER: Final = re.compile(r"[A-Za-z_-]{1,24}")  # Errors quote no other name: it may be a misplaced secret.
 SIGNATURE_REASONS: Final = (Reason.KEY_UNKNOWN, Reason.SIGNATURE_INVALID, Reason.KEY_REVOKED, Reason.KEY_RETIRED)
 PATH_TYPES: Final[dict[str, Any]] = {
@@ -120,6 +121,8 @@ class Route:
     """Successful responses by status."""
     reasons: tuple[Reason, ...] = ()
     """Additional refusals. The refusals for credentials, path parameters and bodies are implied."""
+    response_headers: Mapping[str, str] = field(default_factory=dict[str, str])
+    """Descriptions of the headers that a successful response can have, by name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -484,11 +487,12 @@ def _route(
             operator.credential_id = caller.credential_id
         response = json_response(await operation(operator, arguments), operation.status)
         # Warnings are headers because many operations respond without a body.
-        warnings = [(b"postseal-warning", each.encode("unicode_escape")) for each in sorted(operator.warnings)]
+        name = WARNING_HEADER.lower().encode()
+        warnings = [(name, each.encode("unicode_escape")) for each in sorted(operator.warnings)]
         return msgspec.structs.replace(response, headers=(*response.headers, *warnings))
 
     run.__doc__ = operation.description
-    return router.route(
+    route = router.route(
         operation.method,
         path,
         run,
@@ -499,3 +503,4 @@ def _route(
         bodies=[] if body is Nothing else [_operation_body(operation, body, service.settings.max_payload_bytes)],
         reasons=(Reason.NOT_FOUND, *operation.errors),
     )
+    return replace(route, response_headers={WARNING_HEADER: "A warning to show to the operator. Can be repeated."})
