@@ -302,12 +302,23 @@ def test_a_command_for_a_moved_tenant_says_where_to_repeat_it(
     with as_owner(shared_access) as owner:
         owner.execute("INSERT INTO fences VALUES (%s, 'moved', gen_random_uuid(), 2)", [tenant])
     retire = "device", "retire", tenant, "d1"
-    advice = "run the command in the cell where `postseal tenant list` shows it active"
+    advice = "see its state in `postseal tenant list`. After a move, run the command in the tenant's new cell"
     assert local(*retire).why.endswith(f"or was deleted: {advice}\n")
     advice = "or was deleted: after a move, use the URL of the tenant's new cell"
     assert remote(*retire).why.endswith(f"{advice}\n")
     why = remote(*send, "--idempotency-key", "command-1").why
     assert f"{advice}. Repeat the command only with --idempotency-key command-1" in why
+
+
+def test_a_command_for_a_tenant_in_deletion_does_not_assume_a_move(
+    local: Cli, remote: Cli, tenant: str, shared_access: Access
+) -> None:
+    with as_owner(shared_access) as owner:
+        owner.execute("INSERT INTO fences VALUES (%s, 'deleting')", [tenant])
+    for run in (local, remote):
+        why = run("device", "retire", tenant, "d1").why
+        assert "is being deleted" in why
+        assert "after a move, " in why.lower()
 
 
 def test_a_failing_wait_is_retried_and_prints_the_command(cli: Cli, url: str, send: tuple[str, ...]) -> None:

@@ -119,7 +119,9 @@ def one_line_errors(if_unknown: str = OUTCOME_UNKNOWN) -> Generator[None]:
     try:
         yield
     except TenantFenced as error:
-        fail(f"{error}: run the command in the cell where `postseal tenant list` shows it active")
+        fail(
+            f"{error}: see its state in `postseal tenant list`. After a move, run the command in the tenant's new cell"
+        )
     except WritesRefused as error:
         fail(str(error))
     except Unavailable as error:
