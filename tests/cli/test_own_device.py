@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext, redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
@@ -79,6 +80,13 @@ class Machine:
                 logging.root.setLevel(level)
                 condition_log.setLevel(logging.NOTSET)
         return Ran(code, out.getvalue(), err.getvalue())
+
+
+def invitation_code(operator: Cli, tenant: str, *words: str) -> str:
+    """Invite a device to project apollo. Only `--add-key` may cause a warning."""
+    ran = operator("device", "invite", tenant, *words, "--project", "apollo", "--json")
+    assert (ran.code, bool(ran.err)) == (0, "--add-key" in words)
+    return json.loads(ran.out)["code"]
 
 
 @pytest.fixture
@@ -637,9 +645,7 @@ def test_a_rename_names_the_events_that_it_moves(device: Machine, operator: Cli,
 def test_a_terminal_is_asked_before_the_home_becomes_another_device(
     device: Machine, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
 ):
-    def invite(*words: str) -> str:
-        return operator("device", "invite", tenant, *words, "--project", "apollo", "--json").document["code"]
-
+    invite = partial(invitation_code, operator, tenant)
     monkeypatch.setattr(own_device, "_is_interactive", lambda: True)
     assert device("init", "--code", invite("d1", "--add-key")).text.startswith("d1 of ")
     rename = ("init", tenant, "d2", "--code", invite("d2"))
@@ -736,7 +742,7 @@ def test_the_advice_for_a_locked_out_device_works_as_written(
     advice, is_retired = device(*command.split()).err, "retired" in faults
     [line] = [each for each in re.findall("`postseal device (init.*?)`", advice) if ("NEW-NAME" in each) == is_retired]
     invited = ["d2"] if is_retired else ["d1", "--add-key"]
-    code = operator("device", "invite", tenant, *invited, "--project", "apollo", "--json").document["code"]
+    code = invitation_code(operator, tenant, *invited)
     words = [{"TENANT": tenant, "NEW-NAME": "d2", "CODE": code}.get(word, word) for word in line.split()]
     if "credential" in faults:
         assert "add --skip-sync" in device(*words).why
@@ -755,14 +761,15 @@ def test_receive_says_why_a_device_with_a_conflict_takes_no_commands(device: Mac
 
 def test_an_invitation_that_adds_a_key_warns_about_the_old_one(device: Machine, operator: Cli, tenant: str):
     assert "revoke" not in operator("device", "invite", tenant, "d2", "--project", "apollo").text
-    invited = operator("device", "invite", tenant, "d1", "--project", "apollo", "--add-key").text
-    assert "`postseal key revoke` and `postseal credential revoke`" in invited
+    invited = operator("device", "invite", tenant, "d1", "--project", "apollo", "--add-key")
+    assert invited.code == 0
+    assert "`postseal key revoke` and `postseal credential revoke`" in invited.err
     status, successor = device("status", "--json").document, Machine(device.home.with_name("successor"))
     listed = operator("credential", "list", tenant, "--device", "d1").text
     [credential_id] = re.findall("[0-9a-f-]{36}", listed)
     assert operator("key", "revoke", tenant, status["keyid"]).code == 0
     assert operator("credential", "revoke", tenant, credential_id).code == 0
-    [code] = re.findall(r"--code (\S+)", invited)
+    [code] = re.findall(r"--code (\S+)", invited.out)
     assert successor("init", tenant, "d1", "--url", status["url"], "--code", code).code == 0
     assert (successor("receive").code, device("receive").code) == (0, 1)
 

@@ -321,6 +321,13 @@ def test_a_command_for_a_tenant_in_deletion_does_not_assume_a_move(
         assert "after a move, " in why.lower()
 
 
+def test_an_invitation_that_adds_a_key_warns_every_caller(local: Cli, remote: Cli, tenant: str) -> None:
+    for run in (local, remote):
+        ran = run("device", "invite", tenant, "d1", "--project", "apollo", "--add-key", "--json")
+        assert (ran.code, json.loads(ran.out)["device"]) == (0, "d1")
+        assert "warning: the old keys and credentials stay valid" in ran.err
+
+
 def test_a_failing_wait_is_retried_and_prints_the_command(cli: Cli, url: str, send: tuple[str, ...]) -> None:
     polls: list[bytes] = []
 

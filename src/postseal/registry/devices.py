@@ -180,12 +180,6 @@ RETURNING device, account, projects, adds_key, expires_at
 def _with_next_step(invitation: Document) -> Document:
     record = {name: invitation[name] for name in ("tenant", *DeviceInvitation.__struct_encode_fields__)}
     record["onTheDevice"] = "postseal device init {tenant} {device} --url URL --code {code}".format_map(record)
-    if invitation.get("addsKey"):
-        record["warning"] = (
-            "The old keys and credentials stay valid, unless the projects change. To replace the hardware, first run"
-            " `postseal key revoke` and `postseal credential revoke`, or the old unit can take commands and block"
-            " the new one."
-        )
     return record
 
 
@@ -243,6 +237,12 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
         minutes=operator.settings.invitation_minutes,
     )
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
+    if request.adds_key:
+        operator.warnings.add(
+            "the old keys and credentials stay valid, unless the projects change. To replace the hardware, first run"
+            " `postseal key revoke` and `postseal credential revoke`, or the old unit can take commands and block"
+            " the new one"
+        )
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
 
 
