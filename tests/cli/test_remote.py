@@ -8,6 +8,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 from uuid import uuid4
 
@@ -19,6 +20,8 @@ from device.hostile import answer, between, forward, listening
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant, signing_key
 from postseal.database.access import Access
+from postseal.errors import Unavailable
+from postseal.registry.operation import Operator
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -326,6 +329,41 @@ def test_an_invitation_that_adds_a_key_warns_every_caller(local: Cli, remote: Cl
         ran = run("device", "invite", tenant, "d1", "--project", "apollo", "--add-key", "--json")
         assert (ran.code, json.loads(ran.out)["device"]) == (0, "d1")
         assert "warning: the old keys and credentials stay valid" in ran.err
+
+
+@pytest.mark.parametrize("has_commands", [True, False])
+def test_the_repeat_of_an_interrupted_retirement_warns_of_lost_events(
+    local: Cli, remote: Cli, tenant: str, send: tuple[str, ...], shared_access: Access, *, has_commands: bool
+) -> None:
+    """Regression: only the call that committed the retirement had the warning, and its failure dropped it."""
+    if has_commands:
+        assert remote(*send).code == 0
+    with as_owner(shared_access) as owner:
+        owner.execute("UPDATE tenants SET went_back_at = now() WHERE tenant = %s", [tenant])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("postseal.delivery.pending.cancel", Mock(side_effect=Unavailable("the connection was lost")))
+        assert local("device", "retire", tenant, "d1").code == 1
+    ran = remote("device", "retire", tenant, "d1")
+    assert (ran.code, "a retired device cannot resend them" in ran.err) == (int(not has_commands), True)
+
+
+def test_a_bulk_revocation_that_fails_prints_the_warnings_of_its_committed_part(
+    local: Cli, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A repeat skips the revoked credentials, so it has no warning."""
+    fetch = Operator.fetch
+
+    async def fail_on_second_page(*arguments: Any, **values: Any) -> Any:
+        if values.get("last"):
+            raise Unavailable("the connection was lost")
+        return await fetch(*arguments, **values)
+
+    assert local("project", "create", tenant, "hermes").code == 0
+    issue(shared_access, tenant, "d1", ["hermes"], "device")
+    monkeypatch.setattr(Operator, "fetch", fail_on_second_page)
+    ran = local("credential", "revoke", tenant, "--all", "--device", "d1", "--project", "apollo", "--yes")
+    assert (ran.code, "the connection was lost" in ran.err) == (1, True)
+    assert "warning: the device's newest credential is not revoked" in ran.err
 
 
 def test_a_failing_wait_is_retried_and_prints_the_command(cli: Cli, url: str, send: tuple[str, ...]) -> None:

@@ -340,8 +340,12 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
                 operator.delivery_database = delivery
                 operator.outbox = replace(outbox_of(session.settings, delivery), gate=gate)
             pager = Pager(operation, request)
-            while pager.request is not None:
-                pager.add(await operation(operator, pager.request), operator.warnings)
+            try:
+                while pager.request is not None:
+                    pager.add(await operation(operator, pager.request), operator.warnings)
+            finally:
+                if not operation.atomic:  # A failure does not undo the earlier transactions.
+                    pager.warn(operator.warnings)
             return pager.result
 
     may_be_first = operation.command.startswith("tenant create")
@@ -381,11 +385,15 @@ class Pager:
         self.result: Any = None
         self._warnings: set[str] = set()
 
-    def add(self, page: Any, warnings: Collection[str] = ()) -> None:
-        """Take the response to `request`, and print the warnings that no earlier page had."""
+    def warn(self, warnings: Collection[str]) -> None:
+        """Print the warnings that no earlier page had."""
         for warning in sorted({*warnings} - self._warnings):
             say(f"warning: {warning}")
         self._warnings.update(warnings)
+
+    def add(self, page: Any, warnings: Collection[str] = ()) -> None:
+        """Take the response to `request`, and print its new warnings."""
+        self.warn(warnings)
         is_backward = hasattr(self.request, "before") and self.request.after is None
         if self.result is not None:
             page.items = page.items + self.result.items if is_backward else self.result.items + page.items

@@ -1,6 +1,6 @@
 """Retiring a device, which ends its streams and cancels its commands (protocol section 8)."""
 
-from typing import LiteralString
+from typing import Final, LiteralString
 
 from msgspec import Struct
 
@@ -10,6 +10,11 @@ from postseal.registry import feed
 from postseal.registry.devices import DeviceName, lock_with_streams
 from postseal.registry.operation import Operator, operation
 from postseal.registry.streams import COLUMNS, FIND_RECENT_ROLLBACK, RECENT_ROLLBACK, stream_of
+
+ROLLBACK_WARNING: Final = (
+    f"{RECENT_ROLLBACK}, and a retired device cannot resend them. To recover them, run "
+    "`postseal device sync` on the device, then enrol it under a new name if events stay pending"
+)
 
 # The inner ORDER BY sorts the stream ids, so the destinations are locked in that order.
 LOCK_DESTINATIONS: LiteralString = """
@@ -65,8 +70,13 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
         after = 0
         while after := await operator.transact(_cancel_batch, request, destination, after):
             has_changed = True
+    # A repeat warns too, because the call that retired the device may have failed after its first commit.
+    has_rolled_back = await operator.transact(Operator.execute, FIND_RECENT_ROLLBACK)
     if not has_changed:
-        raise AdminError(Reason.CONFLICT, f"device {request.device!r} is retired already: nothing is left to do")
+        advice = ROLLBACK_WARNING if has_rolled_back else "nothing is left to do"
+        raise AdminError(Reason.CONFLICT, f"device {request.device!r} is retired already: {advice}")
+    if has_rolled_back:
+        operator.warnings.add(ROLLBACK_WARNING)
 
 
 async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_Destination]]:
@@ -80,11 +90,6 @@ async def _retire(operator: Operator, request: DeviceName) -> tuple[bool, list[_
     if is_active:
         await operator.execute(RETIRE, request)
         await operator.audit("device.retire", device=device)
-        if await operator.execute(FIND_RECENT_ROLLBACK):
-            operator.warnings.add(
-                f"{RECENT_ROLLBACK}, and a retired device cannot resend them. To recover them, run "
-                "`postseal device sync` on the device, then enrol it under a new name if events stay pending"
-            )
         for destination in destinations:
             await operator.execute(DISABLE_DESTINATION, stream=destination.stream)
             await operator.audit("destination.disable", destination.project, destination=device, reason="retired")
