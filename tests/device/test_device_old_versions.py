@@ -6,8 +6,11 @@ from pathlib import Path
 import pytest
 from plane import Opened, Plane, rebuild, send
 
+from postseal.cli import own_device
 from postseal.device import Device, Event, repair
+from postseal.device.home import Home
 from postseal.device.store import Store
+from postseal.wire.identity import FLEET_CODE_PREFIX
 
 UNKNOWN = Event("acme.unknown", {"text": "x" * 1_000})
 
@@ -68,7 +71,10 @@ def test_a_dropped_event_does_not_come_back_from_its_pending_copy(home: Path, op
 
 
 @pytest.mark.parametrize("is_in_file", [True, False])
-def test_a_repair_does_not_mix_the_pages_of_two_events(home: Path, device: Device, opened: Opened, *, is_in_file: bool):
+@pytest.mark.parametrize("is_init", [False, True])
+def test_a_repair_does_not_mix_the_pages_of_two_events(
+    home: Path, device: Device, opened: Opened, *, is_in_file: bool, is_init: bool
+):
     """Regression: the mixed event was valid JSON. It displaced the intact copy, and the repair reported no loss."""
     for settled, letter in enumerate("abc"):  # The third event gets the overflow pages of the first, in the same order.
         device._store.write("DELETE FROM events")
@@ -84,6 +90,8 @@ def test_a_repair_does_not_mix_the_pages_of_two_events(home: Path, device: Devic
     for end, number in numbers.items():
         content[end - 1] ^= end > outdated and number == numbers[outdated]
     wal.write_bytes(content)
+    if is_init:  # A boot script that repeats its fleet code is the first to open the database after a crash.
+        own_device._enrol(Home(file.parent), own_device.parser().parse_args(["init"]), f"{FLEET_CODE_PREFIX}code")
     found = opened(file.parent)._store.query("SELECT payload FROM events WHERE NOT is_filler")
     assert (found, repair.list_losses(file)) == ((sent, []) if is_in_file else ([], [1]))
 

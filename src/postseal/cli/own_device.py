@@ -38,7 +38,7 @@ from postseal.device.database import Unrepairable
 from postseal.device.enrolment import CodeRefused, enrol
 from postseal.device.home import TRANSPORT, Condition, Home, condition_log, file_error
 from postseal.device.http import HttpClient, Session
-from postseal.device.identity import Identity, read_identity
+from postseal.device.identity import Identity, KeyStore, read_identity
 from postseal.device.repair import can_repair, list_losses
 from postseal.device.report import send_fault_from_snapshot
 from postseal.device.results import WAITING, Results
@@ -250,10 +250,9 @@ def _init(args: Namespace) -> None:
     _status(args)
 
 
-def _find_identity(home: Home) -> Identity | None:
+def _find_identity(home: Home, keys: KeyStore) -> Identity | None:
     if can_repair(home.database):
-        # A repair here checks no signatures, because this lookup must also work while the keyring is unusable.
-        with suppress(NotEnrolled), closing(Store(home.database, lambda _payload, _keyid, _signature: False)) as store:
+        with suppress(NotEnrolled), closing(Store(home.database, keys.is_signature_wrong)) as store:
             return read_identity(store)
     return None
 
@@ -264,7 +263,8 @@ def _is_interactive() -> bool:
 
 def _enrol(home: Home, args: Namespace, code: str) -> bool:
     """Return whether this is a boot script's repeat: a fleet code for an enrolled home, without --restored."""
-    old = _find_identity(home)
+    keys = KeyStore(home)  # After --keyring has taken effect, this would fail without the library.
+    old = _find_identity(home, keys)
     target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
     is_fleet_code = code.startswith(FLEET_CODE_PREFIX)
     required = ("url", "tenant") if is_fleet_code else target
@@ -287,7 +287,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> bool:
     try:
         enrol(home, code=code, skip_sync=args.skip_sync, restored=args.restored, **target)
     except (DeviceError, KeyboardInterrupt) as error:  # A keyring may wait for a password.
-        if enables_keyring and not _find_identity(home):  # An enrolment can fail after it has stored the identity.
+        if enables_keyring and not _find_identity(home, keys):  # An enrolment can fail after storing the identity.
             home.keyring.unlink()
         if not (is_repeat and isinstance(error, CodeRefused | Unreachable)):
             raise
