@@ -1,16 +1,23 @@
 """The command line, run in this process on one test's database."""
 
+import json
 import logging
+import signal
 from collections.abc import Iterator
 from functools import cache
+from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 import structlog
+from own_machine import Machine, Service
 from ran import Cli, Ran
+from running import DEADLINE_S, on, started
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from outgoing import new_tenant
 from postseal.cli import operations
 from postseal.cli.program import program
 from postseal.database.access import Access
@@ -55,3 +62,45 @@ def on_database(cli: Cli, access: Access, monkeypatch: pytest.MonkeyPatch) -> Cl
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", access.owner)
     monkeypatch.setenv("POSTSEAL_ROLES_FILE", str(access.passfile))
     return cli
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Machine:
+    """A machine that is not enrolled yet."""
+    return Machine(tmp_path / "device")
+
+
+@pytest.fixture(scope="module")
+def service(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
+    """A shared service. Each test has its own tenant."""
+    signing = tmp_path_factory.mktemp("service") / "signing"
+    environment = on(shared_access) | {"POSTSEAL_SIGNING_KEYS_DIR": str(signing)}
+    with started("serve", "--port", "0", "--no-worker", "--json", **environment) as (running, out, _):
+        yield Service(json.loads(out.next())["url"], environment)
+        running.send_signal(signal.SIGTERM)
+        assert running.wait(DEADLINE_S) == 0
+
+
+@pytest.fixture
+def tenant(shared_access: Access) -> str:
+    """A tenant with project apollo, which has signed nothing yet."""
+    name = f"tenant-{uuid4().hex}"
+    new_tenant(shared_access, name)
+    return name
+
+
+@pytest.fixture
+def operator(cli: Cli, service: Service, monkeypatch: pytest.MonkeyPatch) -> Cli:
+    """The operator's commands."""
+    for name, value in service.environment.items():
+        monkeypatch.setenv(name, value)
+    return cli
+
+
+@pytest.fixture
+def device(machine: Machine, operator: Cli, service: Service, tenant: str) -> Machine:
+    """A machine enrolled as d1."""
+    code = operator("device", "invite", tenant, "d1", "--project", "apollo", "--json").document["code"]
+    became = machine("init", tenant, "d1", "--url", service.url, "--code", code)
+    assert became.text.startswith(f"d1 of {tenant}, at {service.url}")
+    return machine

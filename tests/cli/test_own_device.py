@@ -1,4 +1,4 @@
-"""`postseal device` on a device: enrolment, events, deliveries and error messages."""
+"""`postseal device` on a device: events, deliveries and error messages."""
 
 import errno
 import json
@@ -11,12 +11,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, nullcontext, redirect_stderr, redirect_stdout, suppress
-from dataclasses import dataclass, replace
-from functools import partial
-from io import StringIO
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,119 +19,23 @@ from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
-from ran import Cli, Ran
-from running import DEADLINE_S, POSTSEAL, on, started
+from own_machine import HEARTBEAT, Decide, Machine, Service
+from ran import Cli
+from running import DEADLINE_S, POSTSEAL, started
 
 from fleet import as_owner
-from outgoing import decision, new_tenant
+from outgoing import decision
 from postseal.cli import ON_DEVICE, own_device
 from postseal.database.access import Access
 from postseal.device import Event, Status, Unreachable, client
-from postseal.device.home import Home, condition_log
-from postseal.device.http import HttpClient
-from postseal.device.identity import Identity
-from postseal.device.outbox import Stream
+from postseal.device.home import Home
 from postseal.device.repair import NO_CHECKSUM
 from postseal.device.results import Result, Results, write_waiting
 from postseal.device.sender import SyncReport
-from postseal.device.status import _derived_conditions
 from postseal.errors import RETRIES, OutboxFull
-from postseal.wire.identity import generate_credential
 from until import until
 
 pytestmark = pytest.mark.system
-
-Decide = Callable[..., dict[str, Any]]
-PARSER = own_device.parser()
-HEARTBEAT = json.dumps({"bootId": "0190d3a4-7b7c-7cc1-8e5b-0123456789ab", "uptimeMs": 5, "queueDepth": 0})
-
-
-@dataclass(frozen=True)
-class Machine:
-    """A device's machine, with a home folder."""
-
-    home: Path
-
-    def __call__(self, *words: object, stdin: str | None = None) -> Ran:
-        """Run `postseal device …` in this process."""
-        code, level = 0, logging.root.level
-        with (
-            pytest.MonkeyPatch.context() as patch,
-            redirect_stdout(StringIO()) as out,
-            redirect_stderr(StringIO()) as err,
-        ):
-            patch.setenv("POSTSEAL_DEVICE_HOME", str(self.home))
-            patch.setattr(sys, "stdin", StringIO(stdin))
-            patch.setattr(logging.root, "handlers", [])
-            patch.setitem(sys.modules, "keyring", None)
-            patch.setattr(own_device, "parser", lambda: PARSER)
-            # On a RAM disk, the search for a quota clears 16 MiB for each command.
-            patch.setattr("postseal.device.system.probe_room", lambda _folder, _file_bytes, wanted_bytes: wanted_bytes)
-            try:
-                own_device.run([str(word) for word in words])
-            except SystemExit as error:
-                code = error.code
-            finally:
-                logging.root.setLevel(level)
-                condition_log.setLevel(logging.NOTSET)
-        return Ran(code, out.getvalue(), err.getvalue())
-
-
-def invitation_code(operator: Cli, tenant: str, *words: str) -> str:
-    """Invite a device to project apollo. Only `--add-key` may cause a warning."""
-    ran = operator("device", "invite", tenant, *words, "--project", "apollo", "--json")
-    assert (ran.code, bool(ran.err)) == (0, "--add-key" in words)
-    return json.loads(ran.out)["code"]
-
-
-@pytest.fixture
-def machine(tmp_path: Path) -> Machine:
-    """A machine that is not enrolled yet."""
-    return Machine(tmp_path / "device")
-
-
-@dataclass(frozen=True)
-class Service:
-    """A running service and the environment for operator commands."""
-
-    url: str
-    environment: dict[str, str]
-
-
-@pytest.fixture(scope="module")
-def service(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
-    """A shared service. Each test has its own tenant."""
-    signing = tmp_path_factory.mktemp("service") / "signing"
-    environment = on(shared_access) | {"POSTSEAL_SIGNING_KEYS_DIR": str(signing)}
-    with started("serve", "--port", "0", "--no-worker", "--json", **environment) as (running, out, _):
-        yield Service(json.loads(out.next())["url"], environment)
-        running.send_signal(signal.SIGTERM)
-        assert running.wait(DEADLINE_S) == 0
-
-
-@pytest.fixture
-def tenant(shared_access: Access) -> str:
-    """A tenant with project apollo, which has signed nothing yet."""
-    name = f"tenant-{uuid4().hex}"
-    new_tenant(shared_access, name)
-    return name
-
-
-@pytest.fixture
-def operator(cli: Cli, service: Service, monkeypatch: pytest.MonkeyPatch) -> Cli:
-    """The operator's commands."""
-    for name, value in service.environment.items():
-        monkeypatch.setenv(name, value)
-    return cli
-
-
-@pytest.fixture
-def device(machine: Machine, operator: Cli, service: Service, tenant: str) -> Machine:
-    """A machine enrolled as d1."""
-    code = operator("device", "invite", tenant, "d1", "--project", "apollo", "--json").document["code"]
-    became = machine("init", tenant, "d1", "--url", service.url, "--code", code)
-    assert became.text.startswith(f"d1 of {tenant}, at {service.url}")
-    return machine
 
 
 @pytest.fixture
@@ -620,47 +519,6 @@ def test_a_home_without_a_device_is_named(machine: Machine):
     assert str(machine.home) in machine("status").why
 
 
-def test_refused_code_leaves_nothing_that_blocks_a_retry(machine: Machine, service: Service):
-    ran = machine("init", "acme", "d1", "--url", service.url, "--code", "wrong")
-    assert "Check the tenant and the name first" in ran.why
-    assert "keyring" in machine("init", "acme", "d1", "--url", service.url, "--code", "wrong", "--keyring").why
-    assert not (machine.home / "keyring").exists()
-
-
-def test_enrolling_as_another_device_names_the_old_one_and_keeps_its_keys(device: Machine, operator: Cli, tenant: str):
-    assert "are in files" in device("init", "--code", "c", "--keyring").why
-    code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
-    ran = device("init", tenant, "d2", "--code", code)
-    assert ran.err == f"postseal: this home was d1 of {tenant}\n"
-    assert ran.out.startswith(f"d2 of {tenant}, at ")
-
-
-def test_a_rename_names_the_events_that_it_moves(device: Machine, operator: Cli, tenant: str):
-    device("send", "heartbeat", HEARTBEAT)
-    code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
-    ran = device("init", tenant, "d2", "--code", code, "--skip-sync")
-    assert ran.err == f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n"
-
-
-def test_a_terminal_is_asked_before_the_home_becomes_another_device(
-    device: Machine, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
-):
-    invite = partial(invitation_code, operator, tenant)
-    monkeypatch.setattr(own_device, "_is_interactive", lambda: True)
-    assert device("init", "--code", invite("d1", "--add-key")).text.startswith("d1 of ")
-    rename = ("init", tenant, "d2", "--code", invite("d2"))
-    declined = device(*rename, stdin="\n")
-    assert (declined.code, declined.out) == (1, "")
-    assert f"is d1 of {tenant}. A second device needs its own --home." in declined.err
-    assert device("status").text.startswith("d1 of ")
-    assert device(*rename, stdin="y\n").out.startswith("d2 of ")  # The code is still valid.
-    assert device("init", tenant, "d3", "--code", invite("d3"), "--yes").out.startswith("d3 of ")
-
-
-def test_a_url_with_the_api_version_is_explained(machine: Machine, service: Service):
-    assert "adds /v1 itself" in machine("init", "acme", "d1", "--url", f"{service.url}/v1/", "--code", "c").why
-
-
 def test_an_oversized_event_is_listed_briefly_with_the_payload_limit(device: Machine):
     assert device("outbox", "list").err == ""
     device("send", "acme.note", json.dumps({"log": "x" * 100_000}))
@@ -671,120 +529,6 @@ def test_an_oversized_event_is_listed_briefly_with_the_payload_limit(device: Mac
     assert re.search("outbox retry.*outbox drop", listed.err)
     as_json = device("outbox", "list", "--json")
     assert (len(as_json.document["events"][0]["data"]["log"]), as_json.err) == (100_000, "")
-
-
-def lock_out(device: Machine, operator: Cli, tenant: str, faults: str) -> None:
-    """Apply each of the faults that the text names."""
-    keyid = device("status", "--json").document["keyid"]
-    if "revoked key" in faults:
-        assert operator("key", "revoke", tenant, keyid).code == 0
-    if "lost key" in faults:
-        (device.home / "keys" / f"{keyid}.pem").unlink()
-    if "refused credential" in faults:
-        with client.Device(device.home) as opened:
-            opened._store.write("UPDATE device SET credential = ?", generate_credential().reveal())
-    if "retired" in faults:
-        assert operator("device", "retire", tenant, "d1").code == 0
-
-
-@pytest.mark.parametrize(
-    ("fault", "problem"),
-    [
-        ("retired", "was retired"),
-        ("revoked key", "key was revoked"),
-        ("lost key", "cannot be read"),
-        ("refused credential", "does not accept"),
-    ],
-)
-def test_sync_without_pending_events_fails_if_the_device_cannot_send(
-    device: Machine, operator: Cli, tenant: str, fault: str, problem: str
-):
-    lock_out(device, operator, tenant, fault)
-    ran = device("sync")
-    assert ran.code == 1
-    assert re.fullmatch(f"postseal: .*{problem}.*postseal device init.*\n", ran.err)
-
-
-@pytest.mark.parametrize("fault", ["retired", "revoked key"])
-def test_an_outage_does_not_hide_that_the_device_cannot_send(device: Machine, operator: Cli, tenant: str, fault: str):
-    lock_out(device, operator, tenant, fault)
-    device("sync")
-    [known] = device("status", "--json").document["conditions"]
-    with client.Device(device.home) as opened:
-        opened._store.write("UPDATE device SET url = 'http://127.0.0.1:1'")
-    assert device("sync", "--retry-for", 0).code == 1
-    assert known in device("status", "--json").document["conditions"]
-
-
-def test_a_failed_report_does_not_hide_a_revoked_key(
-    device: Machine, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
-):
-    lock_out(device, operator, tenant, "revoked key")
-    device("sync")
-    monkeypatch.setattr(HttpClient, "post", Mock(side_effect=Unreachable("lost")))
-    assert "key was revoked" in device("sync").err
-
-
-@pytest.mark.parametrize(
-    ("command", "faults"),
-    [
-        *((command, "revoked key") for command in ("sync", "rotate-key", "init --recover")),
-        ("sync", "retired, revoked key"),
-        ("rotate-key", "retired"),
-        ("init --recover", "retired, refused credential"),
-    ],
-)
-def test_the_advice_for_a_locked_out_device_works_as_written(
-    device: Machine, operator: Cli, tenant: str, faults: str, command: str
-):
-    device("send", "heartbeat", HEARTBEAT)
-    lock_out(device, operator, tenant, faults)
-    advice, is_retired = device(*command.split()).err, "retired" in faults
-    [line] = [each for each in re.findall("`postseal device (init.*?)`", advice) if ("NEW-NAME" in each) == is_retired]
-    invited = ["d2"] if is_retired else ["d1", "--add-key"]
-    code = invitation_code(operator, tenant, *invited)
-    words = [{"TENANT": tenant, "NEW-NAME": "d2", "CODE": code}.get(word, word) for word in line.split()]
-    if "credential" in faults:
-        assert "add --skip-sync" in device(*words).why
-        words.append("--skip-sync")
-    assert device(*words).code == 0
-    status = device("status", "--json").document
-    assert (status["conditions"], status["streams"][0]["highest"]) == ([], 1)
-
-
-def test_receive_says_why_a_device_with_a_conflict_takes_no_commands(device: Machine):
-    with own_device.Device(device.home) as opened:
-        opened.outbox.block("apollo", "sequence_conflict")
-    ran = device("receive")
-    assert (ran.code, ran.err.count("takes no commands")) == (1, 1)
-
-
-def test_an_invitation_that_adds_a_key_warns_about_the_old_one(device: Machine, operator: Cli, tenant: str):
-    assert "revoke" not in operator("device", "invite", tenant, "d2", "--project", "apollo").text
-    invited = operator("device", "invite", tenant, "d1", "--project", "apollo", "--add-key")
-    assert invited.code == 0
-    assert "`postseal key revoke` and `postseal credential revoke`" in invited.err
-    status, successor = device("status", "--json").document, Machine(device.home.with_name("successor"))
-    listed = operator("credential", "list", tenant, "--device", "d1").text
-    [credential_id] = re.findall("[0-9a-f-]{36}", listed)
-    assert operator("key", "revoke", tenant, status["keyid"]).code == 0
-    assert operator("credential", "revoke", tenant, credential_id).code == 0
-    [code] = re.findall(r"--code (\S+)", invited.out)
-    assert successor("init", tenant, "d1", "--url", status["url"], "--code", code).code == 0
-    assert (successor("receive").code, device("receive").code) == (0, 1)
-
-
-def test_status_shows_a_refusal_without_an_earlier_outage_and_its_advice_once(device: Machine):
-    conditions = own_device.Home(device.home).conditions
-    conditions.report("checking streams", "unreachable", "checking streams: connection refused", "Check the network.")
-    assert "Check the network." in device("status").out
-    for subject in ("sending", "receiving"):
-        conditions.report(subject, "credential_refused", f"{subject}: refused", "Get a code.")
-    assert [line.partition(" (for ")[0] for line in device("status").out.splitlines() if line.startswith("!")] == [
-        "! receiving: refused",
-        "! sending: refused",
-    ]
-    assert device("status").out.count("Get a code.") == 1
 
 
 ALONE = """
@@ -806,63 +550,6 @@ def test_only_device_commands_are_available_without_the_server_extra(words: list
     assert (ran.returncode, ran.stderr) == (0, "False\n")
     assert ran.stdout.startswith("usage: postseal device ")
     assert all(text in ran.stdout for text in ON_DEVICE.values())
-
-
-def status_text(**changes: Any) -> str:
-    """The status output of a healthy device, with `changes` applied."""
-    now_ms = time.time_ns() // 1_000_000
-    me = Identity(
-        url="https://postseal.example.net",
-        tenant="acme",
-        tenant_created_at_us=1,
-        device="d1",
-        keyid="key",
-        credential="secret",
-        credential_expires_ms=now_ms + 9 * DAY_MS + DAY_MS // 2,
-        credential_renews_ms=now_ms + 6 * DAY_MS,
-        rotating=None,
-        trusted={},
-        keyset_version=0,
-        contact_ms=now_ms,
-        skew_ms=900,
-    )
-    stream = Stream(project="apollo", next=5, pending=0, rejected=0, contiguous=4, highest=4, blocked=None)
-    mine = {name: value for name, value in changes.items() if hasattr(me, name)}
-    its = {name: value for name, value in changes.items() if hasattr(stream, name)}
-    me, rejected = replace(me, **mine), changes.get("rejected", 0)
-    status = Status(me, [replace(stream, **its)], rejected, list(_derived_conditions(me, rejected)))
-    with redirect_stdout(StringIO()) as output:
-        own_device._print_status(status)
-    return output.getvalue()
-
-
-DAY_MS = 86_400_000
-YEAR_MS = 365 * DAY_MS
-PROBLEMS = {
-    "rejected": ({"rejected": 3}, "! rejected events: 3. .*postseal device outbox list"),
-    "ended": (
-        {"credential_expires_ms": 0},
-        "! by this machine's clock, the credential has expired. Sync. .*postseal device init",
-    ),
-    "ends": ({"credential_renews_ms": 1}, "! by this machine's clock, the credential expires in 9 days. Sync before"),
-    "fast": ({"skew_ms": 120_000}, "! at the last contact, this machine's clock was 2 minutes ahead of the service's"),
-    "far": ({"skew_ms": -YEAR_MS}, "! at the last contact, this machine's clock was 365 days behind the service's"),
-    "slow": ({"skew_ms": -120_000}, "! at the last contact, this machine's clock was 2 minutes behind the service's"),
-}
-
-
-@pytest.mark.parametrize("problem", PROBLEMS)
-def test_status_reports_each_problem_in_one_actionable_line(problem: str):
-    changes, expected = PROBLEMS[problem]
-    *_, line = status_text(**changes).splitlines()
-    assert re.match(expected, line)
-    assert status_text(**changes).count("!") == 1
-
-
-def test_healthy_device_reports_no_problems():
-    """Clock rounding and events in flight must not cause warnings."""
-    assert "!" not in status_text() + status_text(pending=2, contiguous=1) + status_text(skew_ms=-1_500)
-    assert "has not answered yet" in status_text(contact_ms=None)
 
 
 def test_program_answers_with_a_number_and_without_a_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

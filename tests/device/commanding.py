@@ -6,6 +6,7 @@ from plane import PROJECT, Plane, beat
 
 from fleet import issue
 from postseal.consumer import Commands
+from postseal.delivery.commands import CommandsQuery, list_commands
 from postseal.device import Command
 
 
@@ -26,3 +27,7 @@ def lose_commands(plane: Plane) -> None:
     plane.query("DELETE FROM payloads WHERE tenant = %s AND delivery IS NOT NULL")
     for table in ("attempts", "settlements", "deliveries"):
         plane.query(f"DELETE FROM {table} WHERE tenant = %s")  # noqa: S608
+
+
+def states(plane: Plane) -> list[str]:
+    return [command.state for command in plane.operate(list_commands, CommandsQuery(project=PROJECT)).items]

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from commanding import credential
-from plane import PROJECT, Opened, Plane, open_pools, running_plane
+from plane import PROJECT, Opened, Plane, Running, open_pools, running_plane
 
 from certificates import make_authority
 from fleet import as_owner
@@ -131,3 +131,13 @@ def two_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLCon
     monkeypatch.setenv("no_proxy", "*")
     monkeypatch.setattr(socket, "getaddrinfo", resolve_to_several)
     return authority.serving("DNS:two.example")
+
+
+@pytest.fixture
+def running(tmp_path: Path) -> Iterator[Running]:
+    """Starts the service on a database, always at the same address."""
+    (tmp_path / "keys").mkdir()
+    with socket.socket() as reservation:  # Keeps other processes from taking the port between two starts.
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        yield lambda access: running_plane(access, tmp_path / "keys", port=reservation.getsockname()[1])

@@ -6,7 +6,13 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -271,3 +277,7 @@ def require_once(plane: Plane, device: Device, name: str, sent: dict[str, int]) 
 def problems(device: Device) -> dict[str, str]:
     """The codes of the device's conditions, by subject."""
     return {condition.subject: condition.code for condition in device.status().conditions}
+
+
+Running = Callable[[Access], AbstractContextManager[Plane]]
+"""Starts the service on a database."""

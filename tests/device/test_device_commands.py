@@ -18,49 +18,24 @@ from uuid import uuid4
 
 import msgspec
 import pytest
-from commanding import credential, echo, lose_commands, send
+from commanding import credential, echo, lose_commands, send, states
 from hostile import between, forward, listening
 from plane import PROJECT, Opened, Plane, beat, run_program, running_plane, set_url
 
 from outgoing import new_destination
-from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, CommandTimeout, Feed, Refused
+from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, Feed, Refused
 from postseal.delivery import commands as commands_module
-from postseal.delivery.broadcasts import OneBroadcast, show_broadcast
 from postseal.delivery.commands import CommandsQuery, list_commands
-from postseal.delivery.dead_letters import RedriveAll, RedriveOne, redrive, redrive_all
+from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.delivery.destinations import delete_destination
 from postseal.delivery.groups import Groups
-from postseal.delivery.pending import EXPIRE_LISTED, end_listed
 from postseal.device import Command, Device, DeviceError, Reject, enrolment
 from postseal.device.home import Home
 from postseal.errors import AdminError
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
-from postseal.registry.operation import Operator, Request
 from until import until, until_async
-
-
-def states(plane: Plane) -> list[str]:
-    return [command.state for command in plane.operate(list_commands, CommandsQuery(project=PROJECT)).items]
-
-
-def settle_expired(plane: Plane) -> None:
-    """Do what a worker does every few seconds."""
-    keys = plane.query("SELECT stream, sequence FROM queue WHERE tenant = %s")
-
-    async def expire(operator: Operator) -> None:
-        await end_listed(operator.connection, EXPIRE_LISTED, plane.tenant, keys)
-
-    plane.operate(lambda operator, _: operator.transact(expire), Request())
-
-
-def set_clock_back(plane: Plane) -> None:
-    """Move the stored times forward instead. A constant was not read from the clock, so it stays."""
-    plane.query(
-        "UPDATE deliveries SET signed_at = signed_at + '2 h', expires_at = expires_at + '2 h' WHERE tenant = %s"
-    )
-    plane.query("UPDATE queue SET expires_at = expires_at + '2 h' WHERE tenant = %s AND expires_at > 'epoch'")
 
 
 def test_documented_example(
@@ -119,73 +94,6 @@ def test_a_group_of_only_rejections_rejects(device: Device, commands: Commands, 
     command = send(commands)
     device.receive(reject)
     assert commands.status(command).state == state
-
-
-def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, commands: Commands):
-    answered = send(commands)
-    device.receive(echo)
-    delivered = send(commands, 2)
-    device._workers.receiver.receive({"heartbeat": echo}, wait_s=0, stop=threading.Event())  # This does not sync.
-    pending = send(commands, 3)
-    plane.retire("sensor")
-    assert commands.result(answered) == {"number": 1}
-    for command, state in ((delivered, "delivered"), (pending, "cancelled")):
-        with pytest.raises(CommandFailed, match=f"is {state}: device_retired"):
-            commands.result(command, wait_s=0)
-    with pytest.raises(CommandFailed, match="has handled it, but its result is not available"):
-        commands.result(delivered, wait_s=0)
-    plane.operate(delete_destination, delete_destination.request_type(PROJECT, "sensor"))
-    assert commands.status(delivered).done
-
-
-def test_the_wait_for_a_lost_result_ends_after_three_days(plane: Plane, device: Device, commands: Commands):
-    """A result that was lost with the device's home kept the sender waiting until the device was retired."""
-    command = send(commands)
-    device._workers.receiver.receive({"heartbeat": echo}, wait_s=0, stop=threading.Event())  # This does not sync.
-    plane.query("UPDATE settlements SET settled_at = now() - interval '71 hours' WHERE tenant = %s")
-    assert not commands.status(command).done
-    plane.query("UPDATE settlements SET settled_at = now() - interval '73 hours' WHERE tenant = %s")
-    with pytest.raises(CommandFailed, match=r"is delivered: result_overdue\. The device has handled it") as raised:
-        commands.result(command, wait_s=0)
-    assert raised.value.may_have_run
-    device.sync()
-    assert (commands.result(command), commands.status(command).code) == ({"number": 1}, None)
-
-
-def test_retirement_settles_the_commands_that_it_reports_as_done(plane: Plane, device: Device, commands: Commands):
-    """They stayed queued, so a concurrent claim, an expiry or a redrive could change their outcome."""
-    dead = send(commands)
-    device.receive({})
-    send(commands, 2)
-    plane.retire("sensor")
-    result = plane.operate(redrive_all, RedriveAll())
-    assert (result.redriven, result.skipped) == (0, 1)
-    assert plane.query("SELECT FROM queue WHERE tenant = %s") == []
-    assert states(plane) == ["rejected", "cancelled"]
-    with pytest.raises(AdminError, match="its device is retired"):
-        plane.operate(redrive, RedriveOne(PROJECT, dead))
-
-
-@pytest.mark.usefixtures("device")
-def test_a_broadcast_counts_a_retired_device_as_cancelled(plane: Plane, commands: Commands):
-    broadcast = commands.send_all("heartbeat", beat(1))
-    send(commands, 2)  # This signs the broadcast.
-    plane.retire("sensor")
-    shown = plane.operate(show_broadcast, OneBroadcast(PROJECT, broadcast.broadcast))
-    assert {state: count for state, count in shown.states.items() if count} == {"cancelled": 1}
-
-
-@pytest.mark.usefixtures("device")
-def test_an_interrupted_retirement_can_be_repeated(plane: Plane, commands: Commands, monkeypatch: pytest.MonkeyPatch):
-    cancelled, *queued = (send(commands, number) for number in range(3))
-    commands.cancel(cancelled)
-    with monkeypatch.context() as patch, suppress(ConnectionAbortedError):
-        patch.setattr("postseal.delivery.pending.cancel", Mock(side_effect=ConnectionAbortedError))
-        plane.retire("sensor")
-    assert not commands.status(queued[0]).done  # A claim from before the retirement could still lease it.
-    monkeypatch.setattr("postseal.delivery.pending.MAX_STEP_ROWS", 1)
-    plane.retire("sensor")
-    assert [commands.status(each).code for each in (cancelled, *queued)] == [None, "device_retired", "device_retired"]
 
 
 def test_rejection_without_a_result_ends_the_wait(plane: Plane, device: Device, commands: Commands):
@@ -367,111 +275,6 @@ def test_device_cannot_join_under_the_name_of_a_push_destination(plane: Plane):
     plane.invite("webhook")
 
 
-@pytest.mark.usefixtures("device")
-def test_cancelling_an_expired_command_settles_it(plane: Plane, commands: Commands):
-    """Regression: the refusal reported `expired` and rolled the settlement back."""
-    command = send(commands, expires_in=60)
-    for table in ("deliveries", "queue"):
-        plane.query(f"UPDATE {table} SET expires_at = now() WHERE tenant = %s")  # noqa: S608
-    commands.cancel(command)
-    set_clock_back(plane)
-    assert states(plane) == ["expired"]
-
-
-def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):
-    expiring, cancelled, _ = send(commands, expires_in=60, replace_key="a"), send(commands), send(commands)
-    with pytest.raises(CommandTimeout, match="may still run") as raised:
-        commands.result(cancelled, wait_s=0)
-    commands.cancel(raised.value.command)
-    for table in ("deliveries", "queue"):
-        plane.query(f"UPDATE {table} SET expires_at = now() WHERE tenant = %s AND sequence = 1")  # noqa: S608
-    assert states(plane)[0] == "pending"  # The clock could still go back.
-    assert commands.status(expiring).done
-    assert states(plane)[0] == "expired"
-    with pytest.raises(CommandFailed, match="is expired"):
-        commands.result(expiring)
-    send(commands, replace_key="a")
-    assert device.receive(echo, wait_s=30).handled == 2
-    assert states(plane) == ["expired", "cancelled", "succeeded", "succeeded"]
-
-
-@pytest.mark.parametrize("state", ["cancelled", "expired", "replaced"])
-def test_command_that_ends_while_its_handler_outlasts_the_lease_may_have_run(
-    plane: Plane, device: Device, commands: Commands, state: str
-):
-    command, unclaimed = send(commands, replace_key="a"), send(commands)
-
-    def explain() -> str:
-        return str(plane.operate(show_delivery, TenantDelivery(command)).why)
-
-    def outlast(_command: Command) -> None:
-        plane.make_due()
-        assert "may be running" in explain()
-        if state == "cancelled":
-            assert commands.cancel(command).may_have_run
-        elif state == "expired":
-            plane.query("UPDATE queue SET expires_at = now() WHERE tenant = %s AND sequence = 1")
-        else:
-            commands.cancel(send(commands, replace_key="a"))
-        assert commands.status(command).done == (state == "cancelled")  # The lease can still be settled.
-        settle_expired(plane)
-        assert "may be running" in explain()
-        with pytest.raises(CommandFailed, match=f"is {state}.*may be running") as raised:
-            commands.result(command, wait_s=0)
-        assert raised.value.may_have_run
-        assert not commands.cancel(unclaimed).may_have_run
-
-    assert device.receive(outlast).handled == 1
-    assert commands.status(command).state == "succeeded"
-
-
-def test_only_the_newest_command_with_a_key_is_delivered(
-    plane: Plane, device: Device, commands: Commands, tmp_path: Path
-):
-    plane.enrol(tmp_path / "other", "other")
-    send(commands, device="other", replace_key="config")
-    send(commands, replace_key="config", idempotency_key="config:1")
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(partial(send, commands, replace_key="config"), range(4)))
-    send(commands, replace_key="config", idempotency_key="config:1")  # A repeat replaces nothing.
-    send(commands, replace_key="firmware")
-    set_clock_back(plane)
-    assert states(plane) == ["pending", *["replaced"] * 4, "pending", "pending"]
-    assert device.receive(echo, wait_s=30).handled == 2
-    assert states(plane) == ["pending", *["replaced"] * 4, "succeeded", "succeeded"]
-
-
-@pytest.mark.parametrize("state", ["succeeded", "replaced"])
-def test_command_replaced_in_flight_may_finish_but_is_not_retried(
-    plane: Plane, device: Device, commands: Commands, state: str
-):
-    def handle(command: Command) -> None:
-        if command.sequence == 1:
-            send(commands, replace_key="config")
-            set_clock_back(plane)
-            assert states(plane) == ["delivering", "pending"]
-            assert state == "succeeded"
-
-    send(commands, replace_key="config")
-    device.receive(handle)
-    if states(plane)[-1] == "pending":
-        device.receive(handle, wait_s=30)
-    assert states(plane) == [state, "succeeded"]
-
-
-def test_full_destination_accepts_only_replacements(plane: Plane, device: Device, commands: Commands):
-    send(commands, replace_key="settled")
-    device.receive(echo)
-    plane.query("UPDATE destinations SET max_pending = 1 WHERE tenant = %s")
-    send(commands, replace_key="config")
-    commands.send_all("heartbeat", beat(1), replace_key="config")
-    send(commands, replace_key="config")
-    for key in (None, "new", "settled"):
-        with pytest.raises(Refused, match="destination_full"):  # Unavailable would stop the caller for all devices.
-            send(commands, replace_key=key)
-    assert states(plane) == ["succeeded", "replaced", "replaced", "pending"]
-
-
 def test_result_ends_with_its_retention(plane: Plane, device: Device, commands: Commands):
     command = send(commands)
     device.receive(echo)
@@ -568,77 +371,6 @@ def test_a_cancelled_async_wait_stops_polling(plane: Plane, monkeypatch: pytest.
             assert (await commands.status(command)).state == "pending"
 
     asyncio.run(cancel_wait())
-
-
-def test_broadcasts_replace_and_return_results_by_device(plane: Plane, device: Device, commands: Commands):
-    first = commands.send_many(["sensor"], "heartbeat", beat(1), replace_key="config")
-    second = commands.send_all("heartbeat", beat(2), replace_key="config", expires_in=3600)
-    send(commands, 3)  # No worker runs here. A later command has the broadcasts signed first.
-    device.receive(echo, wait_s=30)
-    assert commands.results(first)["sensor"].state == "replaced"
-    assert commands.results(second)["sensor"].value == {"number": 2}
-
-
-@pytest.mark.parametrize("later_key", [None, "config"])
-def test_a_broadcast_that_expires_unsigned_replaces_only_earlier_commands(
-    plane: Plane, device: Device, commands: Commands, later_key: str | None
-):
-    """The broadcast was refused as expired, and the device ran the command that it should have replaced."""
-    earlier = send(commands, 1, replace_key="config")
-    broadcast = commands.send_all("heartbeat", beat(2), replace_key="config", expires_in=600)
-    plane.query("UPDATE broadcasts SET created_at = created_at - interval '1 hour' WHERE tenant = %s RETURNING 1")
-    later = send(commands, 3, replace_key=later_key)  # This signs the broadcast.
-    assert device.receive(echo, wait_s=30).handled == 1
-    statuses = commands.status(earlier), commands.results(broadcast)["sensor"], commands.status(later, wait_s=30)
-    assert [each.state for each in statuses] == ["replaced", "expired", "succeeded"]
-
-
-def test_a_cancelled_broadcast_does_not_run(device: Device, commands: Commands):
-    broadcast = commands.send_all("heartbeat", beat(1))
-    commands.cancel_all(broadcast)
-    send(commands, 2)
-    assert device.receive(echo, wait_s=30).handled == 1
-    status = commands.results(broadcast)["sensor"]
-    assert (status.state, status.code) == ("cancelled", None)
-
-
-def test_results_do_not_wait_for_a_refused_device(device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch):
-    broadcast = commands.send_many(["sensor", "nobody"], "heartbeat", beat(1))
-    send(commands, 2)  # This signs the broadcast.
-    device.receive(echo, wait_s=30)
-    monkeypatch.setattr(commands._closed, "wait", lambda _: pytest.fail("the client waits"))
-    assert list(commands.results(broadcast, wait_s=3600)) == ["sensor", "nobody"]
-
-
-def test_broadcast_results_name_refused_devices(device: Device, commands: Commands):
-    send(commands, 1, idempotency_key="used")
-    device.receive(echo)
-    broadcast = commands.send_many(["sensor", "nobody"], "heartbeat", beat(2), idempotency_key="used")
-    send(commands, 3)  # Has the broadcast signed.
-    assert {name: (each.state, each.code) for name, each in commands.results(broadcast).items()} == {
-        "sensor": ("refused", "idempotency_conflict"),
-        "nobody": ("refused", "destination_unknown"),
-    }
-
-
-def test_broadcast_results_omit_other_devices_with_the_same_key(
-    plane: Plane, device: Device, commands: Commands, tmp_path: Path
-):
-    plane.enrol(tmp_path / "canary", "canary")
-    send(commands, 1, "canary", idempotency_key="rollout")
-    broadcast = commands.send_many(["sensor"], "heartbeat", beat(1), idempotency_key="rollout")
-    send(commands, 2)  # This signs the broadcast.
-    device.receive(echo, wait_s=30)
-    assert list(commands.results(broadcast, wait_s=0)) == ["sensor"]
-
-
-@pytest.mark.usefixtures("device")
-def test_broadcast_results_omit_a_later_device_with_the_same_key(plane: Plane, commands: Commands, tmp_path: Path):
-    broadcast = commands.send_all("heartbeat", beat(1), idempotency_key="rollout")
-    plane.enrol(tmp_path / "later", "later")
-    send(commands, 2, "later", idempotency_key="rollout")
-    send(commands, 3)  # This signs the broadcast.
-    assert list(commands.results(broadcast, wait_s=0)) == ["sensor"]
 
 
 def test_an_empty_command_id_is_refused_at_once(commands: Commands):
@@ -765,18 +497,6 @@ def test_device_cannot_put_a_second_result_into_the_feed(plane: Plane, device: D
     assert "rejected" not in json.dumps(plane.retained("sensor"))
 
 
-def test_redrive_does_not_undo_a_newer_command_with_the_same_key(plane: Plane, device: Device, commands: Commands):
-    for key in ("config", "firmware"):
-        plane.deliver("sensor", replace_key=key, attempt_limit=1)
-        device.receive(lambda _: 1 / 0)
-    send(commands, replace_key="config")
-    device.receive(echo)
-    set_clock_back(plane)
-    assert plane.operate(redrive_all, RedriveAll()).expired == 1
-    device.receive(lambda _: None, wait_s=30)
-    assert states(plane) == ["replaced", "succeeded", "succeeded"]
-
-
 def test_command_that_fails_verification_is_done_and_can_be_redriven(plane: Plane, device: Device, commands: Commands):
     flip = "UPDATE payloads SET signature = set_bit(signature, 0, 1 - get_bit(signature, 0)) WHERE tenant = %s"
     command = send(commands)
@@ -837,16 +557,6 @@ def test_failing_project_delays_no_other_and_stays_in_the_status(plane: Plane, o
     os.utime(home / f"condition.{condition.subject}", (0, 0))
     device.receive(echo)
     assert device.status().conditions == []
-
-
-def test_broadcast_to_all_skips_a_device_that_left_the_project(service: Plane, tmp_path: Path):
-    plane = service.with_tenant(PROJECT, "gemini")
-    plane.enrol(tmp_path / "home", "sensor")
-    with Commands(plane.url, credential(plane), PROJECT) as commands:
-        for project in ("gemini", PROJECT):
-            plane.enrol(tmp_path / "home", "sensor", project, adds_key=True)
-            commands.send_all("heartbeat", beat(1))
-    assert plane.query("SELECT devices FROM broadcasts WHERE tenant = %s ORDER BY number") == [(0,), (1,)]
 
 
 def test_result_above_the_service_limit_arrives_without_its_value(plane: Plane, device: Device, commands: Commands):

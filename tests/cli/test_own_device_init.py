@@ -1,0 +1,68 @@
+"""`postseal device init`: codes, renames and added keys."""
+
+import re
+from functools import partial
+
+import pytest
+from own_machine import HEARTBEAT, Machine, Service, invitation_code
+from ran import Cli
+
+from postseal.cli import own_device
+
+pytestmark = pytest.mark.system
+
+
+def test_refused_code_leaves_nothing_that_blocks_a_retry(machine: Machine, service: Service):
+    ran = machine("init", "acme", "d1", "--url", service.url, "--code", "wrong")
+    assert "Check the tenant and the name first" in ran.why
+    assert "keyring" in machine("init", "acme", "d1", "--url", service.url, "--code", "wrong", "--keyring").why
+    assert not (machine.home / "keyring").exists()
+
+
+def test_enrolling_as_another_device_names_the_old_one_and_keeps_its_keys(device: Machine, operator: Cli, tenant: str):
+    assert "are in files" in device("init", "--code", "c", "--keyring").why
+    code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
+    ran = device("init", tenant, "d2", "--code", code)
+    assert ran.err == f"postseal: this home was d1 of {tenant}\n"
+    assert ran.out.startswith(f"d2 of {tenant}, at ")
+
+
+def test_a_rename_names_the_events_that_it_moves(device: Machine, operator: Cli, tenant: str):
+    device("send", "heartbeat", HEARTBEAT)
+    code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
+    ran = device("init", tenant, "d2", "--code", code, "--skip-sync")
+    assert ran.err == f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n"
+
+
+def test_a_terminal_is_asked_before_the_home_becomes_another_device(
+    device: Machine, operator: Cli, tenant: str, monkeypatch: pytest.MonkeyPatch
+):
+    invite = partial(invitation_code, operator, tenant)
+    monkeypatch.setattr(own_device, "_is_interactive", lambda: True)
+    assert device("init", "--code", invite("d1", "--add-key")).text.startswith("d1 of ")
+    rename = ("init", tenant, "d2", "--code", invite("d2"))
+    declined = device(*rename, stdin="\n")
+    assert (declined.code, declined.out) == (1, "")
+    assert f"is d1 of {tenant}. A second device needs its own --home." in declined.err
+    assert device("status").text.startswith("d1 of ")
+    assert device(*rename, stdin="y\n").out.startswith("d2 of ")  # The code is still valid.
+    assert device("init", tenant, "d3", "--code", invite("d3"), "--yes").out.startswith("d3 of ")
+
+
+def test_a_url_with_the_api_version_is_explained(machine: Machine, service: Service):
+    assert "adds /v1 itself" in machine("init", "acme", "d1", "--url", f"{service.url}/v1/", "--code", "c").why
+
+
+def test_an_invitation_that_adds_a_key_warns_about_the_old_one(device: Machine, operator: Cli, tenant: str):
+    assert "revoke" not in operator("device", "invite", tenant, "d2", "--project", "apollo").text
+    invited = operator("device", "invite", tenant, "d1", "--project", "apollo", "--add-key")
+    assert invited.code == 0
+    assert "`postseal key revoke` and `postseal credential revoke`" in invited.err
+    status, successor = device("status", "--json").document, Machine(device.home.with_name("successor"))
+    listed = operator("credential", "list", tenant, "--device", "d1").text
+    [credential_id] = re.findall("[0-9a-f-]{36}", listed)
+    assert operator("key", "revoke", tenant, status["keyid"]).code == 0
+    assert operator("credential", "revoke", tenant, credential_id).code == 0
+    [code] = re.findall(r"--code (\S+)", invited.out)
+    assert successor("init", tenant, "d1", "--url", status["url"], "--code", code).code == 0
+    assert (successor("receive").code, device("receive").code) == (0, 1)
