@@ -359,7 +359,9 @@ def test_a_bulk_revocation_that_fails_prints_the_warnings_of_its_committed_part(
         return await fetch(*arguments, **values)
 
     assert local("project", "create", tenant, "hermes").code == 0
-    issue(shared_access, tenant, "d1", ["hermes"], "device")
+    newest = issue(shared_access, tenant, "d1", ["hermes"], "device")
+    with as_owner(shared_access) as owner:
+        owner.execute("UPDATE credentials SET generation = 2 WHERE credential_id = %s", [newest.credential_id])
     monkeypatch.setattr(Operator, "fetch", fail_on_second_page)
     ran = local("credential", "revoke", tenant, "--all", "--device", "d1", "--project", "apollo", "--yes")
     assert (ran.code, "the connection was lost" in ran.err) == (1, True)
