@@ -35,6 +35,9 @@ CLEANUP_S = 1.0
 MAX_LEASED_BYTES = queue.CLAIM_BYTES["pull"] + MAX_PAYLOAD_BYTES  # The last delivery of a claim may exceed its limit.
 MAX_WAIT_S = 60.0
 MAX_WAITING_PER_DEVICE = 4
+REPEAT_DELAY_S = 0.5
+REPEAT_WAIT_S = 3.0
+"""The part of a claim's wait that also delays the refusal of its repeat. A device's timeout must cover both."""
 CACHE_TTL_S = 5.0
 CACHE_ENTRIES = 10_000
 
@@ -224,6 +227,15 @@ class PullQueue:
                 raise ClaimRepeated(highest)
 
         await self._database.transact(advance, tenant=number.tenant)
+
+    async def delay_repeat(self, caller: VerifiedIdentity, wait_s: float) -> None:
+        """Let the first copy of a claim respond first, because a gateway may send two and use the earlier response.
+
+        The second copy must not lease in its place: it may be a replay.
+        """
+        with self._waiters.register(caller.tenant, f"{caller.tenant}/{caller.device}/repeats") as waiter:
+            if waiter.may_wait:
+                await waiter.wait(min(wait_s, REPEAT_WAIT_S) + REPEAT_DELAY_S)
 
     async def find_destinations(self, caller: VerifiedIdentity) -> PullDestinations:
         """Return the device's destinations. The result can be CACHE_TTL_S old."""

@@ -90,6 +90,7 @@ class _SentClaim:
     request: dict[str, Any]  # Its number, token and limit.
     sent_s: float
     give_up_s: float = math.inf  # One lease after the first renewal that failed outside an outage.
+    is_duplicated: bool = False  # The service saw it twice, and responded. No command is known to have been dropped.
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,14 +135,12 @@ class Claims:
             else:
                 response = self._post_claim(request, projects, wait_s)
             if response.problem and response.problem.highest == self._number:
-                # A proxy or the HTTP client repeated the claim. The first one may still wait: its wait started later.
-                elapsed_s = uptime_s() - started_s
+                # A proxy or the HTTP client repeated the claim. The first copy may still lease commands.
                 # Only a poll that was cut shortens the wait. Some proxies also repeat every poll that has finished.
-                was_cut = elapsed_s < wait_s or self._http.failed_s > failed_s
+                was_cut = uptime_s() - started_s < wait_s or self._http.failed_s > failed_s
                 if wait_s and was_cut:
                     self.max_wait_s = max(1, wait_s // 2)
-                if wait_s or elapsed_s > self.lease_s:  # A suspension may have outlasted the leases.
-                    self.lost = _SentClaim(request, started_s)
+                self.lost = _SentClaim(request, started_s, is_duplicated=True)
                 return None
             if response.reason == Reason.UNAVAILABLE or (response.problem and self._http.failed_s > failed_s):
                 self.lost = _SentClaim(request, started_s)  # This try or an earlier try may have committed.
@@ -194,7 +193,7 @@ class Claims:
             if response.problem.highest == MAX_INTEGER:
                 advice = "Another program has used the key. Run `postseal device rotate-key`, and revoke the old key."
                 raise NotEnrolled("the claim numbers of this device's key are used up", advice, code=response.reason)
-            if response.problem.highest != self._number or not wait_s:
+            if response.problem.highest != self._number:
                 return post(response.problem.highest + 1)
         return response
 

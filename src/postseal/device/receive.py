@@ -291,6 +291,7 @@ class Receiver:
         self._keys.resume(identity := read_identity(self._store))
         with self._call.lock:
             self._results.resume(identity)
+        repeats = 0  # Claims in a row that the service saw twice. One may only have had another process's number.
         for count in range(MAX_CLAIMS):
             if self._claims.stop.is_set():
                 return
@@ -299,18 +300,20 @@ class Receiver:
             if self._settlements.unconfirmed:
                 self._settle([])
             if self._recover_claim():
+                repeats = 0
                 continue
+            if repeats > 1:  # A proxy repeats every claim, and the first copies found nothing.
+                return
             address = self._http.session.last_response.address
             try:
                 claim = self._claim(0 if count else wait_s)
             except Unreachable as error:
-                if isinstance(error, TimedOut) and (count or not wait_s):  # A NAT may drop long polls regularly.
-                    self._report_timeout(error)
                 if not self._recover_from(error, address, count, wait_s):
                     raise
                 continue
             if claim and self._http.connection.has_other_address and any(map(self._is_damaged, claim.items)):
                 self._claims.download_elsewhere()
+            repeats = 0 if claim else repeats + 1
             if self._claims.lost:
                 continue
             if not (claim and claim.items):
@@ -352,6 +355,8 @@ class Receiver:
 
     def _recover_from(self, error: Unreachable, address: str | None, count: int, wait_s: int) -> bool:
         """Return whether to claim again. `count` claims preceded the failed one, and `address` had worked last."""
+        if isinstance(error, TimedOut) and (count or not wait_s):  # A NAT may drop long polls regularly.
+            self._report_timeout(error)
         if not isinstance(error, RequestLost):  # `HttpClient` leaves a claim's repeats to this function.
             return self._http.failover.should_repeat and count + 1 < MAX_ADDRESSES
         if self._claims.stop.is_set() or not self._claims.lost:
@@ -565,7 +570,8 @@ class Receiver:
 
     def _download(self, download: Download, http: HttpClient) -> Claim | None:
         project, subject = download.first.project, f"commands of {download.first.project}"
-        if not (earlier := self._conditions.get(subject)):  # The process may end during the download.
+        earlier = self._conditions.get(subject)
+        if not (earlier or download.claim.is_duplicated):  # The process may end during the download.
             advice = f"{RETRIES} check the link's speed, and look for a firewall or proxy."
             text = f"a command was lost in transit: {download.first}"
             self._conditions.report(subject, "unreachable", text, advice, delivery=str(download.first.delivery))

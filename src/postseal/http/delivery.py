@@ -593,10 +593,12 @@ class PullEndpoints:
 
         try:
             await self._queue.record_claim_number(number)
-        except ClaimRepeated:  # A proxy may have dropped the first response.
-            if not token or not (found := await self._queue.find_leases(caller, token)):
-                raise
-            return describe(found)
+        except ClaimRepeated as repeated:  # A proxy may have dropped the first response.
+            if token and (found := await self._queue.find_leases(caller, token)):
+                return describe(found)
+            if repeated.highest == claim.number:
+                await self._queue.delay_repeat(caller, claim.wait)
+            raise
         if claim.renew:
             renewed = await self._queue.renew_leases(caller, token) if token else []
             return ClaimedDeliveries(
