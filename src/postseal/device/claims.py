@@ -20,7 +20,7 @@ Only the receiver's main thread claims and renews. Any thread may download.
 import math
 import threading
 from collections.abc import Container
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -30,11 +30,12 @@ import msgspec
 
 from postseal.device.failover import MAX_ADDRESSES
 from postseal.device.handling import Attempt
+from postseal.device.home import IdentityChanged
 from postseal.device.http import CLAIM_PATH, EXTRA_TIMEOUTS_S, FIRST_EXTENDED_STEP, Backoff, HttpClient
 from postseal.device.identity import Renewer
 from postseal.device.responses import ForeignResponse, HiddenConflict, HiddenRefusal, RateLimited, Response, Throttled
-from postseal.device.system import uptime_s
-from postseal.errors import NotEnrolled, Reason, RequestLost, Unreachable
+from postseal.device.system import start_timer, uptime_s
+from postseal.errors import DeviceError, NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire.envelope import MAX_INTEGER
 
 FIRST_CLAIM_SIZE: Final = 1  # On a slow link, a time limit could end every run before a larger response arrives.
@@ -46,6 +47,7 @@ PATIENCE_S: Final = 600.0
 CLAIM_LEADS_MS: Final = (10**7, 10**9, 10**11, 10**13)  # From 3 hours to 300 years ahead of the clock.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
+STOP_WAIT_S: Final = 1.0  # How long a receiver that stops waits for `end_long_poll`.
 SHORT_POLLS_S: Final = 600.0  # How long claims do not wait, after a gateway has throttled requests during a long poll.
 
 
@@ -120,12 +122,13 @@ class Claims:
         self._succeeded_s = -math.inf  # When a claim last worked.
         self._number = 0  # The highest number sent. It may not have arrived.
         self._was_throttled = False
+        self._is_poll_open = False  # Whether a long poll may still wait at the service.
 
     def claim(self, projects: dict[str, list[str]], wait_s: int) -> Claim | None:
         """Claim with the `skip` or `only` in `projects`. Return None if the service treats the claim as a repeat."""
         request, started_s, failed_s = self._to_repeat or self._describe_claim(), uptime_s(), self._http.failed_s
         try:
-            self.poll_ends_s = started_s + wait_s
+            self.poll_ends_s, self._is_poll_open = started_s + wait_s, wait_s > 0
             if self._to_repeat:
                 response = self.post(CLAIM_PATH, request | projects | {"wait": wait_s}, wait_s)
                 self._to_repeat = None
@@ -145,6 +148,7 @@ class Claims:
             if response.reason == Reason.UNAVAILABLE or (response.problem and self._http.failed_s > failed_s):
                 self.lost = _SentClaim(request, started_s)  # This try or an earlier try may have committed.
             claim = _read_claim(response, str(request["token"]))
+            self._is_poll_open = False
         except RequestLost as error:
             was_throttled, self._was_throttled = self._was_throttled, isinstance(error, Throttled)
             self._to_repeat = request if was_throttled and self._was_throttled else None
@@ -162,6 +166,19 @@ class Claims:
         if wait_s and self._http.session.throttled_s > started_s:  # In an outage, the claim would have failed too.
             self.short_polls_until_s = uptime_s() + SHORT_POLLS_S
         return claim
+
+    def end_long_poll(self) -> None:
+        """Try to supersede an abandoned long poll. A gateway may keep it open, and nobody would recover its leases."""
+
+        def post() -> None:
+            with suppress(DeviceError, IdentityChanged):
+                http.post(CLAIM_PATH, {"number": self._number, "only": []})
+
+        if self._is_poll_open:
+            self._number, self._is_poll_open = self._number + 1, False
+            with suppress(Unreachable), closing(HttpClient(self._http.session)) as http:
+                http.may_repeat = False
+                start_timer(0, post).join(STOP_WAIT_S)  # No timeout can end a hanging DNS lookup.
 
     def download_elsewhere(self) -> None:
         """Treat the latest claim as lost, and leave the address, whose gateway may have damaged the commands."""

@@ -209,7 +209,7 @@ class Receiver:
                 self._call, self._claims.stop = _Call(handler, report, in_threads, is_running=True, upload=upload), stop
                 self._watcher.resume()
                 self._settlements.connections.clear()  # A forked child inherits these, but not the threads.
-                poll_ends_s = uptime_s() + wait_s
+                poll_ends_s, is_interrupted = uptime_s() + wait_s, False
                 try:
                     self._call.postponed = set() if in_threads or handler is None else self._watcher.crashed_projects
                     if upload and self._call.postponed:
@@ -219,7 +219,8 @@ class Receiver:
                     self._claim_and_handle(wait_s)
                     self._settle_at_next_address()
                 except BaseException as error:
-                    if is_interruption(error) and not self._call.has_ended_in_handler and uptime_s() >= poll_ends_s:
+                    is_interrupted = is_interruption(error)
+                    if is_interrupted and not self._call.has_ended_in_handler and uptime_s() >= poll_ends_s:
                         self.report_interruption("a call was stopped")
                     raise
                 finally:
@@ -227,6 +228,8 @@ class Receiver:
                         self._follow_threads()
                     finally:
                         self._call.is_running = False
+                    if is_interrupted or stop.is_set():
+                        self._claims.end_long_poll()
                 if error := next(iter(self._call.errors.values()), None):
                     raise error
         if is_short_poll and not report.claimed:
