@@ -60,6 +60,7 @@ def timing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "LATER_EVENTS_S", 600.0)
     monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.002)
     monkeypatch.setattr(http, "LIMIT_WAIT_S", 0.0)
+    monkeypatch.setattr(http, "NOTABLE_DELAY_S", 600.0)
     monkeypatch.setattr(http, "REFUSAL_PAUSE_S", 0.0)
 
 

@@ -66,6 +66,7 @@ FULL_WAIT_S: Final = 5  # The long poll while a project waits for the upload of 
 SHARED_WAIT_S: Final = 10  # The long poll of a connected device with several projects.
 SHARED_TIMEOUT_S: Final = 15.0  # All projects wait for that poll, so it times out after this plus twice the latency.
 SHORT_POLL_PAUSE_S: Final = 5.0  # The time between claims while long polls are off.
+DELAY_SHOWN_S: Final = 60.0  # A rate limit admits some requests at once, so its condition outlasts each delay.
 MAX_FURTHER_FAILURES: Final = 10  # Conditions for failing commands, beyond the first command of each project.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that is not retried within this time has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
@@ -73,6 +74,7 @@ INTERRUPTED_ADVICE: Final = (
     "The next run retries. If this persists, check the network, and allow a run two minutes."
     " A large command on a slow link can need ten minutes."
 )
+DELAY_ADVICE: Final = "If this persists, raise the gateway's limits for requests and connections per address."
 
 _Ended = tuple[str, Claim | None]  # A thread's project, and the claim that it has downloaded.
 
@@ -163,6 +165,7 @@ class Receiver:
         self._checked_projects, self._check_left_s = set[str](), CHECK_WAIT_S
         self._left_to_application: set[str] = set()  # Projects that `receive_built_in` skips.
         self._retries: dict[str, tuple[float, Backoff]] = {}  # When a thread may repeat a project's failed request.
+        self._delayed_s = -math.inf  # When a gateway last delayed commands.
         self._settlements = Settlements(self._claims, http)
         self._call, self._watcher = _Call(), Watcher(home)
         self.show_progress = home.show_receiving
@@ -241,6 +244,21 @@ class Receiver:
         if "receiving" not in self._conditions.logged:
             text = f"receiving: {cause} while it waited for the service"
             self._conditions.report("claiming", "interrupted", text, INTERRUPTED_ADVICE)
+
+    def report_delay(self, error: Unreachable | None = None) -> None:
+        """Report a request that waits for a rate limit, or else short polls. Neither makes a call fail."""
+        self._delayed_s = uptime_s()
+        if "receiving" not in self._conditions.logged:
+            cause = f"requests must be repeated: {error.problem}" if error else "long polls are off after a rate limit"
+            self._conditions.report("prompt delivery", "commands_delayed", f"commands are late: {cause}", DELAY_ADVICE)
+
+    def _update_delay(self) -> None:
+        """After a claim has worked, report short polls, or clear a delay that is old or was part of an outage."""
+        if self._call.has_threads and uptime_s() < self._claims.short_polls_until_s:
+            if "prompt delivery" not in self._conditions.logged:
+                self.report_delay()
+        elif uptime_s() > self._delayed_s + DELAY_SHOWN_S or "receiving" in self._conditions.logged:
+            self._conditions.clear("prompt delivery")
 
     def receive_built_in(self, skip: Iterable[str], stop: threading.Event) -> bool:
         """Claim one command outside the projects in `skip`, and return whether it was handled.
@@ -451,6 +469,7 @@ class Receiver:
         if call.handler is not None:
             self._conditions.clear("receiver")
             self._conditions.expire("claiming", claim.lease_s)  # Until then, an abandoned lease may hide a command.
+            self._update_delay()
         if not claim.items:
             self._forget_ended_commands(skipped | set(claim.disabled))
         return claim

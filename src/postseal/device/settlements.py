@@ -45,7 +45,7 @@ class Settlements:
     """The unconfirmed settlements of one receiver. Only one thread at a time may add or send those of a project."""
 
     def __init__(self, claims: Claims, http: HttpClient) -> None:
-        self._claims = claims
+        self._claims, self._http = claims, http
         self.unconfirmed: dict[str, list[Settlement]] = {}  # By project. The project that failed last comes last.
         self.connections: dict[str, HttpClient] = {}  # The requests of `send_on_own_connection`, by project.
         self.spare, self._spare_lock = HttpClient(http.session), threading.Lock()  # Saves a handshake per command.
@@ -92,6 +92,7 @@ class Settlements:
         """Send on a connection that no other request waits for."""
         has_spare = self._spare_lock.acquire(blocking=False)
         http = self.connections[project] = self.spare if has_spare else HttpClient(self.spare.session)
+        http.on_delay = self._http.on_delay
         http.may_skip_pause |= not is_retry  # The process may end before a retry.
         try:
             self.send(project, http)
