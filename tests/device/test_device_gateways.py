@@ -1,0 +1,166 @@
+"""Commands behind a gateway that duplicates requests, keeps abandoned long polls open, or limits the rate."""
+
+import socket
+import threading
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from select import select
+from urllib.parse import urlsplit
+
+import pytest
+from hostile import answer, between, forward, listening, read_request
+from plane import Opened, Plane, set_url
+
+from postseal.delivery import pull
+from postseal.device import Device, background, claims, http, receive
+from postseal.device.system import uptime_s
+from until import until
+
+LIMITED = answer("429 X", b"<html>")
+
+
+@contextmanager
+def gateway(plane: Plane, device: Device, intercept: Callable[[bytes], bytes | None]) -> Generator[None]:
+    with listening(between(plane.url, intercept)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        yield
+
+
+def connect(plane: Plane) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", urlsplit(plane.url).port))
+
+
+def read_number(plane: Plane) -> list[object]:
+    return plane.query("SELECT number FROM claim_numbers WHERE tenant = %s")
+
+
+def read_attempts(plane: Plane) -> list[int]:
+    return [attempt for [attempt] in plane.query("SELECT attempt FROM settlements WHERE tenant = %s")]
+
+
+@pytest.mark.parametrize("wait_s", [0, 1])
+def test_a_gateway_that_duplicates_claims_causes_no_further_requests(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, wait_s: int
+):
+    """Regression: the refusal of the second copy overtook the response to the first."""
+    monkeypatch.setattr(pull, "REPEAT_DELAY_S", 600.0)
+    sent = list[bytes]()
+
+    def duplicate(request: bytes) -> bytes | None:
+        if b"/claim" not in request:
+            return None
+        sent.append(request)
+        with connect(plane) as first, connect(plane) as second:
+            for each in (first, second):
+                each.sendall(request)
+            return read_request(select([first, second], [], [])[0][0])
+
+    with gateway(plane, device, duplicate):
+        for _ in range(3):
+            assert device.receive(print, wait_s=wait_s).claimed == 0
+        assert len(sent) == 3
+        plane.deliver("sensor", 5)
+        assert device.receive(print, wait_s=wait_s).handled == 5
+    assert (read_attempts(plane), [each for each in sent if b'"renew"' in each]) == ([1] * 5, [])
+
+
+@pytest.mark.parametrize("wait_s", [0, 1])
+def test_a_claim_whose_copy_leases_a_command_is_recovered_without_a_warning(
+    plane: Plane, device: Device, caplog: pytest.LogCaptureFixture, wait_s: int
+):
+    """Regression: after a claim without a wait, the command stalled until its lease ended."""
+    repeated = list[bytes]()
+
+    def lease_late(request: bytes) -> bytes | None:
+        if b"/claim" not in request or repeated:
+            return None
+        repeated.append(request)
+        forward(plane.url, request)
+        refusal = forward(plane.url, request)
+        plane.deliver("sensor")
+        plane.query("UPDATE claim_numbers SET number = number - 1 WHERE tenant = %s")
+        assert b'"envelope"' in forward(plane.url, request)  # As if the first copy had been slow.
+        return refusal
+
+    with gateway(plane, device, lease_late):
+        assert device.receive(print, wait_s=wait_s).handled == 1
+    assert (read_attempts(plane), caplog.messages) == ([1], [])
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_receiver_that_stops_supersedes_its_long_poll(
+    plane: Plane, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch, *, is_answered: bool
+):
+    """Regression: the old poll leased a command before the restart. Without a response, the stop must still end."""
+    monkeypatch.setattr(background, "SHUTDOWN_GRACE_S", 600.0)
+    monkeypatch.setattr(claims, "STOP_WAIT_S", 600.0 if is_answered else 0.1)
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 3_600.0)
+    is_polling, has_stopped = threading.Event(), threading.Event()
+
+    def keep_open(request: bytes) -> bytes | None:
+        if b'"wait":30' in request:
+            earlier = read_number(plane)
+            upstream.connect(("127.0.0.1", urlsplit(plane.url).port))  # The service closes an idle connection.
+            upstream.sendall(request)
+            until(lambda: read_number(plane) != earlier)
+            is_polling.set()
+        elif is_answered or b"/claim" not in request or not is_polling.is_set():
+            return None
+        has_stopped.wait()
+        return b""
+
+    with socket.socket() as upstream, gateway(plane, device, keep_open), ExitStack() as stack:
+        stack.callback(has_stopped.set)
+        with device.connected(print):
+            until(is_polling.is_set)
+        if is_answered:
+            plane.deliver("sensor")
+            assert b"claim_repeated" in read_request(upstream)
+            set_url(device, plane.url)
+            assert (opened(device._home.root).receive(print).handled, read_attempts(plane)) == (1, [1])
+    assert device.status().conditions == []
+
+
+def test_an_interrupted_call_supersedes_its_long_poll(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(claims, "STOP_WAIT_S", 600.0)
+    numbers = list[int]()
+
+    def interrupt(_claims: object, _path: str, document: dict[str, int], _wait_s: int) -> None:
+        numbers.append(document["number"])
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(claims.Claims, "post", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        device.receive(print, wait_s=30)
+    assert read_number(plane) == [(numbers[0] + 1,)]
+
+
+@pytest.mark.parametrize("path", [b"/claim", b"/settle"])
+def test_a_rate_limit_that_delays_commands_is_reported_until_it_ends(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, path: bytes
+):
+    """Regression: each request got through after its repeats, so nothing was reported."""
+    monkeypatch.setattr(http, "NOTABLE_DELAY_S", 0.0)
+    monkeypatch.setattr(http, "LIMIT_WAIT_S", 3_600.0)
+    refusals, receiver = [LIMITED] * 3, device._workers.receiver
+    device.receive(print)
+    plane.deliver("sensor")
+    with gateway(plane, device, lambda request: refusals.pop() if refusals and path in request else None):
+        for handled in (1, 0):
+            assert receiver.receive(print, wait_s=0, stop=threading.Event(), in_threads=True).handled == handled
+            [condition] = device.status().conditions
+        assert (condition.code, "status 429" in condition.text) == ("commands_delayed", True)
+        assert caplog.messages == [str(condition)]
+        monkeypatch.setattr(receive, "uptime_s", lambda: uptime_s() + 100)
+        device.receive(print)
+    assert device.status().conditions == []
+
+
+def test_short_polls_after_a_throttled_request_are_reported(plane: Plane, device: Device):
+    def throttle_another(request: bytes) -> None:
+        if b'"wait":1' in request:
+            device._workers.session.throttled_s = uptime_s()
+
+    with gateway(plane, device, throttle_another):
+        device._workers.receiver.receive(print, wait_s=1, stop=threading.Event(), in_threads=True)
+    assert [each.code for each in device.status().conditions] == ["commands_delayed"]
