@@ -236,3 +236,10 @@ def test_thousands_of_leases_are_released_in_bounded_steps(healthy: Healthy, cop
         left = owner.execute("SELECT count(*) FROM queue WHERE stage = 'leased'").fetchone()
     assert acts == [("acme", 1000), ("acme", 100), ("umbra", 1000), ("umbra", 100)]
     assert left == (0,)
+
+
+def test_the_last_rollback_is_the_newest_timeline_even_if_the_clock_was_ahead(access: Access):
+    """Regression: `recover` reported the future time after every later restore, so all streams looked quiet."""
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO timelines VALUES (2, '', '2090-01-01Z'), (3, '', '2020-01-01Z')")
+    assert recovered(access, writes=False).went_back == datetime(2020, 1, 1, tzinfo=UTC)

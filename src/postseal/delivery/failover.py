@@ -101,9 +101,14 @@ async def detect_rollback(connection: Connection) -> None:
     await check_timeline(connection, await (await connection.execute(READ_TIMELINE)).fetchone(), seen)
 
 
+# Timeline 1 is the database's first use, and each later one follows a rollback. The numbers give the order, because the
+# clock may have been ahead when an earlier timeline began.
+LAST_ROLLBACK: LiteralString = "SELECT began_at FROM timelines WHERE timeline > 1 ORDER BY timeline DESC LIMIT 1"
+
+
 async def last_rollback(connection: Connection) -> datetime | None:
-    """Return when a rollback was last detected, or None."""
-    row = await (await connection.execute("SELECT max(began_at) FROM timelines WHERE timeline > 1")).fetchone()
+    """Return when this cell last recorded a rollback, or None. A tenant's own losses are in `tenants.went_back_at`."""
+    row = await (await connection.execute(LAST_ROLLBACK)).fetchone()
     return row[0] if row else None
 
 

@@ -230,7 +230,8 @@ UPDATE streams SET floor = %s, contiguous = %s, highest = %s, above = %s WHERE t
 # Devices keep acknowledged events for a week, and resend the events that the database has lost.
 FIND_RECENT_ROLLBACK: LiteralString = """
 SELECT FROM tenants WHERE tenant = %(tenant)s
-  AND greatest(went_back_at, (SELECT max(began_at) FROM timelines WHERE timeline > 1)) > now() - interval '7 days'
+  AND greatest(went_back_at, (SELECT began_at FROM timelines WHERE timeline > 1 ORDER BY timeline DESC LIMIT 1))
+      > now() - interval '7 days'
 """
 RECENT_ROLLBACK: Final = "a forced move, restore or failover in the last week may have lost acknowledged events"
 
