@@ -5,20 +5,25 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import psycopg
 import pytest
 from moving import Cells, execute
 from psycopg import errors
 
 from applications import Application, new_application, new_intent
 from databases import empty_database
+from fleet import local_operator
 from outgoing import new_tenant
 from own_server import own_server
 from postseal.database.access import Access
 from postseal.database.embedded import find_binaries
+from postseal.database.pool import Database, Part
 from postseal.errors import AdminError
+from postseal.recovery import move
 from postseal.recovery.backup import back_up, restore
 from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.move import delete_tenant
+from postseal.registry.tenants import LoginName, NewLogin, allow_login, disallow_login
 from postseal.settings import Settings
 
 
@@ -129,3 +134,55 @@ def test_an_open_transaction_neither_delays_nor_outlasts_a_revocation(
         execute(access, "DELETE FROM enqueue_logins WHERE login = (SELECT login FROM enqueue_logins FOR UPDATE NOWAIT)")
         with pytest.raises((errors.InsufficientPrivilege, errors.SerializationFailure)):
             connection.execute(*new_intent().psycopg())
+
+
+async def disallow(access: Access, login: str) -> None:
+    async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
+        await disallow_login(local_operator(admin, "acme"), LoginName(login=login))
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("fate", ["serves another tenant", "is renamed", "loses its membership", "is dropped"])
+async def test_a_move_waits_for_the_intent_of_a_disallowed_login(
+    access: Access, application: Application, target: Access, monkeypatch: pytest.MonkeyPatch, fate: str
+):
+    """Regression: the application committed after the copy, and its intent stayed in the source."""
+    target.migrate()
+    await number_cell(target, 1)
+    cells, role = Cells(access, target, Settings()), f'"{application.login}"'
+    new_tenant(access, "umbra")
+    application.allow(tenant="umbra")
+    renamed = replace(application, login=f"{application.login}-2")
+    with application.connect() as connection, monkeypatch.context() as patched:
+        patched.setattr(move, "DRAIN_S", 0)
+        connection.execute(*new_intent().psycopg())
+        await disallow(access, application.login)
+        if fate == "is renamed":
+            execute(access, f'ALTER ROLE {role} RENAME TO "{renamed.login}"')
+            renamed.allow(tenant="umbra")
+        elif fate == "loses its membership":
+            execute(access, f"REVOKE postseal_enqueue FROM {role}")
+        elif fate == "is dropped":
+            execute(access, f"DROP ROLE {role}")
+        try:
+            with pytest.raises(AdminError, match=f"session {connection.info.backend_pid} .* pg_terminate_backend"):
+                await cells.move()
+        finally:
+            execute(access, f'DROP ROLE IF EXISTS "{renamed.login}"')
+            create_namesake(application, access)  # The fixture drops this role.
+    await cells.move()
+    assert execute(target, "SELECT FROM intents") == 1
+
+
+@pytest.mark.anyio
+async def test_a_session_that_keeps_a_login_locked_is_named(access: Access, application: Application):
+    """A login keeps the lock of `may_enqueue` if it terminates its session there and does not read the error."""
+    with psycopg.connect(access.owner) as holder:
+        holder.execute("SELECT FROM postseal.enqueue_logins FOR KEY SHARE")
+        advice = f"session {holder.info.backend_pid} of {holder.info.user}.* pg_terminate_backend"
+        with pytest.raises(AdminError, match=advice):
+            await disallow(access, application.login)
+        async with Database(access.of(Part.ADMIN), prepare=False, size=1) as admin:
+            with pytest.raises(AdminError, match=advice):
+                await allow_login(local_operator(admin, "acme"), NewLogin(login=application.login, projects=["apollo"]))
+    await disallow(access, application.login)

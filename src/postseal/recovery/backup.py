@@ -329,7 +329,8 @@ WHERE c.contype = 'f' AND t.oid <> r.oid AND c.connamespace = 'postseal'::regnam
 # loaded as text, and such logins become void.
 UNBIND_LOGINS: LiteralString = "ALTER TABLE enqueue_logins ALTER role TYPE text"
 BIND_LOGINS: LiteralString = """
-ALTER TABLE enqueue_logins ALTER role TYPE regrole USING CASE WHEN role = quote_ident(login) THEN to_regrole(role) END
+ALTER TABLE enqueue_logins ALTER role TYPE regrole
+USING CASE WHEN role !~ '^[0-9]' AND login = pg_get_userbyid(to_regrole(role)) THEN to_regrole(role) END
 """
 MISSING_LOGINS: LiteralString = "SELECT DISTINCT login FROM enqueue_logins WHERE role IS NULL ORDER BY login"
 

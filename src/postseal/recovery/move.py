@@ -46,8 +46,9 @@ DRAIN_POLL_S = 0.02
 COPY_CHUNK_BYTES = 1024 * 1024
 BATCH_ROWS = 1_000
 IF_LOST = "If no cell has it, restore the cell that lost it from a backup."
-STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. End it, then try again."
-STILL_PAUSED = "The tenant is paused, but {} is still open. End it, then try again."
+END_IT = "End it, then try again. Use pg_terminate_backend for a session, and ROLLBACK PREPARED otherwise."
+STILL_ACTIVE = "The tenant has not moved and stays active, because {} is still open. " + END_IT
+STILL_PAUSED = "The tenant is paused, but {} is still open. " + END_IT
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
 """These rows stay in the old cell, so that it tells the tenant's callers to retry instead of refusing them."""
 TIMELINE_TABLES = ("credentials", "destinations")
@@ -517,19 +518,27 @@ async def _check_credentials(source: Cell, target: Cell) -> None:
         )
 
 
+# A login that was disallowed can still commit its earlier intents. Its role may since have been renamed, dropped or
+# given to another tenant. So once the tenant has disallowed a login, every transaction that wrote intents counts.
+_HAS_DISALLOWED: LiteralString = """
+EXISTS (SELECT FROM audit_events WHERE tenant = %(tenant)s AND action = 'login.disallow' AND outcome = 'done')
+"""
 # The open transactions of the service and of applications, except logins that serve only other tenants. An application
 # with an old snapshot does not see the fence, so it counts even if it has not written yet.
 OPEN_TRANSACTIONS: LiteralString = """
-SELECT l.virtualxid, format('session %%s of %%s', pid, a.usename)
+WITH neighbours AS (SELECT login FROM enqueue_logins GROUP BY login HAVING bool_and(tenant <> %(tenant)s))
+SELECT l.virtualxid, format('session %%s of %%s', pid, pg_get_userbyid(a.usesysid))
 FROM pg_locks l JOIN pg_stat_activity a USING (pid)
 WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = current_database()
   AND NOT pg_has_role(a.usesysid, current_user, 'MEMBER')
-  AND EXISTS (
-      SELECT FROM pg_roles r
-      WHERE starts_with(r.rolname, %(prefix)s || '_') AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
-  )
-  AND a.usename NOT IN (SELECT login FROM enqueue_logins GROUP BY login HAVING bool_and(tenant <> %(tenant)s))
-"""
+  AND CASE WHEN pid IN (SELECT pid FROM pg_locks WHERE relation = 'intents'::regclass AND mode = 'RowExclusiveLock')
+      THEN {has_disallowed} OR (a.usename IN (TABLE neighbours)) IS NOT TRUE
+      ELSE a.usename NOT IN (TABLE neighbours) AND EXISTS (
+          SELECT FROM pg_roles r
+          WHERE starts_with(r.rolname, %(prefix)s || '_') AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
+      )
+  END
+""".replace("{has_disallowed}", _HAS_DISALLOWED)
 # A prepared transaction can write nothing more, so it counts only if it has written to our schema. Its owner is the
 # role that was current at PREPARE. So another tenant's login counts too, if a login of this tenant can SET ROLE to it.
 PREPARED_TRANSACTIONS: LiteralString = """
@@ -540,13 +549,14 @@ JOIN locks own ON own.transactionid = p.transaction
 JOIN locks l ON l.virtualtransaction = own.virtualtransaction AND l.mode <> 'AccessShareLock'
 JOIN pg_class c ON c.oid = l.relation AND c.relnamespace = 'postseal'::regnamespace
 WHERE p.database = current_database() AND (
-    NOT EXISTS (SELECT FROM enqueue_logins WHERE login = p.owner)
+    {has_disallowed}
+    OR NOT EXISTS (SELECT FROM enqueue_logins WHERE login = p.owner)
     OR EXISTS (
         SELECT FROM enqueue_logins JOIN pg_roles r ON r.rolname = login
         WHERE tenant = %(tenant)s AND pg_has_role(r.oid, p.owner, 'MEMBER')
     )
 )
-"""
+""".replace("{has_disallowed}", _HAS_DISALLOWED)
 
 
 async def _drain(source: Cell) -> str | None:
@@ -620,7 +630,11 @@ async def _change_rows(cell: Cell, table: str, change: LiteralString, **paramete
 
 async def _read_digest(cell: Cell, table: str) -> int:
     """Return the sum of the rows' hashes, which does not depend on their order."""
-    return sum([sum(value for (value,) in rows) async for rows in _read_batches(cell, table, ROW_HASHES)])
+    # A role's name is otherwise quoted only if it is a keyword, and PostgreSQL's versions have different keywords.
+    await cell.query("SET LOCAL quote_all_identifiers = on")
+    digest = sum([sum(value for (value,) in rows) async for rows in _read_batches(cell, table, ROW_HASHES)])
+    await cell.query("SET LOCAL quote_all_identifiers = off")
+    return digest
 
 
 async def _read_batches(cell: Cell, table: str, query: LiteralString) -> AsyncIterator[list[TupleRow]]:

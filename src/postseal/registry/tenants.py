@@ -7,6 +7,7 @@
 from typing import Annotated, Final, Literal, LiteralString
 
 from msgspec import field
+from psycopg.errors import LockNotAvailable, QueryCanceled
 
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import Document, Id, Operator, ProjectIds, Request, Result, doc, operation
@@ -161,6 +162,30 @@ INSERT_LOGIN: LiteralString = """
 INSERT INTO enqueue_logins (login, tenant, projects, role)
 VALUES (%(login)s, %(tenant)s, %(projects)s, to_regrole(quote_ident(%(login)s))) ON CONFLICT DO NOTHING
 """
+LOCK_HOLDERS: LiteralString = """
+SELECT DISTINCT format('session %s of %s', l.pid, pg_get_userbyid(a.usesysid))
+FROM pg_locks l JOIN pg_stat_get_activity(NULL) a USING (pid) JOIN pg_database d ON d.oid = l.database
+WHERE d.datname = current_database() AND l.relation = 'enqueue_logins'::regclass AND l.mode <> 'AccessShareLock'
+ORDER BY 1 LIMIT 10
+"""
+
+
+async def _delete_login(operator: Operator, request: LoginName) -> int:
+    """Return the number of deleted rows. Raises AdminError if a session keeps the row locked.
+
+    A login keeps the lock of `may_enqueue` if it terminates its session in that function and does not read the error.
+    """
+    try:
+        async with operator.connection.transaction():
+            return await operator.execute(DELETE_LOGIN, request)
+    except (LockNotAvailable, QueryCanceled):
+        if not (holders := ", ".join([name async for (name,) in await operator.connection.execute(LOCK_HOLDERS)])):
+            raise
+        raise AdminError(
+            Reason.CONFLICT,
+            f"login {request.login!r} is locked, probably by {holders}: retry, and if the lock remains, "
+            "run ALTER ROLE with NOLOGIN for the login, and end the session with pg_terminate_backend",
+        ) from None
 
 
 def _show_login(login: Document) -> str:
@@ -176,7 +201,7 @@ async def allow_login(operator: Operator, request: NewLogin) -> Login:
     if others := ", ".join([tenant async for (tenant,) in cursor]):
         operator.warnings.add(f"login {request.login!r} may also insert intents for other tenants ({others})")
     projects = sorted(set(request.projects))
-    await operator.execute(DELETE_LOGIN, request)
+    await _delete_login(operator, request)
     if not await operator.execute(INSERT_LOGIN, request, projects=projects):
         raise AdminError(Reason.CONFLICT, f"login {request.login!r} was changed concurrently: check it, then retry")
     await operator.audit("login.allow", login=request.login, projects=projects)
@@ -200,7 +225,7 @@ async def list_logins(operator: Operator, _: Request) -> LoginList:
 )
 async def disallow_login(operator: Operator, request: LoginName) -> None:
     """Stop a login from inserting intents. Its existing intents are still sent."""
-    if not await operator.execute(DELETE_LOGIN, request):
+    if not await _delete_login(operator, request):
         raise AdminError(
             Reason.NOT_FOUND, f"tenant {operator.tenant!r} allows no such login: see `postseal login list`"
         )
